@@ -1,17 +1,22 @@
-"""Passwords and their hashes, by bcrypt, which is slow on purpose: on one thread, and not for more than can wait."""
+"""Passwords and their hashes, by Argon2id, which is costly on purpose: one at a time, for no more than can wait."""
 
 import asyncio
 import time
+import unicodedata
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
-import bcrypt
+from argon2 import PasswordHasher
+from argon2.exceptions import InvalidHashError, VerificationError
 
 from plasmacloud.iam.plans import IamError
 
 MIN_CHARS: Final = 8
-_MOST_BYTES: Final = 72  # bcrypt looks at no more
+MAX_CHARS: Final = 256
+MEMORY_KIB: Final = 64 * 1024
+_PASSES: Final = 3
+"""Memory and passes as RFC 9106 recommends where memory is scarce; in one lane, so that a hash takes one core."""
 LONGEST_WAIT_S: Final = 4.0
 """`plasma` gives up a second later. Who would wait longer is told to come back, instead of being answered in vain."""
 
@@ -23,15 +28,14 @@ class TooMany(IamError):
 
 
 class Passwords:
-    """Of one process. ``cost``: the hash takes twice as long with each step more."""
+    """Of one process. ``memory_kib``: for a new hash; one that is there says itself how it was made."""
 
-    def __init__(self, cost: int = 11, longest_wait_s: float = LONGEST_WAIT_S) -> None:
-        self._cost = cost
+    def __init__(self, memory_kib: int = MEMORY_KIB, longest_wait_s: float = LONGEST_WAIT_S) -> None:
+        self._hasher = PasswordHasher(time_cost=_PASSES, memory_cost=memory_kib, parallelism=1)
         self._longest_wait_s = longest_wait_s
-        self._took_s = 0.0  # the newest hash
+        self._took_s = 0.1  # the newest hash; a guess before the first one
         self._thread = ThreadPoolExecutor(1, "plasma-passwords")
         self._waiting = 0
-        self._nobody = ""
 
     def close(self) -> None:
         """What waits is dropped."""
@@ -39,23 +43,23 @@ class Passwords:
 
     async def hash(self, password: str) -> str:
         """A new hash. Raises `IamError` for what cannot be a password."""
-        data = password.encode()
-        if len(password) < MIN_CHARS or len(data) > _MOST_BYTES or b"\0" in data:
-            raise IamError(f"a password has at least {MIN_CHARS} characters, and at most {_MOST_BYTES} bytes")
-        return await self._run(lambda: bcrypt.hashpw(data, bcrypt.gensalt(self._cost)).decode())
+        if not MIN_CHARS <= len(password) <= MAX_CHARS:
+            raise IamError(f"a password has at least {MIN_CHARS} characters, and at most {MAX_CHARS}")
+        return await self._run(lambda: self._hasher.hash(_normalized(password)))
 
     async def is_right(self, password: str, hashed: str) -> bool:
         """Whether the hash is of this password. ``hashed`` empty: no, after as long a time, which tells nobody why."""
-        data = password.encode()
+        if len(password) > MAX_CHARS:
+            return False
 
         def compute() -> bool:
-            if not hashed and not self._nobody:
-                self._nobody = bcrypt.hashpw(b"nobody", bcrypt.gensalt(self._cost)).decode()
-            try:
-                right = bcrypt.checkpw(data[:_MOST_BYTES], (hashed or self._nobody).encode())
-            except ValueError:
+            if not hashed:
+                self._hasher.hash(_normalized(password))
                 return False
-            return right and bool(hashed) and len(data) <= _MOST_BYTES
+            try:
+                return self._hasher.verify(hashed, _normalized(password))
+            except (VerificationError, InvalidHashError):
+                return False
 
         return await self._run(compute)
 
@@ -75,3 +79,8 @@ class Passwords:
             return await asyncio.get_running_loop().run_in_executor(self._thread, compute_and_time)
         finally:
             self._waiting -= 1
+
+
+def _normalized(password: str) -> bytes:
+    """One keyboard sends an accented letter as one character, another as two (RFC 8265, 4.2)."""
+    return unicodedata.normalize("NFC", password).encode(errors="surrogatepass")

@@ -205,7 +205,7 @@ class ProviderSecret(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Password(msgspec.Struct, frozen=True, kw_only=True):
-    """``hashed``: by bcrypt."""
+    """``hashed``: by Argon2id, with its parameters and its salt."""
 
     hashed: str
 
