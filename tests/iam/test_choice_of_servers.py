@@ -1,44 +1,66 @@
-"""Which of several identity servers a command gets its answer from."""
+"""Which of several identity servers a command, or the console, gets its answer from."""
 
 import asyncio
+import contextlib
+import functools
 import json
-from collections.abc import Awaitable, Callable, Sequence
 
+import pytest
+
+from plasmacloud.api.circuit_breaker import OPEN_S, CircuitBreaker
+from plasmacloud.api.http_client import parse_url
+from plasmacloud.api.problems import Problem
 from plasmacloud.cli.ha_client import Refused
 from plasmacloud.cli.iam_session import ask
+from plasmacloud.console.server.sign_in import IdentityService
 
+FROZEN = None
+TOKENS = (200, {"user": "ann", "access_token": "a", "refresh_token": "r", "expires_in": 600})
 AWAY = (503, {"type": "urn:plasma:problem:store-unavailable", "detail": "no store", "outcome": "not-executed"})
 FORBIDDEN = (403, {"type": "urn:plasma:problem:forbidden", "detail": "bob may not", "outcome": "not-executed"})
 DONE = (200, {"name": "shop"})
 
 
-def change(answers: Sequence[tuple[int, object]]) -> tuple[str, list[int]]:
-    """What comes of a change when each server answers so, and which of them were asked."""
-    asked: list[int] = []
+@contextlib.asynccontextmanager
+async def answering(answers):
+    """The addresses of servers that answer so; which of them were asked, and which were probed."""
+    asked, probed = [], []
 
-    def serve(number: int) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
-        async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await reader.readuntil(b"\r\n\r\n")
-            asked.append(number)
+    async def answer(number, reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            head = await reader.readuntil(b"\r\n\r\n")
+            (probed if head.startswith(b"GET /livez ") else asked).append(number)
+            if answers[number] is FROZEN:
+                await reader.read()
+                return
             status, said = answers[number]
             body = json.dumps(said)
             writer.write(f"HTTP/1.1 {status} -\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
-            writer.close()
 
-        return answer
+    servers = [await asyncio.start_server(functools.partial(answer, at), "127.0.0.1", 0) for at in range(len(answers))]
+    try:
+        yield tuple(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in servers), asked, probed
+    finally:
+        for server in servers:
+            server.close()
 
-    async def main() -> str:
-        servers = [await asyncio.start_server(serve(number), "127.0.0.1", 0) for number in range(len(answers))]
-        urls = tuple(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in servers)
-        try:
-            return str(await ask(urls, "", "PUT", "/v1/projects/shop", {}, timeout_s=10))
-        except Refused as refused:
-            return str(refused).partition(": ")[2]
-        finally:
-            for server in servers:
-                server.close()
 
-    return asyncio.run(main()), asked
+def change(answers):
+    """What comes of a change when each server answers so, and which of them were asked."""
+
+    async def main():
+        async with answering(answers) as (urls, asked, _):
+            try:
+                return str(await ask(urls, "", "PUT", "/v1/projects/shop", {}, timeout_s=10)), asked
+            except Refused as refused:
+                return str(refused).partition(": ")[2], asked
+
+    return asyncio.run(main())
+
+
+async def sign_in(answers):
+    async with answering(answers) as (urls, _, _):
+        return await IdentityService([*map(parse_url, urls)]).log_in("ann", "correct horse")
 
 
 def test_a_server_that_has_lost_the_store_leaves_it_to_another_one() -> None:
@@ -51,3 +73,31 @@ def test_without_a_store_no_server_is_asked_twice() -> None:
 
 def test_what_one_server_refuses_no_other_one_is_asked() -> None:
     assert change([FORBIDDEN, DONE]) == ("bob may not", [0])
+
+
+def test_no_change_is_sent_to_a_frozen_server() -> None:
+    assert change([FROZEN, DONE]) == ("{'name': 'shop'}", [1])
+
+
+@pytest.mark.parametrize("first", [FROZEN, AWAY], ids=["frozen", "without-store"])
+def test_the_console_signs_in_at_another_server(first) -> None:
+    assert asyncio.run(sign_in([first, TOKENS])).access_token == "a"
+
+
+def test_the_console_does_not_take_a_lost_store_for_a_wrong_password() -> None:
+    with pytest.raises(Problem, match="no identity server answers"):
+        asyncio.run(sign_in([AWAY]))
+
+
+def test_a_silent_server_is_left_alone_for_a_while_and_then_first_again() -> None:
+    async def main():
+        answers, now_s = [FROZEN, DONE], 0.0
+        async with answering(answers) as (urls, _, probed):
+            first, second = map(parse_url, urls)
+            breaker = CircuitBreaker([first, second], now=lambda: now_s)
+            assert await breaker.in_order() == await breaker.in_order() == [second, first]
+            assert probed.count(0) == 1
+            answers[0], now_s = DONE, 2 * OPEN_S
+            assert await breaker.in_order() == [first, second]
+
+    asyncio.run(main())

@@ -55,6 +55,10 @@ class Url(NamedTuple):
     target: str
     netloc: str
 
+    def below(self, path: str) -> "Url":
+        """That of a path on the server which this one names."""
+        return self._replace(text=self.text.rstrip("/") + path, target=self.target.rstrip("/") + path)
+
 
 def parse_url(text: str, *, what: str = "URL") -> Url:
     """Read ``http://host:port/path``; ``host:port`` alone means http. Raises `ConfigError` naming ``what``."""

@@ -7,6 +7,7 @@ import asyncio
 import fcntl
 import functools
 import os
+import random
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from urllib.parse import quote
 import click
 import msgspec
 
+from plasmacloud.api.circuit_breaker import CircuitBreaker
 from plasmacloud.api.http_client import HttpFailed, client_tls, fetch, parse_url
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.cli import errors
@@ -140,13 +142,15 @@ async def ask(
     """
     headers = {"authorization": f"Bearer {token}"} if token else {}
     data = None if body is None else msgspec.json.encode(body)
-    urls = [parse_url(server.rstrip("/") + path, what="--server") for server in servers]
+    urls = [parse_url(server, what="--server") for server in servers]
     tls = client_tls(ca=Path(ca) if ca else None, cert=cert, key=key) if any(url.secure for url in urls) else None
+    breaker = CircuitBreaker(urls, tls)
     problem: HttpFailed | None = None
     began_s = time.monotonic()
     for turn in range(_ROUNDS):
         refused: Refused | None = None
-        for url in urls:
+        for server in await breaker.in_order():
+            url = server.below(path)
             try:
                 answer = await fetch(method, url, body=data, headers=headers, timeout_s=timeout_s + _ANSWER_S, tls=tls)
             except HttpFailed as failed:
@@ -164,7 +168,7 @@ async def ask(
             raise refused
         if turn == _ROUNDS - 1 or time.monotonic() - began_s > timeout_s:
             break
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_PAUSE_S * random.uniform(0.5, 1.5))
     assert problem is not None, "there is always a server"
     hint = problem.hint or (_REFUSED_CERTIFICATE if cert and problem.sent else _AWAY)
     raise Unanswered(f"no identity server answers: {problem}", unknown=False, hint=hint)

@@ -1,10 +1,12 @@
 """Signing in: a name and a password for tokens of the identity service, which the browser keeps as cookies."""
 
 from collections.abc import Sequence
+from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
 
+from plasmacloud.api.circuit_breaker import CircuitBreaker
 from plasmacloud.api.http_client import Answer, HttpFailed, Url, fetch
 from plasmacloud.api.problems import STORE, UNAUTHENTICATED, Problem
 from plasmacloud.base.markup import Markup, el
@@ -18,7 +20,7 @@ class IdentityService:
     """``servers``: one of them will do. ``tls``: an `ssl.SSLContext` that trusts them."""
 
     def __init__(self, servers: Sequence[Url], tls: Any = None) -> None:
-        self._servers = servers
+        self._breaker = CircuitBreaker(servers, tls)
         self._tls = tls
 
     async def log_in(self, name: str, password: str) -> Tokens:
@@ -41,16 +43,20 @@ class IdentityService:
         return msgspec.json.decode(answer.body, type=Tokens)
 
     async def _ask(self, path: str, request: dict[str, str]) -> Answer:
-        """The first server that can be reached; one that may have heard it is not passed over."""
+        """The first server that reaches the store; one that has heard it and says nothing is not passed over."""
         problem = "none is configured"
-        for server in self._servers:
-            url = server._replace(target=server.target.rstrip("/") + path)
+        for server in await self._breaker.in_order():
+            url = server.below(path)
             try:
-                return await fetch("POST", url, body=msgspec.json.encode(request), timeout_s=_WITHIN_S, tls=self._tls)
+                answer = await fetch("POST", url, body=msgspec.json.encode(request), timeout_s=_WITHIN_S, tls=self._tls)
             except HttpFailed as failed:
                 problem = str(failed)
                 if failed.sent:
                     break
+            else:
+                if answer.status != HTTPStatus.SERVICE_UNAVAILABLE:
+                    return answer
+                problem = f"{url.netloc} cannot do it now"
         raise Problem(STORE, f"no identity server answers: {problem}", hint="who is signed in goes on without it")
 
 
