@@ -19,7 +19,7 @@ from cli_runner import Plasma, etcd_binary
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
-from plasmacloud.cli.up_plan import check_ports, new_plan
+from plasmacloud.cli.up_plan import check_port, check_ports, new_plan
 
 TIMEOUT_S = 60.0
 
@@ -164,21 +164,22 @@ def test_the_nodes_die_with_a_supervisor_that_is_killed(etcd_driver: list[str], 
 
 
 def free_port_base() -> int:
-    """A base whose six ports are free."""
+    """A base whose ports are free."""
     for base in free_ports(50):
         try:
             check_ports(new_plan(base), fixed=False)
+            check_port(base + 3, "the identity server", fixed=False)
         except ConfigError:
             continue
         return base
-    pytest.fail("no six free ports")
+    pytest.fail("no free ports")
 
 
 @pytest.mark.slow
 def test_plasma_up_with_tls_makes_its_own_certificates(plasma: Plasma, tmp_path: Path) -> None:
     data = tmp_path / "data"
     up_argv = [sys.executable, "-m", "plasmacloud", "up", "--data-dir", str(data), "-o", "json"]
-    with running([*up_argv, "--port-base", str(free_port_base()), "--tls"], tmp_path) as up:
+    with running([*up_argv, "--port-base", str(free_port_base()), "--tls", "--iam"], tmp_path) as up:
         cluster = up.ready()
         where = ["--endpoints", cluster["endpoints"], "--timeout", "20s"]
         files = ["--cacert", cluster["cacert"], "--cert", cluster["cert"], "--key", cluster["key"]]
@@ -191,6 +192,11 @@ def test_plasma_up_with_tls_makes_its_own_certificates(plasma: Plasma, tmp_path:
         assert refused.exit_code != 0
         assert "wants to see a certificate" in refused.output + refused.stderr
         assert "PLASMA_CACERT=" in up.told
+        made = plasma("iam", "init", "ann", "--new-password-file", "-", *where, *files, input="correct horse")
+        assert made.exit_code == 0, made.output
+        login = ("--timeout", "20s", "login", "ann", "--server", cluster["iam"], "--password-file", "-")
+        entered = plasma(*login, input="correct horse", XDG_CONFIG_HOME=str(tmp_path))
+        assert entered.exit_code == 0, entered.output
         up.child.send_signal(signal.SIGTERM)
         assert up.child.wait(TIMEOUT_S) == 0
 

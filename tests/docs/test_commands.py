@@ -64,7 +64,7 @@ def test_commands_can_be_typed_as_they_stand(page: Path, monkeypatch: pytest.Mon
 
 def test_commands_are_found_wherever_they_stand() -> None:
     found = {" ".join(words_of(command)) for page in PAGES for command, _whole in commands(page)}
-    assert {"vm launch ticker web1", "host drain h1 --dry-run", "iam token show", "iam policy put keep-prod -"} <= found
+    assert {"vm launch ticker web1", "host drain h1 --dry-run", "token show", "iam policy put keep-prod -"} <= found
 
 
 def test_a_mistake_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,7 +45,7 @@ class Site:
         """Of a machine with this role for everything, as a header."""
         self.ann.does("iam", "user", "add", name, "--machine")
         self.ann.does("iam", "bind", name, role, "*")
-        header = {"authorization": f"Bearer {self.ann.does('iam', 'token', 'add', '--user', name).strip()}"}
+        header = {"authorization": f"Bearer {self.ann.does('token', 'create', '--user', name).strip()}"}
         nodes = f"{server.url}/v1/ha/nodes"
         eventually("the server knows the token", lambda: call("GET", nodes, headers=header).status == 200)
         return header
@@ -104,7 +104,7 @@ def test_the_command_line_sends_the_login_by_itself(site: Site) -> None:
     nodes = [site.server(name, election) for name in ("n1", "n2")]
     eventually("one leads", lambda: any(node.leads for node in nodes))
     both = [word for node in nodes for word in ("--server", node.url)]
-    ann = {"authorization": f"Bearer {site.ann.does('iam', 'token', 'show').strip()}"}
+    ann = {"authorization": f"Bearer {site.ann.does('token', 'show').strip()}"}
     for node in nodes:
         asked = f"{node.url}/v1/ha/nodes"
         eventually("they know each other", lambda asked=asked: len(call("GET", asked, headers=ann).json()) == 2)

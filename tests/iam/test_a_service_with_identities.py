@@ -82,7 +82,7 @@ class Site:
         """Of a machine with this role for all VMs."""
         self.ann.does("iam", "user", "add", name, "--machine")
         self.ann.does("iam", "bind", name, role, "default")
-        token = self.ann.does("iam", "token", "add", "--user", name).strip()
+        token = self.ann.does("token", "create", "--user", name).strip()
         until(lambda: self.vms.ask(token, "GET", "/v1/vms")[0] == 200, "the service does not know the token")
         return token
 
@@ -113,7 +113,7 @@ def test_what_each_role_may_do(site: Site) -> None:
         said = {what: site.vms.ask(token, *call)[0] for what, call in calls.items()}
         assert {what for what, status in said.items() if status != 403} == allowed, said
         assert 401 not in said.values()
-    ann = site.ann.does("iam", "token", "show").strip()
+    ann = site.ann.does("token", "show").strip()
     assert site.vms.ask(ann, *calls["drain"]) == (404, "not-found"), "she may, but there is no such host"
 
 
@@ -151,14 +151,14 @@ def test_a_stream_of_events_ends_with_the_right_to_read_it(site: Site) -> None:
 
 def test_it_goes_on_without_an_identity_server(site: Site) -> None:
     token = site.token_for("watcher", "viewer")
-    login = site.ann.does("iam", "token", "show").strip()
+    login = site.ann.does("token", "show").strip()
     site.iam.process.kill()
     for known in (token, login):
         assert site.vms.ask(known, "GET", "/v1/vms") == (200, "[]")
     assert site.vms.ask(token, "DELETE", "/v1/vms/web1") == (403, "forbidden")
     own = site.ann.directory / "plasma" / "credentials.json"
     own.write_text(json.dumps(json.loads(own.read_text()) | {"expires_s": 0}))
-    assert site.ann.does("iam", "token", "show").strip() == login, "nobody can renew it, and services take it"
+    assert site.ann.does("token", "show").strip() == login, "nobody can renew it, and services take it"
     waits = site.ann.plasma("iam", "user", "disable", "watcher")
     assert (waits.exit_code, "what runs goes on without it" in waits.stderr) == (ExitCode.UNAVAILABLE, True)
 

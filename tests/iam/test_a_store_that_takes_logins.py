@@ -105,10 +105,10 @@ def test_who_is_nobody_in_the_store_is_told_so(site: Site) -> None:
 
 def test_members_follow_new_keys_and_need_no_identity_server(site: Site) -> None:
     carol = site.user("carol", "ops")
-    before = carol.does("iam", "token", "show")
-    site.ann.does("iam", "token", "replace-keys")
+    before = carol.does("token", "show")
+    site.ann.does("token", "replace-keys")
     assert carol.does("kv", "put", f"{JOBS}2", "with a token that is renewed on the way")
-    assert carol.does("iam", "token", "show") != before
+    assert carol.does("token", "show") != before
 
     site.iam.process.kill()
     for member in site.store.members:

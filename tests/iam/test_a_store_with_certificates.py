@@ -63,10 +63,10 @@ def test_a_bound_token_needs_the_certificate_of_its_name(tmp_path: Path) -> None
         ann.does("login", "ann", *trusting, "--password-file", "-", input=PASSWORD)
         ann.does("iam", "user", "add", "agent", "--machine")
         certificate = ("--cert", f"{pki}/agent.crt", "--key", f"{pki}/agent.key")
-        token = ann.does("iam", "token", "workload", *trusting, *certificate).strip()
+        token = ann.does("token", "workload", *trusting, *certificate).strip()
         assert read(token, "agent") == 200
         assert read(token, "other") == 401, "the certificate has another name"
-        api_token = ann.does("iam", "token", "add", "--user", "agent").strip()
+        api_token = ann.does("token", "create", "--user", "agent").strip()
         assert read(api_token, "other") == 200, "this one is bound to nothing"
     finally:
         iam.process.stop()

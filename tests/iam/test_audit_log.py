@@ -82,9 +82,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 def test_changes_and_refusals_say_who_what_and_from_where(site: Site) -> None:
     site.ann.does("iam", "user", "add", "bob", "--machine")
     site.ann.does("iam", "bind", "bob", "operator", "default")
-    bob = site.ann.does("iam", "token", "add", "--user", "bob").strip()
+    bob = site.ann.does("token", "create", "--user", "bob").strip()
     until(lambda: site.ask(bob, "GET", "/v1/vms") == 200, "the service does not know bob")
-    ann = site.ann.does("iam", "token", "show").strip()
+    ann = site.ann.does("token", "show").strip()
     until(lambda: site.ask(ann, "PUT", "/v1/probe/a", {"value": "x"}) == 200, "it does not lead")
     done = site.log()[0]
     assert (done["who"], done["what"], done["outcome"]) == ("ann", "election.probe *", "done"), "before the answer"
@@ -105,8 +105,8 @@ def test_changes_and_refusals_say_who_what_and_from_where(site: Site) -> None:
 
 
 def test_nothing_in_it_lets_anybody_in(site: Site) -> None:
-    token = site.ann.does("iam", "token", "add").strip()
-    site.ann.plasma("iam", "token", "revoke", token)
+    token = site.ann.does("token", "create").strip()
+    site.ann.plasma("token", "revoke", token)
     site.ann.plasma("login", PASSWORD, "--server", site.iam.url, "--password-file", "-", input="a slip of the hand")
     site.ask("eyJhbGciOi.eyJpc3MiOi.c2lnbmF0dXJl", "POST", f"/v1/vms/{token}/start")
     until(lambda: any("vm.start" in entry["what"] for entry in site.log()), "the refusal does not come")
@@ -131,7 +131,7 @@ def test_an_export_verifies_anywhere_and_goes_on_where_it_ended(site: Site, tmp_
 
 
 def test_changes_wait_while_the_store_is_away(site: Site) -> None:
-    ann = site.ann.does("iam", "token", "show").strip()
+    ann = site.ann.does("token", "show").strip()
     before = len(site.log())
     site.store.stop()
     try:

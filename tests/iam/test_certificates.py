@@ -76,7 +76,7 @@ def test_a_workloads_token_needs_its_certificate(
     secure: IamServer, server: IamServer, ann: User, pki: Path, tmp_path: Path
 ) -> None:
     ann.plasma("iam", "user", "delete", "n1")
-    get_token = ("iam", "token", "workload", *with_certificate(secure, pki, "n1"))
+    get_token = ("token", "workload", *with_certificate(secure, pki, "n1"))
     assert "plasma iam user add" in ann.plasma(*get_token).stderr
     ann.does("iam", "user", "add", "n1", "--machine")
     token = ann.does(*get_token).strip()

@@ -43,6 +43,7 @@ def test_the_first_ten_minutes(ann: User, bob: User) -> None:
     assert ann.does("iam", "bind", "bob", "operator", "default") == "bob is operator of default\n"
     said = ann.does("iam", "can", "bob", "vm.start", "default/web1")
     assert said == "yes: bob is operator of the project default; vm.start needs operator\n"
+    assert ann.does("iam", "can", "bob", "vm:start", "web1") == said
     denied = bob.plasma("iam", "can", "bob", "vm.delete", "default")
     assert (denied.exit_code, denied.stdout[:3]) == (ExitCode.FAILED, "no:")
 
@@ -192,12 +193,12 @@ def test_wrong_passwords_and_the_last_administrator(ann: User, server: IamServer
 
 def test_api_tokens(ann: User) -> None:
     ann.does("iam", "user", "add", "backup", "--machine")
-    token = json.loads(ann.does("iam", "token", "add", "--user", "backup", "-o", "json"))
+    token = json.loads(ann.does("token", "create", "--user", "backup", "-o", "json"))
     assert token["token"].startswith("plasma-api_")
-    assert token["id"] in ann.does("iam", "token", "list")
-    assert token["token"] not in ann.does("iam", "token", "list", "-o", "json")
-    ann.does("iam", "token", "revoke", token["id"])
-    assert "there is no API token" in ann.plasma("iam", "token", "revoke", token["id"]).stderr
+    assert token["id"] in ann.does("token", "list")
+    assert token["token"] not in ann.does("token", "list", "-o", "json")
+    ann.does("token", "revoke", token["id"])
+    assert "there is no API token" in ann.plasma("token", "revoke", token["id"]).stderr
     ann.does("iam", "user", "delete", "backup")
 
 
@@ -212,7 +213,7 @@ def test_a_new_password_ends_all_logins(ann: User, bob: User, server: IamServer)
 
 
 def test_the_log_has_nothing_to_log_in_with(ann: User, bob: User, server: IamServer) -> None:
-    token = ann.does("iam", "token", "add").strip()
+    token = ann.does("token", "create").strip()
     said = server.log
     assert "path=/v1/users/bob" in said
     assert "user=ann" in said
@@ -222,12 +223,12 @@ def test_the_log_has_nothing_to_log_in_with(ann: User, bob: User, server: IamSer
 
 
 def test_keys_that_were_stolen_are_replaced(ann: User, bob: User) -> None:
-    before = bob.does("iam", "token", "show")
-    assert bob.plasma("iam", "token", "replace-keys").exit_code == ExitCode.NOT_EXECUTED
-    ann.does("iam", "token", "replace-keys")
+    before = bob.does("token", "show")
+    assert bob.plasma("token", "replace-keys").exit_code == ExitCode.NOT_EXECUTED
+    ann.does("token", "replace-keys")
     until(lambda: bob.call("GET", "/v1/whoami") == 401, "the old token is still good")
     assert bob.does("whoami") == "bob\n", "his login goes on, with a new token"
-    assert bob.does("iam", "token", "show") != before
+    assert bob.does("token", "show") != before
 
 
 def test_a_refresh_token_that_comes_again_ends_the_login(ann: User, bob: User, server: IamServer) -> None:
@@ -244,7 +245,7 @@ def test_a_refresh_token_that_comes_again_ends_the_login(ann: User, bob: User, s
 
 
 def test_another_implementation_takes_the_tokens(ann: User, server: IamServer) -> None:
-    token = ann.does("iam", "token", "show").strip()
+    token = ann.does("token", "show").strip()
     with urllib.request.urlopen(f"{server.url}/.well-known/jwks.json", timeout=30) as answer:
         keys = jwt.PyJWKSet.from_json(answer.read().decode())
     issuer = jwt.decode(token, options={"verify_signature": False})["iss"]

@@ -21,7 +21,6 @@ from plasmacloud.cli.output import emit, table
         "project": Lazy("plasmacloud.cli.iam_group:project", "Make and delete projects."),
         "policy": Lazy("plasmacloud.cli.iam_policy:policy", "Permit and forbid more exactly than roles do."),
         "provider": Lazy("plasmacloud.cli.iam_provider:provider", "Let users log in at an OpenID provider."),
-        "token": Lazy("plasmacloud.cli.iam_token:token", "Make and revoke API tokens."),
     },
     epilog=examples(
         "plasma iam init ann                     # the first administrator",
@@ -102,12 +101,13 @@ def bindings(client: IamClient) -> None:
 def can(client: IamClient, user: str, action: str, resource: str) -> int:
     """Say whether USER may do ACTION to RESOURCE, and why.
 
-    RESOURCE is a project, PROJECT/NAME, or * for what belongs to no project. The exit code is 1 if he may not.
+    RESOURCE is a project, PROJECT/NAME, or * for what belongs to no project; a word that is no project is a NAME in the
+    project default. The exit code is 1 if he may not.
     """
     from urllib.parse import urlencode
 
     project, _, name = resource.partition("/")
-    query = urlencode({"user": user, "action": action, "project": project, "name": name})
+    query = urlencode({"user": user, "action": action.replace(":", "."), "project": project, "name": name})
     said = client.call("GET", f"/v1/decision?{query}")
     done(client, f"{'yes' if said['allowed'] else 'no'}: {said['why']}", said)
     return ExitCode.OK if said["allowed"] else ExitCode.FAILED

@@ -1,4 +1,4 @@
-"""`plasma iam token`: API tokens for programs, and an access token for curl."""
+"""`plasma token`: API tokens for programs, and an access token for curl."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -23,17 +23,17 @@ from plasmacloud.cli.output import emit, table
 from plasmacloud.cli.settings import Duration, Settings
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma iam token add --user backup > token", "plasma iam token list"))
+@click.group(cls=LazyGroup, epilog=examples("plasma token create --user backup > token", "plasma token list"))
 def token() -> None:
     """Make and revoke API tokens."""
 
 
-@token.command(epilog=examples("plasma iam token add --user backup --description nightly > token"))
+@token.command(epilog=examples("plasma token create --user backup --description nightly > token"))
 @click.option("--user", "whose", default="", metavar="NAME", help="Whose token it is; without it, your own.")
 @click.option("--description", default="", metavar="TEXT", help="What it is for.")
 @click.option("--lifetime", type=Duration(), metavar="TIME", help="After this it is refused, for example 720h.")
 @iam_command
-def add(client: IamClient, whose: str, description: str, lifetime: float | None) -> None:
+def create(client: IamClient, whose: str, description: str, lifetime: float | None) -> None:
     """Make an API token, and print it: only now.
 
     A program that sends it may do what its user may.
@@ -43,7 +43,7 @@ def add(client: IamClient, whose: str, description: str, lifetime: float | None)
     done(client, said["token"], said)
 
 
-@token.command(epilog=examples("plasma iam token revoke 0f3a9c0e52b6d1a7c4e8f012"))
+@token.command(epilog=examples("plasma token revoke 0f3a9c0e52b6d1a7c4e8f012"))
 @click.argument("token_id", metavar="ID")
 @iam_command
 def revoke(client: IamClient, token_id: str) -> None:
@@ -52,7 +52,7 @@ def revoke(client: IamClient, token_id: str) -> None:
     done(client, f"API token {token_id} revoked", {"id": token_id})
 
 
-@token.command("list", epilog=examples("plasma iam token list"))
+@token.command("list", epilog=examples("plasma token list"))
 @iam_command
 def list_tokens(client: IamClient) -> None:
     """List your API tokens; an administrator sees all."""
@@ -69,7 +69,7 @@ def list_tokens(client: IamClient) -> None:
     )
 
 
-@token.command(epilog=examples('curl -H "Authorization: Bearer $(plasma iam token show)" 127.0.0.1:7380/v1/vms'))
+@token.command(epilog=examples('curl -H "Authorization: Bearer $(plasma token show)" 127.0.0.1:7380/v1/vms'))
 @click.pass_obj
 def show(settings: Settings) -> None:
     """Print an access token of your login, good for some minutes."""
@@ -78,7 +78,7 @@ def show(settings: Settings) -> None:
 
 @token.command(
     epilog=examples(
-        "plasma iam token workload --cert n1.crt --key n1.key --ca ca.crt --server https://iam1:7370 > token",
+        "plasma token workload --cert n1.crt --key n1.key --ca ca.crt --server https://iam1:7370 > token",
     )
 )
 @SERVER_OPTION
@@ -107,7 +107,7 @@ def workload(settings: Settings, server: str, ca: Path | None, cert: Path, key: 
     click.echo(asyncio.run(asking)["access_token"])
 
 
-@token.command("replace-keys", epilog=examples("plasma iam token replace-keys"))
+@token.command("replace-keys", epilog=examples("plasma token replace-keys"))
 @iam_command
 def replace_keys(client: IamClient) -> None:
     """Replace the keys that access tokens are signed with.

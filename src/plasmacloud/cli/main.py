@@ -81,6 +81,7 @@ class PlasmaGroup(LazyGroup):
         "login": Lazy("plasmacloud.cli.login:login", "Log in."),
         "logout": Lazy("plasmacloud.cli.login:logout", "Log out."),
         "whoami": Lazy("plasmacloud.cli.login:whoami", "Say who is logged in here."),
+        "token": Lazy("plasmacloud.cli.iam_token:token", "Make and revoke API tokens."),
         "lab": Lazy("plasmacloud.cli.lab:lab", "Prove high availability: break clusters and measure."),
         "pki": Lazy("plasmacloud.cli.pki:pki", "Certificates for members and clients."),
         "sim": Lazy("plasmacloud.cli.sim:sim", "Run simulated clusters and look for broken promises."),

@@ -28,6 +28,7 @@ from plasmacloud.cli.errors import say
 from plasmacloud.cli.lazy import examples
 from plasmacloud.cli.output import emit, table
 from plasmacloud.cli.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.up_iam import identity_server, suggest_login
 from plasmacloud.cli.up_pki import certificates, prepare
 from plasmacloud.cli.up_plan import (
     ClusterPlan,
@@ -37,6 +38,7 @@ from plasmacloud.cli.up_plan import (
     load_plan,
     save_plan,
 )
+from plasmacloud.cli.up_server import ServerProcess
 from plasmacloud.client import Client, ClientError
 
 if TYPE_CHECKING:
@@ -57,6 +59,7 @@ class StartError(PlasmaError):
         "plasma up --tls",
         "plasma up --election                               # and leader election, on a PostgreSQL of its own",
         "plasma up --vms                                    # and three hosts of virtual machines",
+        "plasma up --iam                                    # and an identity server",
         "plasma up --data-dir /var/lib/plasma --port-base 12379",
         "plasma up -o json > cluster.json &                 # for scripts: written when the cluster is ready",
     )
@@ -73,7 +76,7 @@ class StartError(PlasmaError):
     type=click.IntRange(1, 65000),
     metavar="PORT",
     help="Listen on PORT, PORT+1, PORT+10, PORT+11, PORT+20 and PORT+21 in place of 2379, 2380, 22379, …; with --vms "
-    "also on PORT+2 and PORT+12.",
+    "also on PORT+2, PORT+12 and PORT+22, with --iam on PORT+3.",
 )
 @click.option(
     "--tls",
@@ -94,6 +97,7 @@ class StartError(PlasmaError):
     is_flag=True,
     help="Three hosts of virtual machines and their storage, each with its own network and processes.",
 )
+@click.option("--iam", "with_iam", is_flag=True, help="Also start an identity server, for `plasma login`.")
 @cluster_command
 def up(
     settings: Settings,
@@ -103,6 +107,7 @@ def up(
     ready_timeout: float,
     with_election: bool,
     vms: bool,
+    with_iam: bool,
 ) -> None:
     """Start a three-node cluster on this machine and keep it running until Ctrl-C.
 
@@ -115,7 +120,7 @@ def up(
         from plasmacloud.cli.up_vms import up_vms
 
         with _only_one(data_dir):
-            code = up_vms(data_dir, port_base, ready_timeout_s=ready_timeout, output=settings.output)
+            code = up_vms(data_dir, port_base, ready_timeout_s=ready_timeout, output=settings.output, iam=with_iam)
         click.get_current_context().exit(code)
     with _only_one(data_dir):
         plan, existed = load_plan(data_dir, port_base, tls=tls)
@@ -124,9 +129,10 @@ def up(
         if not existed or tls:
             save_plan(plan, data_dir)
         files = prepare(plan, data_dir) if plan.tls else None
+        iam = identity_server(plan.endpoints, data_dir, files) if with_iam else None
         say(f"{'continuing with' if existed else 'creating'} the cluster in {data_dir}")
         supervisor = Supervisor(
-            plan, data_dir, ready_timeout_s=ready_timeout, output=settings.output, tls=files, beside=beside
+            plan, data_dir, ready_timeout_s=ready_timeout, output=settings.output, tls=files, beside=beside, iam=iam
         )
         code = asyncio.run(supervisor.run())
     click.get_current_context().exit(code)
@@ -200,11 +206,13 @@ class Supervisor:
         argv: Argv = serve_argv,
         tls: TlsFiles | None = None,
         beside: "ElectionSide | None" = None,
+        iam: ServerProcess | None = None,
     ) -> None:
         """``tls``: how clients reach the nodes."""
         self._tls = tls
         self._plan = plan
         self._beside = beside
+        self._iam = iam
         self._data_dir = data_dir
         self._ready_timeout_s = ready_timeout_s
         self._output = output
@@ -231,6 +239,8 @@ class Supervisor:
                     self._start(node, client)
                 watch = asyncio.create_task(self._watch(client))
                 if await self._become_ready() and await self._beside_is_ready():
+                    if self._iam is not None:
+                        await self._iam.start()
                     self._announce()
                     await self._stop.wait()
             finally:
@@ -239,6 +249,8 @@ class Supervisor:
                     await asyncio.wait({watch})
                 if self._beside is not None:
                     await self._beside.stop()
+                if self._iam is not None:
+                    await self._iam.stop(STOP_GRACE_S)
                 await self._stop_all()
         return self._exit_code
 
@@ -334,6 +346,8 @@ class Supervisor:
                 self._beside.show()
         else:
             told = {"endpoints": endpoints, "data_dir": str(self._data_dir), "nodes": nodes, **files}
+            if self._iam is not None:
+                told["iam"] = self._iam.url
             emit(told if self._beside is None else told | {"election": self._beside.facts()}, self._output)
         sys.stdout.flush()
         say("\nThe cluster is ready. Try, in another terminal:")
@@ -344,6 +358,8 @@ class Supervisor:
         say("  plasma chainfire status")
         if self._beside is not None:
             self._beside.suggest()
+        if self._iam is not None:
+            suggest_login(self._iam)
         say("Ctrl-C stops it; the data stays.")
 
     async def _watch(self, client: Client) -> None:
@@ -357,6 +373,8 @@ class Supervisor:
                     self._ended(node, loop.time())
                 elif loop.time() >= node.restart_at:
                     self._start(node, client)
+            if self._iam is not None:
+                self._iam.watch(loop.time())
             if all(node.gave_up for node in self._nodes):
                 say("no node is left that could run", color="red")
                 self._exit_code = self._nodes[0].process.returncode or int(ExitCode.FAILED)

@@ -16,9 +16,10 @@ from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.errors import say
 from plasmacloud.cli.output import emit, table
-from plasmacloud.cli.up_console import ConsoleProcess
+from plasmacloud.cli.up_iam import identity_server, suggest_login
 from plasmacloud.cli.up_machine import Machine
 from plasmacloud.cli.up_plan import late_hint
+from plasmacloud.cli.up_server import ServerProcess
 from plasmacloud.cli.up_vms_plan import (
     SECOND_STORAGE,
     STORAGE,
@@ -43,7 +44,7 @@ class VmsStartError(PlasmaError):
     """The machines did not come up."""
 
 
-def up_vms(data_dir: Path, port_base: int | None, *, ready_timeout_s: float, output: str) -> int:
+def up_vms(data_dir: Path, port_base: int | None, *, ready_timeout_s: float, output: str, iam: bool = False) -> int:
     """Run everything until a signal says stop; returns the exit code. Raises `ConfigError` for what is missing here."""
     qemu = find_qemu()
     problem = machines_problem()
@@ -56,19 +57,21 @@ def up_vms(data_dir: Path, port_base: int | None, *, ready_timeout_s: float, out
     check_machine_ports(plan)
     save_machines(plan, data_dir)
     say(f"{'continuing with' if existed else 'creating'} the hosts in {data_dir}, {qemu}")
-    return asyncio.run(VmsSupervisor(plan, data_dir.absolute(), ready_timeout_s, output).run())
+    return asyncio.run(VmsSupervisor(plan, data_dir.absolute(), ready_timeout_s, output, iam=iam).run())
 
 
 class VmsSupervisor:
     """Runs the machines of one plan until a signal says stop."""
 
-    def __init__(self, plan: MachinesPlan, data_dir: Path, ready_timeout_s: float, output: str) -> None:
+    def __init__(self, plan: MachinesPlan, data_dir: Path, ready_timeout_s: float, output: str, *, iam: bool) -> None:
         self._plan = plan
         self._data_dir = data_dir
         self._ready_timeout_s = ready_timeout_s
         self._output = output
         self._machines: list[Machine] = []
-        self._console = ConsoleProcess(plan.console, plan.endpoints, data_dir)
+        self._console = ServerProcess("console", plan.console, ["--endpoints", ",".join(plan.endpoints)], data_dir)
+        self._iam = identity_server(plan.endpoints, data_dir) if iam else None
+        self._servers = [server for server in (self._console, self._iam) if server is not None]
         self._addresses: dict[str, str] = {}
         self._stop = asyncio.Event()
         self._telling: dict[asyncio.Task[None], Machine] = {}  # those that are not ready yet
@@ -99,7 +102,7 @@ class VmsSupervisor:
                 self._start(machine, client)
             watching = asyncio.create_task(self._watch(client))
             if await self._become_ready(watching):
-                await self._console.start()
+                await asyncio.gather(*(server.start() for server in self._servers))
                 self._announce()
                 stopping = asyncio.create_task(self._stop.wait())
                 await asyncio.wait({watching, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -124,7 +127,8 @@ class VmsSupervisor:
             for machine in self._machines:
                 if await machine.watch(_now()):
                     self._tell(machine, client)
-            self._console.watch(_now())
+            for server in self._servers:
+                server.watch(_now())
             await asyncio.sleep(_WATCH_S)
 
     def _start(self, machine: Machine, client: Client) -> None:
@@ -190,6 +194,8 @@ class VmsSupervisor:
             table(["MACHINE", "CLIENTS", "CONSOLES", "PID", "LOGS"], [list(each.values()) for each in facts])
         else:
             told = {"endpoints": endpoints, "page": self._console.url, "data_dir": str(self._data_dir)}
+            if self._iam is not None:
+                told["iam"] = self._iam.url
             emit({**told, "machines": facts}, self._output)
         sys.stdout.flush()
         say(f"\nSee it happen: {self._console.url}", color="green")
@@ -199,6 +205,8 @@ class VmsSupervisor:
         say("  plasma vm console t1              # watch it tick")
         say("  plasma vm show t1                 # which host has it, and how it came there")
         say("  kill -9 PID                       # of that host, as above: pulls its plug. Then show it again")
+        if self._iam is not None:
+            suggest_login(self._iam)
         say("A machine without power boots again by itself. One at a time: the store needs two of the three hosts, and")
         say("the guests one of the two storages, with a copy that is in sync: plasma pool list")
         say("Ctrl-C stops everything; VMs and disks stay.")
@@ -207,7 +215,7 @@ class VmsSupervisor:
         """The hosts first, with their guests; then the second copies, before the disks; the store last."""
         if self._machines:
             say("stopping")
-        await self._console.stop(_GRACE_S)
+        await asyncio.gather(*(server.stop(_GRACE_S) for server in self._servers))
         for program in ("host", "copy", "pool", "store"):
             await asyncio.gather(*(machine.stop(program, _GRACE_S) for machine in self._machines))
 

@@ -102,7 +102,7 @@ class Sessions:
         if user is None or user.disabled:
             raise LoginRefused(f"{name} is disabled" if user else f"there is no user {name!r}")
         if user.machine:
-            hint = "with its certificate it gets tokens: plasma iam token workload"
+            hint = "with its certificate it gets tokens: plasma token workload"
             raise LoginRefused(f"{name} is a service account, which does not log in", hint=hint)
         return await self._begin(directory, user, lasts_s)
 

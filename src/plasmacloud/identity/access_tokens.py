@@ -73,7 +73,7 @@ def check_confirmation(claims: Claims, certificate: bytes | None) -> None:
     what = "another certificate" if certificate else "no certificate"
     raise TokenRefused(
         f"the token is bound to the certificate it was made for, and {what} was shown",
-        hint="connect with that certificate, or get a token for this one: plasma iam token workload",
+        hint="connect with that certificate, or get a token for this one: plasma token workload",
     )
 
 

@@ -72,7 +72,7 @@ class IdentityGuard:
     def _identify(self, authorization: str, certificate: bytes | None) -> Caller:
         scheme, _, token = authorization.partition(" ")
         if scheme.lower() != "bearer" or not token:
-            hint = "send the header 'Authorization: Bearer TOKEN'; `plasma iam token show` prints one"
+            hint = "send the header 'Authorization: Bearer TOKEN'; `plasma token show` prints one"
             raise Problem(UNAUTHENTICATED, "nothing proves who calls", hint=hint)
         try:
             return self._verifier.identify(token.strip(), certificate)

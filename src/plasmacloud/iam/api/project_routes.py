@@ -12,7 +12,7 @@ from plasmacloud.iam.api.bodies import Described, PolicyText, RoleGiven
 from plasmacloud.iam.changes import change, read_log, read_now
 from plasmacloud.identity.decisions import Decision, decide
 from plasmacloud.identity.guard import IDENTIFIED, needs
-from plasmacloud.identity.records import EVERYWHERE, Binding, Change, Policy, Project
+from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE, Binding, Change, Policy, Project
 from plasmacloud.identity.verifier import Caller
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
@@ -97,12 +97,17 @@ class PolicyRoutes(Controller):
 async def explain_decision(
     user: str, action: str, project: str, caller: Caller, client: Client, name: str = ""
 ) -> Decision:
-    """About oneself, or, for those who may read everything, about anybody."""
+    """About oneself, or, for those who may read everything, about anybody.
+
+    Without ``name``, a ``project`` that is none is the name of something in the default project.
+    """
     directory = await read_now(client)
     if user != caller.name:
         may_ask = decide(directory, caller.name, "iam.read", EVERYWHERE)
         if not may_ask.allowed:
             raise Problem(FORBIDDEN, may_ask.why)
+    if not name and project != EVERYWHERE and project not in directory.projects:
+        project, name = DEFAULT_PROJECT, project
     return decide(directory, user, action, project, name)
 
 

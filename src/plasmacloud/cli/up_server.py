@@ -1,4 +1,4 @@
-"""The console of `plasma up --vms`: it runs on this machine itself, where a browser is."""
+"""A server of `plasma up` that keeps nothing, such as the console: it runs on this machine itself, where users are."""
 
 import asyncio
 import sys
@@ -14,14 +14,14 @@ _READY_S: Final = 30.0
 _LOOK_S: Final = 0.1
 
 
-class ConsoleProcess:
-    """``address``: host:port. Times are those of the event loop."""
+class ServerProcess:
+    """`plasma NAME serve`. ``address``: host:port. ``store``: flags that lead there. Times are the event loop's."""
 
-    def __init__(self, address: str, endpoints: Sequence[str], logs: Path) -> None:
+    def __init__(self, name: str, address: str, store: Sequence[str], logs: Path) -> None:
         self.url = f"http://{address}"
         self._address = address
-        argv = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(endpoints), "console", "serve"]
-        self._process = ManagedProcess("console", [*argv, "--listen", address], log_path=logs / "console.log")
+        argv = [sys.executable, "-m", "plasmacloud", *store, name, "serve", "--listen", address]
+        self._process = ManagedProcess(name, argv, log_path=logs / f"{name}.log")
         self._restarts = Restarts()
         self._started_at: float | None = None  # None: not started, or given up
         self._restart_at = 0.0
@@ -31,8 +31,9 @@ class ConsoleProcess:
         loop = asyncio.get_running_loop()
         self._process.start()
         self._started_at = loop.time()
+        deadline = self._started_at + _READY_S
         host, _, port = self._address.rpartition(":")
-        while loop.time() < self._started_at + _READY_S and self._process.running:
+        while loop.time() < deadline and self._process.running:
             try:
                 _, writer = await asyncio.open_connection(host, int(port))
             except OSError:
@@ -40,7 +41,7 @@ class ConsoleProcess:
             else:
                 writer.close()
                 return
-        say(f"the console does not answer; see {self._process.log_path}", color="yellow")
+        say(f"{self._process.name} does not answer; see {self._process.log_path}", color="yellow")
 
     def watch(self, now: float) -> None:
         """Start it again when it has ended."""
@@ -52,7 +53,7 @@ class ConsoleProcess:
             ending, wait_s = self._restarts.ended(code, now - self._started_at)
             if ending is Ending.GIVE_UP:
                 self._started_at = None
-                say(f"the console {describe_ending(code)}; see {self._process.log_path}", color="red")
+                say(f"{self._process.name} {describe_ending(code)}; see {self._process.log_path}", color="red")
                 return
             self._restart_at = now + wait_s
         elif now >= self._restart_at:
