@@ -27,18 +27,15 @@ _STANDS_S: Final = 0.18
 _PROVEN_PAUSES: Final = 5
 
 
-class ClockJump(NodeTrouble):
+class ShiftedClock:
     """The wall clock is ahead by ``seconds``, or behind, from one moment to the next. Monotonic clocks go on."""
 
-    name = "clock-jump"
-
-    def __init__(self, node: str, seconds: int) -> None:
-        super().__init__(node)
+    def __init__(self, seconds: int) -> None:
         self._seconds = seconds
         self._before: dict[int, dict[int, bytes]] = {}
 
-    async def begin(self, rig: Rig) -> tuple[bool, str]:
-        process = rig.cluster[self.node].process
+    async def begin(self, process: ManagedProcess) -> tuple[bool, str]:
+        """Whether it landed, and the proof."""
         problem = "it did not stand still"
         deadline = time.monotonic() + _STOP_S
         while not self._before and time.monotonic() < deadline:
@@ -54,8 +51,8 @@ class ClockJump(NodeTrouble):
             return False, problem
         return True, f"the clock of {len(self._before)} processes is {self._seconds:+d} s off since then"
 
-    async def end(self, rig: Rig) -> None:
-        process = rig.cluster[self.node].process
+    async def end(self, process: ManagedProcess) -> None:
+        """The clock is right again."""
         while self._before and process.running:
             async with standing_still(process):
                 self._restore()
@@ -70,6 +67,22 @@ class ClockJump(NodeTrouble):
                 done = True
             if done:
                 del self._before[pid]
+
+
+class ClockJump(NodeTrouble):
+    """A node has a `ShiftedClock`."""
+
+    name = "clock-jump"
+
+    def __init__(self, node: str, seconds: int) -> None:
+        super().__init__(node)
+        self._clock = ShiftedClock(seconds)
+
+    async def begin(self, rig: Rig) -> tuple[bool, str]:
+        return await self._clock.begin(rig.cluster[self.node].process)
+
+    async def end(self, rig: Rig) -> None:
+        await self._clock.end(rig.cluster[self.node].process)
 
 
 class CpuStarved(NodeTrouble):

@@ -6,7 +6,7 @@ from typing import Final
 
 from plasmacloud.lab.iam.callers import Caller
 from plasmacloud.lab.iam.facts import Entry, State
-from plasmacloud.lab.iam.faults import COURSE
+from plasmacloud.lab.iam.faults import course_here
 from plasmacloud.lab.iam.rig import IamRig
 from plasmacloud.lab.watcher import WaitedTooLong
 from plasmacloud.verify.events import CaughtUp, ServiceResumed, TrialBegan, WindowClosed
@@ -32,7 +32,8 @@ async def drive(rig: IamRig) -> None:
 
 
 async def _trial(rig: IamRig, number: int) -> None:
-    fault = COURSE[(number - 1) % len(COURSE)]()
+    course = course_here()
+    fault = course[(number - 1) % len(course)]()
     leaver = await rig.add_machine(f"disabled-in-{number}")
     rig.callers.add(leaver, _OFTEN_S)
     await _is(rig, leaver, Entry.LET_IN)

@@ -7,6 +7,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Final
 
+from plasmacloud.lab.clocks.wall_clock import clocks_problem
+from plasmacloud.lab.faults.resources import ShiftedClock
 from plasmacloud.lab.iam.rig import IamRig
 from plasmacloud.lab.iam.site import SERVERS, SERVICE
 from plasmacloud.lab.network.base import Way, isolate
@@ -185,10 +187,10 @@ class KeysReplaced(IamFault):
         before = await rig.keys()
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=SERVERS)
-        status, printed = await rig.site.plasma("iam", "token", "replace-keys")
+        status, printed = await rig.site.plasma("token", "replace-keys")
         after = await rig.keys()
         landed = status == 0 and bool(after) and not before & after
-        evidence = f"plasma iam token replace-keys: {printed}; keys before: {_list(before)}; after: {_list(after)}"
+        evidence = f"plasma token replace-keys: {printed}; keys before: {_list(before)}; after: {_list(after)}"
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
         return at_ns
 
@@ -217,6 +219,35 @@ class KeysRotated(IamFault):
         return at_ns
 
 
+class ClockAhead(IamFault):
+    """The service's wall clock jumps by more than an access token lives."""
+
+    name = "clock-ahead"
+    away = "the right time, for one service: an hour ahead"
+    seconds = 3600
+
+    def __init__(self) -> None:
+        self._clock = ShiftedClock(self.seconds)
+
+    async def inject(self, rig: IamRig) -> int:
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(SERVICE,))
+        landed, evidence = await self._clock.begin(rig.site.programs[SERVICE])
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{SERVICE}: {evidence}")
+        return at_ns
+
+    async def undo(self, rig: IamRig) -> None:
+        await self._clock.end(rig.site.programs[SERVICE])
+
+
+class ClockBehind(ClockAhead):
+    """All tokens seem to come from the future."""
+
+    name = "clock-behind"
+    away = "the right time, for one service: an hour behind"
+    seconds = -3600
+
+
 def _list(keys: frozenset[str]) -> str:
     return ", ".join(sorted(keys))
 
@@ -231,5 +262,12 @@ COURSE: Final[tuple[type[IamFault], ...]] = (
     StoreLost,
     KeysReplaced,
     KeysRotated,
+    ClockAhead,
+    ClockBehind,
 )
 """The fault of each trial; then from the beginning."""
+
+
+def course_here() -> list[type[IamFault]]:
+    """Those of `COURSE` that this machine allows."""
+    return [fault for fault in COURSE if not (issubclass(fault, ClockAhead) and clocks_problem())]
