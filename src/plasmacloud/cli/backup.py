@@ -12,7 +12,7 @@ import click
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli import errors
-from plasmacloud.cli.lazy import examples
+from plasmacloud.cli.lazy import LazyGroup, examples
 from plasmacloud.cli.log_options import log_options
 from plasmacloud.cli.output import emit, table
 from plasmacloud.cli.settings import Duration, Settings, cluster_command
@@ -41,12 +41,13 @@ def _folder_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @click.group(
+    cls=LazyGroup,
     epilog=examples(
         "plasma backup run /mnt/nas/plasma               # one now, restored for a trial",
         "plasma backup serve --to /mnt/nas/plasma        # every six hours",
         "plasma backup list /mnt/nas/plasma",
         "plasma backup restore /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire",
-    )
+    ),
 )
 def backup() -> None:
     """Back up the store: VMs and their owners, machines, users and roles. Disks of VMs are not in it.

@@ -5,14 +5,14 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.lazy import examples
+from plasmacloud.cli.lazy import LazyGroup, examples
 from plasmacloud.cli.log_options import log_options
 from plasmacloud.cli.settings import Duration, Settings, cluster_command
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 
 
-@click.group()
+@click.group(cls=LazyGroup, epilog=examples("plasma console serve"))
 def console() -> None:
     """Serve the console for browsers. `plasma status` is the same for terminals."""
 
