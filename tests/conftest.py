@@ -50,6 +50,8 @@ def pytest_configure(config: pytest.Config) -> None:
     not take what another found."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in a shell's background; children would inherit it
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # as under nohup; a handler is not inherited
+        signal.signal(signal.SIGHUP, lambda *_: None)
     os.environ.setdefault(VARIABLE, "0")  # the sources are tested; what is compiled has tests of its own
     worker = os.environ.get("PYTEST_XDIST_WORKER")
     if worker and PORT_RANGE not in os.environ:

@@ -88,8 +88,8 @@ def test_deleting_and_compacting_is_all_it_takes(tmp_path: Path) -> None:
         client.compact(client.get("k").header.revision)
         wait_until("writes are taken again", lambda: is_taken(client))
         assert client.alarms() == ()
-        sizes = client.status(node.client)
-        assert sizes.db_size_in_use < 4 * _MIB < sizes.db_size, "the file keeps its size, for what comes next"
+        wait_until("the compaction is through", lambda: client.status(node.client).db_size_in_use < _MIB)
+        assert client.status(node.client).db_size > 4 * _MIB, "the file keeps its size, for what comes next"
         assert fill(client) > keys // 2
 
 

@@ -153,7 +153,7 @@ def test_failover_to_the_synchronous_standby_loses_nothing_and_epochs_go_up(tmp_
             numbers = await _numbers(standby, election)
             assert numbers == sorted(numbers)
             assert [number for _, number in numbers] == list(range(1, len(numbers) + 1))
-            for each in (a, b):
+            for each in sorted((a, b), key=lambda each: each.leads):  # else the other one begins another epoch
                 await each.end()
             await rewind_to(primary, standby)
             await primary.start()

@@ -71,9 +71,10 @@ def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
         assert images(tmp_path) == {"debian.raw": len(DISK)}
         known = (await pool.client.get(POOLS + "default")).first
         assert known is not None
-        assert decode_record(known.value, PoolRecord).images == ("ticker", "debian"), "a VM can be launched at once"
+        assert "debian" in decode_record(known.value, PoolRecord).images, "a VM can be launched at once"
         listed = json.loads((await plasma(pool, "list", "-o", "json")).stdout)
         assert [(row["name"], row["format"], row["file_bytes"]) for row in listed] == [
+            ("caller", "built in", 0),
             ("debian", "raw", len(DISK)),
             ("ticker", "built in", 0),
         ]
@@ -153,7 +154,7 @@ def test_all_servers_of_a_pool_get_the_image(store, tmp_path):
             assert images(tmp_path) == images(second.directory) == {"debian.raw": len(DISK)}
             (tmp_path / "pool" / "images" / "debian.raw").unlink()
             rows = [line.split() for line in (await plasma(pool, "list")).stdout.splitlines()]
-            assert rows[1][:6] == ["debian", "default", "raw", "5.0", "MiB", "not"]
+            assert ["debian", "default", "raw", "5.0", "MiB", "not"] in [row[:6] for row in rows]
             assert (await plasma(pool, "delete", "debian")).returncode == 0
             assert images(second.directory) == {}
         finally:
