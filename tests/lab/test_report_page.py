@@ -282,6 +282,17 @@ def test_a_run_is_compared_with_an_earlier_one(tmp_path: Path) -> None:
     assert kept.run.seed == 7
 
 
+@pytest.mark.parametrize(("trials_before", "longer_ms", "status"), [(10, 25, 1), (10, 5, 0), (3, 25, 0)])
+def test_a_slower_failover_fails_when_asked_to_and_proven(tmp_path: Path, trials_before, longer_ms, status) -> None:
+    evidence(tmp_path / "old", {ONE: good_record(trials=trials_before, target="chainfire")})
+    evidence(tmp_path / "new", {ONE: slower(longer_ms)})
+    again = ["report", str(tmp_path / "new"), "--baseline", str(tmp_path / "old")]
+    assert CliRunner().invoke(lab, again).exit_code == 0
+    strict = CliRunner().invoke(lab, [*again, "--fail-if-slower"])
+    assert (strict.exit_code, f"SLOWER    {ONE}" in strict.output) == (status, bool(status))
+    assert "needs --baseline" in CliRunner().invoke(lab, [*again[:2], "--fail-if-slower"]).output
+
+
 def test_too_few_values_are_said_to_be_too_few(tmp_path: Path) -> None:
     evidence(tmp_path / "old", {ONE: good_record(target="chainfire")})
     report = evidence(tmp_path / "new", {ONE: good_record(target="chainfire")})

@@ -137,6 +137,7 @@ def lab() -> None:
     metavar="DIRECTORY",
     help="Evidence of an earlier run to compare with.",
 )
+@click.option("--fail-if-slower", is_flag=True, help="Exit with 1 if outages are provably longer than in --baseline.")
 @click.option("--live", is_flag=True, help="Serve the report on this machine while it grows.")
 @click.pass_context
 def run(
@@ -156,6 +157,7 @@ def run(
     op_timeout: str,
     thresholds: tuple[str, ...],
     baseline: Path | None,
+    fail_if_slower: bool,
     port_base: int | None,
     postgres: Path | None,
     network: str | None,
@@ -201,6 +203,7 @@ def run(
     )
     plans, remarks = make_plans(request)
     earlier = read_baseline(baseline) if baseline is not None else None
+    _check_baseline(earlier, needed=fail_if_slower)
     ready_s = dict(require_service(name, plans) for name in dict.fromkeys(targets) if name.endswith(".toml"))
     for plan in list(plans):
         problem = too_slow(plan.scenario, ready_s.get(plan.target, 0.0))
@@ -219,7 +222,7 @@ def run(
         from plasmacloud.lab.report.live_page import start_live_page
 
         click.echo(f"live      {start_live_page(root)}")
-    run_and_exit(ctx, plans, root, request.seed, earlier)
+    run_and_exit(ctx, plans, root, request.seed, earlier, fail_if_slower=fail_if_slower)
 
 
 def evidence_directory(named: Path | None) -> Path:
@@ -232,7 +235,13 @@ def evidence_directory(named: Path | None) -> Path:
 
 
 def run_and_exit(
-    ctx: click.Context, plans: "Sequence[ScenarioPlan]", root: Path, seed: int, earlier: "Baseline | None" = None
+    ctx: click.Context,
+    plans: "Sequence[ScenarioPlan]",
+    root: Path,
+    seed: int,
+    earlier: "Baseline | None" = None,
+    *,
+    fail_if_slower: bool = False,
 ) -> NoReturn:
     """Run the plans, show what came out, and end with the status that says it. ``earlier``: to compare with."""
     from rich.text import Text
@@ -248,12 +257,11 @@ def run_and_exit(
     outcome = run_plans(plans, root, seed, display_for(console))
     report = outcome.report
     console.print(render_summary(report.verdict, report.interrupted, report.not_run, report.results))
-    if earlier is not None:
-        _print_comparison(console, report, earlier)
+    slower = earlier is not None and _print_comparison(console, report, earlier)
     console.print(Text(f"page      {root}/report.html", style="bold"), soft_wrap=True)
     console.print(Text(f"evidence  {root}/   check again: plasma lab report {root}", style="bold"), soft_wrap=True)
     console.print(f"manifest  sha256 {outcome.manifest_sha256}", style="dim", soft_wrap=True)
-    ctx.exit(_exit_code(report))
+    ctx.exit(_exit_code(report, too_slow=slower and fail_if_slower))
 
 
 @lab.command(name="list", epilog=examples("plasma lab list", "plasma lab list -o json | jq -r '.scenarios[].name'"))
@@ -326,10 +334,18 @@ def _listed(every: "Sequence[Scenario | Suite]") -> dict[str, Any]:
     metavar="DIRECTORY",
     help="Evidence of an earlier run to compare with.",
 )
+@click.option("--fail-if-slower", is_flag=True, help="Exit with 1 if outages are provably longer than in --baseline.")
 @click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the page there.")
 @click.option("--svg", type=click.Path(dir_okay=False, path_type=Path), help="Write a figure of all outages there.")
 @click.pass_context
-def report(ctx: click.Context, directory: Path, baseline: Path | None, html: Path | None, svg: Path | None) -> None:
+def report(
+    ctx: click.Context,
+    directory: Path,
+    baseline: Path | None,
+    fail_if_slower: bool,
+    html: Path | None,
+    svg: Path | None,
+) -> None:
     """Judge the evidence in DIRECTORY again, from its files alone.
 
     Verifies the manifest, computes every check anew, and says what differs from the report that is there.
@@ -345,13 +361,13 @@ def report(ctx: click.Context, directory: Path, baseline: Path | None, html: Pat
     for path in (html, svg):
         _check_outside(path, directory)
     earlier = read_baseline(baseline) if baseline is not None else kept_baseline(directory)
+    _check_baseline(earlier, needed=fail_if_slower)
     again = recheck(directory)
     found = again.report
     console = lab_console()
     console.print(*environment(found.run), sep="\n", soft_wrap=True)
     console.print(render_summary(found.verdict, found.interrupted, found.not_run, found.results))
-    if earlier is not None:
-        _print_comparison(console, found, earlier)
+    slower = earlier is not None and _print_comparison(console, found, earlier)
     if html is not None:
         write_page(html, report_page(directory, found, earlier))
     if svg is not None:
@@ -368,15 +384,26 @@ def report(ctx: click.Context, directory: Path, baseline: Path | None, html: Pat
     if not again.intact:
         ctx.exit(ExitCode.FAILED)
     console.print("the evidence is intact, and judging it again gives the same report", style="green")
-    ctx.exit(_exit_code(found))
+    ctx.exit(_exit_code(found, too_slow=slower and fail_if_slower))
 
 
-def _print_comparison(console: "Console", report: "Report", earlier: "Baseline") -> None:
-    from plasmacloud.lab.report.comparison import compare
+def _print_comparison(console: "Console", report: "Report", earlier: "Baseline") -> bool:
+    """Returns whether a failover has become slower."""
+    from plasmacloud.lab.report.comparison import compare, slower_failovers
     from plasmacloud.lab.report.tables import render_comparison
 
     comparison = compare(earlier.results, report.results, earlier.run, report.run)
     console.print(render_comparison(comparison, earlier.described), soft_wrap=True)
+    slower = slower_failovers(comparison, report.results)
+    if slower:
+        said = f"SLOWER    {', '.join(slower)}: with --fail-if-slower the exit status is 1"
+        console.print(said, style="bold red", markup=False, soft_wrap=True)
+    return bool(slower)
+
+
+def _check_baseline(earlier: "Baseline | None", *, needed: bool) -> None:
+    if needed and earlier is None:
+        raise click.UsageError("--fail-if-slower needs --baseline, the evidence of an earlier run")
 
 
 def _check_outside(path: Path | None, directory: Path) -> None:
@@ -384,12 +411,12 @@ def _check_outside(path: Path | None, directory: Path) -> None:
         raise ConfigError(f"{path} is inside of {directory}", hint="evidence is not added to: name a file elsewhere")
 
 
-def _exit_code(report: "Report") -> int:
+def _exit_code(report: "Report", *, too_slow: bool) -> int:
     from plasmacloud.verify.checks import Verdict
 
     if report.interrupted or report.not_run:
         return ExitCode.INTERRUPTED
-    return ExitCode.OK if report.verdict is Verdict.PASS else ExitCode.FAILED
+    return ExitCode.OK if report.verdict is Verdict.PASS and not too_slow else ExitCode.FAILED
 
 
 def _given(ctx: click.Context, name: str) -> bool:

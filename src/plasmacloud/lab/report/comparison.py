@@ -21,6 +21,8 @@ from plasmacloud.verify.statistics import Summary, summarize
 LEAST_VALUES = 8
 LEVEL = 0.01
 LEAST_CHANGE = 0.10
+OUTAGES = ("rto_", "gap_", "resume_")
+"""How the names of those distributions begin that are times without service."""
 
 
 class Change(Enum):
@@ -63,6 +65,13 @@ class Comparison(msgspec.Struct, frozen=True):
     circumstances: list[tuple[str, str, str]]
     only_before: list[str] = []
     only_after: list[str] = []
+
+
+def slower_failovers(comparison: Comparison, results: Sequence[Judgement]) -> list[str]:
+    """The scenarios whose outages have become longer; not those that are run for comparison only."""
+    counting = {f"{result.target}/{result.scenario}" for result in results if not result.reference}
+    slower = (each for each in comparison.times if each.change is Change.SLOWER and each.metric.startswith(OUTAGES))
+    return [*dict.fromkeys(each.name for each in slower if each.name in counting)]
 
 
 def compare(
