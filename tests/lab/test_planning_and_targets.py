@@ -63,6 +63,7 @@ def test_all_scenarios_by_default_with_twenty_trials_of_a_failover(monkeypatch: 
         "delay",
         "loss",
         "rate",
+        "wan",
         "disk-full",
         "slow-disk",
         "fsync-error",
@@ -182,6 +183,11 @@ def test_lost_hosts_come_first_and_say_what_is_missing_when_they_were_asked_for(
         "vm-store-lost": 3,
         "vm-control-plane-restart": 5,
         "vm-replica-failover": 5,
+        "vm-host-isolated": 5,
+        "vm-storage-cut-off": 3,
+        "vm-keeper-kill": 5,
+        "vm-keeper-freeze": 5,
+        "service-restart": 6,
     }
     monkeypatch.setattr(vms, "find_qemu", lambda: ("", "no QEMU (install it)"))
     with pytest.raises(ConfigError, match=r"vm-host-death cannot run here: no QEMU \(install it\)"):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.lab import examples
+from plasmacloud.lab.network.namespaces import namespaces_problem
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(150)]
 
@@ -15,7 +16,7 @@ LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 EXAMPLES = Path(examples.__path__[0])
 
 
-def run_lab(target: Path, out: Path, *scenarios: str, more: tuple[str, ...] = ()) -> dict[str, dict]:
+def run_lab(target: Path | str, out: Path, *scenarios: str, more: tuple[str, ...] = ()) -> dict[str, dict]:
     """The results by scenario, of one trial each. How long it takes is the machine's business here."""
     limits = [word for name in scenarios for word in ("--threshold", f"{name}.rto_max_ms=25000")]
     command = [*LAB, "run", *scenarios, "--target", str(target), "--trials", "1", "--rate", "40", *limits, *more]
@@ -62,3 +63,11 @@ def test_sqlite_keeps_what_it_has_acknowledged_on_a_disk_that_fails(tmp_path: Pa
 def test_a_service_that_acknowledges_before_it_syncs_loses_it_with_the_power(tmp_path: Path) -> None:
     found = run_lab(EXAMPLES / "broken.toml", tmp_path / "out", "torn-write")["torn-write"]
     assert (found["verdict"], found["lost"] > 0) == ("FAIL", True)
+
+
+def test_sites_far_apart_go_on_without_one_of_them(tmp_path: Path) -> None:
+    if problem := namespaces_problem():
+        pytest.skip(problem)
+    found = run_lab("chainfire", tmp_path / "out", "wan")["wan"]
+    assert (found["verdict"], found["lost"]) == ("PASS", 0)
+    assert "between the sites (50 +- 5 ms late, 1% lost)" in (tmp_path / "out/chainfire/wan/events.jsonl").read_text()

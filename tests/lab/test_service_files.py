@@ -148,6 +148,7 @@ def test_a_run_takes_what_the_file_makes_possible_and_says_what_the_rest_needs(t
         "delay",
         "loss",
         "rate",
+        "wan",
         "disk-full",
         "slow-disk",
         "fsync-error",
@@ -334,13 +335,17 @@ def test_init_asks_on_a_terminal(tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     command = [sys.executable, "-m", "plasmacloud", "lab", "init", "mine.toml"]
     with subprocess.Popen(command, cwd=tmp_path, stdin=theirs, stdout=theirs, stderr=theirs) as asking:
-        os.write(ours, b"./shop --listen {port}\n3\nredis\n")
-        assert asking.wait(60) == 0
+        os.write(ours, b"./shop --listen {port}\n3\nredis\n\nGET /primary\n")
+        try:
+            assert asking.wait(60) == 0
+        finally:
+            asking.kill()
     os.close(theirs)
     os.close(ours)
     text = (tmp_path / "mine.toml").read_text()
     assert 'start = "./shop --listen {port}"' in text
     assert "nodes = 3" in text
+    assert '\n[leader]\nhttp = "GET /primary"' in text
     assert 'redis = "GET {key}"' in text
 
 

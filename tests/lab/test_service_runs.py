@@ -14,6 +14,7 @@ from xml.etree import ElementTree
 import pytest
 
 from plasmacloud.lab import examples
+from plasmacloud.lab.patroni.suite import PatroniSuite
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -122,6 +123,29 @@ def test_nats_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
     result = results(out)["leader-kill"]
     assert (result["verdict"], result["lost"]) == ("PASS", 0)
+
+
+@pytest.mark.skipif(not (shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")), reason="no haproxy here")
+def test_a_service_behind_proxies_fails_over_and_loses_nothing(tmp_path: Path) -> None:
+    out, file = tmp_path / "evidence", tmp_path / "target.toml"
+    subprocess.run([*LAB, "init", str(file), "--example", "proxied"], check=True, timeout=60)
+    ran = run_lab(file, out, "leader-kill", "--trials", "1", "--rate", "30")
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert results(out)["leader-kill"]["acknowledged"] > 0
+    assert left_over(str(tmp_path)) == []
+
+
+@pytest.mark.timeout(400)
+def test_postgresql_under_patroni_is_written_to_in_sql_and_loses_nothing(tmp_path: Path) -> None:
+    if problem := PatroniSuite().missing():
+        pytest.skip(problem)
+    out = tmp_path / "evidence"
+    command = [*LAB, "run", "leader-kill", "--trials", "1", "--target", str(EXAMPLES / "patroni.toml")]
+    command += ["--threshold", "leader-kill.rto_max_ms=90000", "--out", str(out)]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=380)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert results(out)["leader-kill"]["acknowledged"] > 0
+    assert left_over(str(tmp_path)) == []
 
 
 CLIENT = """

@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.lab.suites import SUITES
-from plasmacloud.lab.vms.infrastructure_suites import VmControlPlaneRestart, VmReplicaFailover
+from plasmacloud.lab.vms.infrastructure_suites import ServiceRestart, VmControlPlaneRestart, VmReplicaFailover
 from plasmacloud.lab.vms.moving_suites import VmDrain, VmMigrationFaults
-from plasmacloud.lab.vms.suite import VmHostDeath, VmSecondCopy, VmStoreLost
+from plasmacloud.lab.vms.suite import VmHostDeath, VmKeeperFreeze, VmSecondCopy, VmStoreLost
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 # The limits are for machines of one's own; here others are at work.
-PATIENT = ["rto_max_ms", "rto_p50_ms", "back_max_ms", "gap_max_ms", "gap_p50_ms"]
+PATIENT = ["rto_max_ms", "rto_p50_ms", "back_max_ms", "gap_max_ms", "gap_p50_ms", "old_copy_max_ms"]
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -65,7 +65,10 @@ def test_a_vm_ticks_elsewhere_when_its_host_dies(tmp_path: Path) -> None:
     assert "judging it again gives the same report" in again.stdout, again.stdout
 
 
-@pytest.mark.parametrize("suite", [VmDrain, VmMigrationFaults, VmStoreLost, VmControlPlaneRestart, VmReplicaFailover])
+@pytest.mark.parametrize(
+    "suite",
+    [VmDrain, VmMigrationFaults, VmStoreLost, VmControlPlaneRestart, VmReplicaFailover, VmKeeperFreeze, ServiceRestart],
+)
 def test_what_an_operator_does_and_what_happens_to_the_store(suite: type[VmHostDeath], tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     ran = run(suite.name, out)

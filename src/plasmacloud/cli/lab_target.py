@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from plasmacloud.lab.plan import ScenarioPlan
     from plasmacloud.lab.service.target import ServiceTarget
 
-_WAYS = ("http", "command", "redis", "python")
-_EXAMPLES = ("sqlite", "redis", "nats", "replicated", "broken")
+_WAYS = ("http", "command", "sql", "redis", "python")
+_EXAMPLES = ("sqlite", "redis", "nats", "patroni", "replicated", "proxied", "broken")
 _START = "./my-service --port {port} --data {dir}"
 
 
 @click.command(
     epilog=examples(
-        "plasma lab init                                   # asks three questions",
+        "plasma lab init                                   # asks five questions",
         "plasma lab init --start './shop --port {port} --data {dir}' --nodes 3 --way http",
         "plasma lab init --example replicated              # three nodes in Python, complete",
     )
@@ -35,8 +35,18 @@ _START = "./my-service --port {port} --data {dir}"
 @click.option("--start", metavar="COMMAND", help=f"How a node is started. [default: {_START}]")
 @click.option("--nodes", type=click.IntRange(1, 9), help="How many there are. [default: 1]")
 @click.option("--way", type=click.Choice(_WAYS), help="How clients write and read. [default: http]")
+@click.option("--ready", metavar="REQUEST", help="What succeeds once a node serves: 'GET /health', or a command.")
+@click.option("--leader", metavar="REQUEST", help="What succeeds on the leader only: 'GET /primary', or a command.")
 @click.option("--example", type=click.Choice(_EXAMPLES), help="Copy one that works, with its service.")
-def init(file: Path, start: str | None, nodes: int | None, way: str | None, example: str | None) -> None:
+def init(
+    file: Path,
+    start: str | None,
+    nodes: int | None,
+    way: str | None,
+    ready: str | None,
+    leader: str | None,
+    example: str | None,
+) -> None:
     """Write FILE, which tells the lab about your service, with an explanation of every line.
 
     What no flag says is asked for on a terminal, and taken as the default elsewhere.
@@ -54,13 +64,21 @@ def init(file: Path, start: str | None, nodes: int | None, way: str | None, exam
         if way is None:
             kind = click.Choice(_WAYS)
             way = click.prompt("How do clients write and read?", default=_WAYS[0], type=kind) if asked else _WAYS[0]
+        if ready is None and asked:
+            ready = _optional("What succeeds once a node serves? (GET /health, a command, or nothing)")
+        if leader is None and asked and nodes > 1:
+            leader = _optional("What succeeds on the leader only? (GET /primary, a command, or nothing)")
         client = file.with_name("client.py")
         name = re.sub(r"[^a-z0-9]+", "-", file.absolute().parent.name.lower()).strip("-")[:40] or "service"
         _refuse_existing(file, *([client] if way == "python" else []))
-        write_page(file, render(Answers(name, start, nodes, way), str(file), client.name))
+        write_page(file, render(Answers(name, start, nodes, way, ready or "", leader or ""), str(file), client.name))
         if way == "python":
             write_page(client, CLIENT)
     click.echo(f"{file} is written. Read it through, then: plasma lab check {file}")
+
+
+def _optional(question: str) -> str:
+    return str(click.prompt(question, default="", show_default=False)).strip()
 
 
 def _refuse_existing(*files: Path) -> None:

@@ -35,6 +35,7 @@ COSTS: Final[Mapping[str, Cost]] = {
     "loss": Cost(4, 5),
     "delay": Cost(4, 5),
     "rate": Cost(4, 5),
+    "wan": Cost(6, 8),
     "torn-write": Cost(4, 5),
     "fsync-error": Cost(4, 5),
     "disk-full": Cost(4, 5),

@@ -162,7 +162,7 @@ def _plan(request: RunRequest, target: Target, scenario: Scenario) -> ScenarioPl
         minutes = request.minutes or minutes_for(trials)
         rate_per_s = min(rate_per_s, rate_for(minutes))
         trials = rounds_for(request.minutes, rate_per_s) if request.minutes else trials
-    op_timeout_ms = request.op_timeout_ms or target.op_timeout_ms
+    op_timeout_ms = request.op_timeout_ms or max(target.op_timeout_ms, scenario.op_timeout_min_ms)
     clients = _clients(request.clients if rate_per_s == wished_per_s else None, rate_per_s, op_timeout_ms)
     prefix = f"{scenario.name}."
     changed = {

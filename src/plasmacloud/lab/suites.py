@@ -12,13 +12,21 @@ from plasmacloud.lab.iam.suite import IamAskingService, IamFailover
 from plasmacloud.lab.patroni.suite import PatroniEtcdSuite, PatroniSuite
 from plasmacloud.lab.report.facts import difference
 from plasmacloud.lab.suite import Suite
-from plasmacloud.lab.vms.infrastructure_suites import VmControlPlaneRestart, VmReplicaFailover
+from plasmacloud.lab.vms.infrastructure_suites import (
+    ServiceRestart,
+    VmControlPlaneRestart,
+    VmReplicaFailover,
+    VmStorageCutOff,
+)
 from plasmacloud.lab.vms.moving_suites import VmDrain, VmLiveMigration, VmMigrationFaults
 from plasmacloud.lab.vms.suite import (
     VmAgentKill,
     VmHostCutOff,
     VmHostDeath,
     VmHostFreeze,
+    VmHostIsolated,
+    VmKeeperFreeze,
+    VmKeeperKill,
     VmQemuKill,
     VmSecondCopy,
     VmStoreLost,
@@ -31,14 +39,19 @@ _ALL: tuple[Suite, ...] = (
     VmHostDeath(),
     VmHostFreeze(),
     VmHostCutOff(),
+    VmHostIsolated(),
+    VmStorageCutOff(),
     VmQemuKill(),
     VmAgentKill(),
+    VmKeeperKill(),
+    VmKeeperFreeze(),
     VmLiveMigration(),
     VmDrain(),
     VmMigrationFaults(),
     VmStoreLost(),
     VmControlPlaneRestart(),
     VmReplicaFailover(),
+    ServiceRestart(),
     VmSecondCopy(),
     IamFailover(),
     IamAskingService(),

@@ -74,14 +74,20 @@ class CutWays(Fault):
         await network.cut(self._ways)
         deadline = time.monotonic() + self._lasts_s
         while True:
-            found = {way: each for way, each in (await network.stopped()).items() if way in self._ways}
-            landed = any(each.packets for each in found.values())
+            landed, said = await self.proof(rig)
             if landed or time.monotonic() > deadline:
                 break
             await asyncio.sleep(_LOOK_S)
-        said = "; ".join(f"{way}: {each.packets} {network.unit} stopped" for way, each in sorted(found.items()))
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{network.kind}: {said}")
         return at_ns
+
+    async def proof(self, rig: Rig) -> tuple[bool, str]:
+        """Whether it has landed by now, and the counters that say so."""
+        network = rig.cluster.network
+        assert network is not None
+        found = {way: each for way, each in (await network.stopped()).items() if way in self._ways}
+        said = "; ".join(f"{way}: {each.packets} {network.unit} stopped" for way, each in sorted(found.items()))
+        return any(each.packets for each in found.values()), said
 
     async def undo(self, rig: Rig) -> None:
         if rig.cluster.network is not None and self._ways in self._present:

@@ -56,7 +56,7 @@ class Component(NamedTuple):
 COMPONENTS: Final = (
     Component(
         "Virtual machines",
-        ("vm-",),
+        ("vm-", "service-restart"),
         "**Not survived**: a VM whose disk has one copy only stands still until the server of that disk is back "
         "(`plasma vm show` says so beforehand). Two machines lost at once: VMs run elsewhere as far as there is room, "
         "and wait where not.\n\n"

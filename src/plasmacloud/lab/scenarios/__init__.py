@@ -26,6 +26,7 @@ from plasmacloud.lab.scenarios.rolling_restart import RollingRestart
 from plasmacloud.lab.scenarios.rolling_upgrade import RollingUpgrade
 from plasmacloud.lab.scenarios.soak import Soak
 from plasmacloud.lab.scenarios.storm import Storm
+from plasmacloud.lab.scenarios.wan import Wan
 from plasmacloud.lab.scenarios.watch_recovery import WatchRecovery
 
 _ALL: tuple[Scenario, ...] = (
@@ -44,6 +45,7 @@ _ALL: tuple[Scenario, ...] = (
     Delay(),
     Loss(),
     Rate(),
+    Wan(),
     DiskFullScenario(),
     SlowDiskScenario(),
     SyncError(),

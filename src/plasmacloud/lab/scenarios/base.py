@@ -16,7 +16,7 @@ class Scenario(ABC):
     that is possible; ``only_cuts``: it is about nothing else. ``syncs``: syncs of its nodes fail;
     ``small_disks``: they have no space left; ``clocks``: their clocks are wrong. ``any_node``: for targets whose leader
     nobody can name, and for others when it is asked for. ``when_asked``: only run by its name. ``rate_max_per_s``: more
-    writes would only get in the way of what it is about."""
+    writes would only get in the way of what it is about. ``op_timeout_min_ms``: a write may well take so long."""
 
     name: str
     must_hold: str
@@ -33,6 +33,7 @@ class Scenario(ABC):
     any_node: ClassVar[bool] = False
     when_asked: ClassVar[bool] = False
     rate_max_per_s: ClassVar[int] = 20_000
+    op_timeout_min_ms: ClassVar[int] = 0
 
     @abstractmethod
     async def drive(self, rig: Rig) -> None:

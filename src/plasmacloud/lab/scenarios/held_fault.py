@@ -40,9 +40,13 @@ class HeldFaultScenario(Scenario):
         """The fault of one trial."""
         raise NotImplementedError
 
-    async def drive(self, rig: Rig) -> None:
+    async def prepare(self, rig: Rig) -> None:
+        """Before the nodes start."""
         if rig.cluster.network is not None:
             await rig.cluster.network.start()
+
+    async def drive(self, rig: Rig) -> None:
+        await self.prepare(rig)
         await start_under_load(rig)
         for number in range(1, rig.plan.trials + 1):
             leadership = await rig.begin_trial(number)

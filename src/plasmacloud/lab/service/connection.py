@@ -11,9 +11,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from plasmacloud.lab.service.definition import Definition, Request
+from plasmacloud.lab.service.placeholders import fill
 from plasmacloud.lab.service.python_class import PythonClient
 from plasmacloud.lab.service.replies import Reply, check_written, says_yes, value_in
-from plasmacloud.lab.service.transports import CommandTransport, HttpTransport, RedisTransport, Transport
+from plasmacloud.lab.service.sql_link import SqlLink
+from plasmacloud.lab.service.transports import CommandTransport, HttpTransport, RedisTransport, SqlTransport, Transport
 from plasmacloud.lab.targets.base import NodeSpec
 from plasmacloud.lab.wire import AttemptFailed, Known
 from plasmacloud.rpc.proto import rpc_pb2
@@ -92,7 +94,7 @@ class ServiceConnection:
     async def status(self, *, timeout: float) -> rpc_pb2.StatusResponse:
         """Answers when the node is ready. It names itself as the leader, or nobody."""
         ready, leader = self._definition.ready, self._definition.leader
-        if ready.http or ready.command or ready.redis:
+        if ready.ways:
             reply = await self._ask("ready", timeout)
             if not says_yes(ready, reply):
                 raise AttemptFailed(f"not ready: {reply}", Known.NOT_EXECUTED, answered=True)
@@ -157,6 +159,9 @@ class ServiceConnection:
             return HttpTransport(request, self._node)
         if request.redis:
             return RedisTransport(request, self._node)
+        if request.sql:
+            link = SqlLink(fill(self._definition.database, self._values), self._definition.setup)
+            return SqlTransport(request, self._node, link)
         return CommandTransport(request, self._node, self._context.started.add)
 
     async def _accepts(self, timeout: float) -> None:

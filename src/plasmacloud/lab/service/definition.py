@@ -19,7 +19,7 @@ MEMBER: Final = "{host}:{peer_port}"
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node is asked, in exactly one of three ways: ``http`` (method and path), ``command`` or ``redis``.
+    """What one node is asked, in exactly one way: ``http`` (method and path), ``command``, ``sql`` or ``redis``.
 
     ``ok``: the statuses that mean yes (HTTP: 200 to 299; a command: 0). ``match``: a regular expression that the answer
     must contain, too.
@@ -31,8 +31,14 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     command: CommandLine = ""
     shell: bool = False
     redis: CommandLine = ""
+    sql: str = ""
     ok: tuple[Status, ...] = ()
     match: str = ""
+
+    @property
+    def ways(self) -> list[str]:
+        """Those that are given."""
+        return [way for way in ("http", "command", "redis", "sql") if getattr(self, way)]
 
 
 class Write(Request, frozen=True, kw_only=True):
@@ -104,6 +110,10 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True):
     quorum: bool = False
     python: str = ""
     """A class that writes and reads, in place of the sections: ``client.py:Client``."""
+    database: str = ""
+    """Where ``sql`` goes: ``postgres://USER@{host}:{port}/NAME``."""
+    setup: str = ""
+    """The statement that makes a table which ``sql`` misses."""
     ready: Ready = Ready()
     write: Write | None = None
     read: Read | None = None

@@ -62,6 +62,7 @@ NEEDS: Final[Mapping[str, tuple[Need, ...]]] = {
     "delay": (_NODES, _ADDRESSES),
     "loss": (_NODES, _ADDRESSES),
     "rate": (_NODES, _ADDRESSES),
+    "wan": (_MAJORITY, _ADDRESSES, _QUORUM),
     "disk-full": (),
     "slow-disk": (),
     "fsync-error": (),

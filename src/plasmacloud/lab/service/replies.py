@@ -12,9 +12,9 @@ _SHOWN = 200
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """An answer: an HTTP status, the exit status of a command, or 0 and 1 for an answer and an error of Redis.
+    """An answer: an HTTP status, the exit status of a command, or 0 and 1 for an answer and an error of a database.
 
-    ``text`` is None where Redis says nil. ``refused``: by the protocol's own promise nothing was executed.
+    ``text`` is None for nil, or no row. ``refused``: by the protocol's own promise nothing was executed.
     """
 
     status: int

@@ -40,7 +40,8 @@ SECTIONS: Final[Mapping[str, type[msgspec.Struct]]] = {
     "load": Load,
     "thresholds": Thresholds,
 }
-_WAYS: Final = ("http", "command", "redis")
+_DATABASE: Final = re.compile(r"postgres(ql)?://([^/@]+@)?(\{host\}|127\.0\.0\.1|localhost):\{(peer_)?port\}(/\S*)?")
+_A_DATABASE: Final = "postgres://USER@{host}:{port}/NAME"
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 _PORT: Final = r":(\d{1,5}|\{(peer_)?port(:[\w-]+)?\})"
 _HTTP: Final = re.compile(rf"[A-Z]+ +({_PORT})?/\S*")
@@ -153,6 +154,8 @@ def _meaning(said: Definition, text: str, here: Path) -> Iterator[Mistake]:
     if not _NAME.fullmatch(said.name):
         yield mistake("", "name", f"{said.name!r} is not made of small letters, digits and hyphens")
     yield from _check_command_line(said, here, mistake)
+    if said.database and not _DATABASE.fullmatch(said.database):
+        yield mistake("", "database", f"this is not the database of a node, such as {_A_DATABASE}")
     if said.port and said.port + said.nodes > 65_535:
         yield mistake("", "port", "there are no ports for all nodes behind it")
     for section in ("write", "read"):
@@ -201,14 +204,18 @@ def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterato
 
 
 def _check_request(section: str, request: Request, said: Definition, mistake: Named) -> Iterator[Mistake]:
-    given = [way for way in _WAYS if getattr(request, way)]
+    given = request.ways
     if len(given) > 1:
         yield mistake(section, given[1], f"there is {given[0]} already: a node is asked in one way")
     by_class = bool(said.python) and section in ("write", "read")
     if by_class and given:
         yield mistake(section, given[0], "the class that python names does this already")
     if not given and not by_class and section != "ready":
-        yield Mistake(0, f"[{section}] does not say how: http, command or redis")
+        yield Mistake(0, f"[{section}] does not say how: http, command, sql or redis")
+    if request.sql and not said.database:
+        yield mistake(section, "sql", f'say where it goes, above all sections: database = "{_A_DATABASE}"')
+    if request.sql and section == "leader" and not request.match:
+        yield mistake(section, "sql", 'every node answers: say which answer means yes, such as match = "true"')
     if request.http and not _HTTP.fullmatch(request.http):
         yield mistake(section, "http", f"{request.http!r} is not a method and a path, such as GET /items/{{key}}")
     try:
@@ -225,7 +232,7 @@ def _check_request(section: str, request: Request, said: Definition, mistake: Na
             yield mistake(section, way, f"{str(error).lower()}")
     if not all(_REDIS.match(line) for line in _texts(request.redis)):
         yield mistake(section, "redis", "a port is written as :{peer_port}, with a command behind it")
-    for way in ("http", "redis"):
+    for way in ("http", "redis", "sql"):
         for name in named(" ".join(_texts(getattr(request, way)))):
             if name not in (*OF_A_NODE, "key", "value"):
                 yield mistake(
@@ -239,7 +246,8 @@ def _check_request(section: str, request: Request, said: Definition, mistake: Na
 
 def _all_texts(request: Request) -> list[str]:
     """All in which there may be placeholders."""
-    return [request.http, request.body, *request.headers.values(), *_texts(request.command), *_texts(request.redis)]
+    lines = [*_texts(request.command), *_texts(request.redis), request.sql]
+    return [request.http, request.body, *request.headers.values(), *lines]
 
 
 def _texts(line: str | list[str]) -> list[str]:

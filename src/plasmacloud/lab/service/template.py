@@ -1,10 +1,13 @@
 """The file that `plasma lab init` writes: complete, and explained line by line. Pure."""
 
 import json
+import re
 from collections.abc import Mapping
 from typing import Final
 
 import msgspec
+
+from plasmacloud.lab.service.placeholders import fill
 
 WAYS: Final[Mapping[str, str]] = {
     "http": """\
@@ -30,6 +33,17 @@ repeatable = true               # the same write may be sent twice: makes rollin
 [read]
 command = "my-client --port {port} get {key}"           # its output is the value
 absent = [1]                    # exit statuses that mean that there is no such key
+""",
+    "sql": """\
+database = "postgres://postgres@{host}:{port}/postgres"        # a password: PGPASSWORD in your environment
+setup = "CREATE TABLE lab (key text PRIMARY KEY, value text)"  # run when the table is missing
+
+[write]
+sql = "INSERT INTO lab VALUES ('{key}', '{value}') ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+repeatable = true               # the same write may be sent twice: makes rolling-restart possible
+
+[read]
+sql = "SELECT value FROM lab WHERE key = '{key}'"              # no row: there is no such key
 """,
     "redis": """\
 [write]
@@ -75,12 +89,12 @@ _REST: Final = """
 # [local]                       # what a node has itself, where clients read from the leader only
 # http = "GET /local/{key}"
 
-[ready]                         # without http, command or redis: when the port accepts connections
-# http = "GET /health"
+[ready]                         # without http, command, sql or redis: when the port accepts connections
+{ready}
 within = "30s"
 
-# [leader]                      # whether the node that is asked leads; makes leader-kill and follower-kill possible
-# http = "GET /status"
+# Whether the node that is asked leads; makes leader-kill and follower-kill possible.
+{leader}
 # match = '"role": "leader"'
 # timeout = "1s"                # after so long a silent leader is replaced: makes pause possible
 # hands_over = true             # a leader that is told to stop sees to its successor first: leader-term
@@ -121,16 +135,26 @@ class Client:
 
 
 class Answers(msgspec.Struct, frozen=True):
-    """What the user said."""
+    """What the user said. ``ready``, ``leader``: an HTTP request or a command line that says yes then; may be empty."""
 
     name: str
     start: str
     nodes: int
     way: str
+    ready: str = ""
+    leader: str = ""
 
 
 def render(said: Answers, file: str, client: str) -> str:
     """The text of the target's file. ``client``: the name of the Python file beside it."""
     how = WAYS[said.way].replace("{client}", client)
     common = _COMMON.format(file=file, name=json.dumps(said.name), start=json.dumps(said.start), nodes=said.nodes)
-    return f"{common}{how if said.way == 'python' else chr(10) + how}{_REST}"
+    ready = _request(said.ready) if said.ready else '# http = "GET /health"'
+    leader = f"[leader]\n{_request(said.leader)}" if said.leader else '# [leader]\n# http = "GET /status"'
+    gap = "\n" if how.startswith("[") else ""
+    return common + gap + how + fill(_REST, {"ready": ready, "leader": leader})
+
+
+def _request(answer: str) -> str:
+    way = "http" if re.match(r"[A-Z]+ +[/:]", answer) else "command"
+    return f"{way} = {json.dumps(answer, ensure_ascii=False)}"

@@ -1,4 +1,4 @@
-"""Ways to ask a node: an HTTP request, a command line, or commands of Redis. One question, sent once."""
+"""Ways to ask a node: an HTTP request, a command line, SQL, or commands of Redis. One question, sent once."""
 
 import asyncio
 import contextlib
@@ -13,6 +13,7 @@ from plasmacloud.lab.service.definition import Request, words
 from plasmacloud.lab.service.placeholders import fill, fill_all, quoted
 from plasmacloud.lab.service.redis_link import RedisLink
 from plasmacloud.lab.service.replies import Reply
+from plasmacloud.lab.service.sql_link import SqlLink
 from plasmacloud.lab.targets.base import NodeSpec
 from plasmacloud.lab.wire import AttemptFailed, Known
 
@@ -124,3 +125,17 @@ class RedisTransport(Transport):
     async def close(self) -> None:
         if self._link is not None:
             self._link.drop()
+
+
+class SqlTransport(Transport):
+    """One statement, which commits by itself."""
+
+    def __init__(self, request: Request, node: NodeSpec, link: SqlLink) -> None:
+        super().__init__(request, node)
+        self._link = link
+
+    async def ask(self, values: Mapping[str, str], timeout: float) -> Reply:
+        return await self._link.run(fill(self.request.sql, values), timeout=timeout)
+
+    async def close(self) -> None:
+        self._link.drop()

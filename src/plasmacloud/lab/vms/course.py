@@ -1,5 +1,6 @@
 """The course: a VM ticks, something befalls its host, it ticks elsewhere, the host comes back."""
 
+import contextlib
 import random
 import time
 
@@ -20,9 +21,11 @@ async def drive(rig: VmRig, fault: HostFault) -> None:
     """All trials. Raises `WaitedTooLong` when the hosts do not get back into a state to begin the next one."""
     await rig.start_all()
     with_leader = draw(rig.plan)
-    for number in range(1, rig.plan.trials + 1):
-        rig.progress.trial = number
-        await _trial(rig, fault, number, leader_too=number in with_leader)
+    with contextlib.closing(fault):
+        await fault.prepare(rig)
+        for number in range(1, rig.plan.trials + 1):
+            rig.progress.trial = number
+            await _trial(rig, fault, number, leader_too=number in with_leader)
     rig.trial = 0
     rig.doing("the end")
 

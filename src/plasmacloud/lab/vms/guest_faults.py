@@ -26,7 +26,7 @@ class KillGuests(HostFault):
         pids = [guest.pid for guest in rig.hosts.guests() if guest.host == host]
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        landed, text = await _kill(rig, pids)
+        landed, text = await kill_processes(rig, pids)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
         for vm in vms:
             rig.keep_console(vm, host)
@@ -51,7 +51,7 @@ class KillAgent(HostFault):
         self._killed = rig.hosts.agents(host)
         self._at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=self._at_ns, fault=self.name, nodes=(host,))
-        landed, text = await _kill(rig, self._killed)
+        landed, text = await kill_processes(rig, self._killed)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
         return self._at_ns
 
@@ -109,7 +109,7 @@ def _two_of(host: str) -> tuple[str, ...]:
     return host, names.HOSTS[(names.HOSTS.index(host) + 1) % len(names.HOSTS)]
 
 
-async def _kill(rig: VmRig, pids: Iterable[int]) -> tuple[bool, str]:
+async def kill_processes(rig: VmRig, pids: Iterable[int]) -> tuple[bool, str]:
     """SIGKILL, and the proof that none is left."""
     there = list(pids)
     for pid in there:

@@ -21,6 +21,12 @@ class HostFault(ABC):
 
     name: str
 
+    async def prepare(self, rig: VmRig) -> None:  # noqa: B027 - few faults need more than the rig has
+        """Before the first trial, when the VMs tick."""
+
+    def close(self) -> None:  # noqa: B027
+        """End what `prepare` has started."""
+
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
         """Wait until what the VMs of the host had to do is done; False: not in time. Usually: to be started anew."""
         hit = {vm: was.boot for vm, was in before.vms.items() if was.host == host}
@@ -75,7 +81,7 @@ class Freeze(HostFault):
         return self._frozen_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        old = _guests_on(rig, host)
+        old = guests_on(rig, host)
         before = "".join(rig.machines.states(host).states.values())
         at_ns = rig.machines.thaw(host)
         after = "".join(rig.machines.states(host).states.values())
@@ -88,7 +94,7 @@ class Freeze(HostFault):
             states_before=before,
             states_after=after,
         )
-        await _old_copies_end(rig, old, at_ns)
+        await old_copies_end(rig, old, at_ns)
         for vm in vms:
             rig.keep_console(vm, host)
 
@@ -97,29 +103,38 @@ class CutOff(HostFault):
     """The host loses the other hosts, and with them the store, but not the storage: its VMs could go on writing."""
 
     name = names.CUT_OFF
+    lost: tuple[str, ...] = names.HOSTS
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        await rig.machines.cut(isolate(host, names.HOSTS))
+        await rig.machines.cut(isolate(host, self.lost))
         return at_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         landed, text = await rig.machines.proof()
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
-        old = _guests_on(rig, host)
+        old = guests_on(rig, host)
         at_ns = time.monotonic_ns()
         await rig.machines.heal()
-        await _old_copies_end(rig, old, at_ns)
+        await old_copies_end(rig, old, at_ns)
         for vm in vms:
             rig.keep_console(vm, host)
 
 
-def _guests_on(rig: VmRig, host: str) -> list[GuestProcess]:
+class Isolate(CutOff):
+    """The host loses everything, and runs on: what its guests were writing may arrive when it is back."""
+
+    name = names.ISOLATE
+    lost = (*names.HOSTS, names.STORAGE)
+
+
+def guests_on(rig: VmRig, host: str) -> list[GuestProcess]:
+    """Its QEMUs."""
     return [guest for guest in rig.hosts.guests() if guest.host == host]
 
 
-async def _old_copies_end(rig: VmRig, old: Sequence[GuestProcess], since_ns: int) -> None:
+async def old_copies_end(rig: VmRig, old: Sequence[GuestProcess], since_ns: int) -> None:
     """Wait until these are gone, and write down how long each of them took."""
     there = list(old)
 

@@ -65,6 +65,10 @@ class Hosts:
             self._run(host, POOL, [*PROGRAM, *words, "--insecure", "--endpoints", self._inside(host)])
             return
         self.start_member(host)
+        self.start_keeper(host)
+
+    def start_keeper(self, host: str) -> None:
+        """`plasma host run`; also again, when it has ended."""
         listen = f"{self.machines.address(host)}:{names.CONSOLE_PORT}"
         words = ["host", "run", "--name", host, "--data-dir", str(self.data / host), "--listen", listen, "--insecure"]
         self._run(host, HOST, [*PROGRAM, *words, "--cpus", "8", "--memory", "2GiB", "--endpoints", self._inside(host)])
@@ -129,8 +133,12 @@ class Hosts:
 
     def agents(self, host: str) -> tuple[int, ...]:
         """The processes of a host's agent."""
+        return self.running(host, _AGENT)
+
+    def running(self, host: str, words: str) -> tuple[int, ...]:
+        """The processes on a machine that have these words in their command lines."""
         there = processes_of(pid_namespace(self.machines.pid(host)))
-        return tuple(pid for pid in there if _AGENT in " ".join(command_line(pid)))
+        return tuple(pid for pid in there if words in " ".join(command_line(pid)))
 
     def close(self) -> None:
         """End everything."""

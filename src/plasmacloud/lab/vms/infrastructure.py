@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from plasmacloud.lab.network.base import both
 from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.facts import Situation
 from plasmacloud.lab.vms.host_faults import HostFault
@@ -15,6 +16,7 @@ from plasmacloud.lab.vms.store_records import CopiesSeen, ExportSeen
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, ProcessEnded
 
 _IN_SYNC_S: Final = 60.0
+_CUT_S: Final = 5.0
 _TICKS: Final = 10
 
 
@@ -37,17 +39,36 @@ class StorageDeath(HostFault):
         return proof.at_ns
 
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
-        over = await _all_tick(rig)
-        for vm, was in before.vms.items():
-            if was.host == host:
-                rig.keep_console(vm, host)  # before its disk is kept: it runs on
-        return over
+        return await _go_on(rig, host, before)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         old = rig.machines.pid(self._off)
         await rig.hosts.power_on(self._off)
         rig.record(NodeRestarted, node=self._off, old_pid=old, new_pid=rig.machines.pid(self._off))
         await all_in_sync(rig)
+
+
+class StorageCutOff(HostFault):
+    """A host keeps its lease, and loses the way to the disks for longer than a lease lasts."""
+
+    name = names.STORAGE_CUT_OFF
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        await rig.machines.cut(both(host, names.STORAGE))
+        await asyncio.sleep(_CUT_S)
+        stopped = sum(each.packets for each in (await rig.machines.stopped()).values())
+        evidence = f"{stopped} {rig.machines.unit} between {host} and {names.STORAGE} were stopped in {_CUT_S:g} s"
+        rig.record(FaultProof, fault=self.name, landed=stopped > 0, evidence=evidence)
+        await rig.machines.heal()
+        return at_ns
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        return await _go_on(rig, host, before)
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        """The way is back already."""
 
 
 class RestartControlPlane(HostFault):
@@ -70,7 +91,7 @@ class RestartControlPlane(HostFault):
 
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
         await rig.store_leader()
-        return await _all_tick(rig)
+        return await all_tick(rig)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         """All is back already."""
@@ -93,7 +114,16 @@ async def all_in_sync(rig: VmRig) -> None:
     await rig.until(in_sync, timeout=_IN_SYNC_S, what="every disk has a second copy in sync")
 
 
-async def _all_tick(rig: VmRig) -> bool:
+async def _go_on(rig: VmRig, host: str, before: Situation) -> bool:
+    over = await all_tick(rig)
+    for vm, was in before.vms.items():
+        if was.host == host:
+            rig.keep_console(vm, host)  # before its disk is kept: it runs on
+    return over
+
+
+async def all_tick(rig: VmRig) -> bool:
+    """Wait until every guest goes on; False: not in time."""
     seen = dict(rig.workload.seen)
     await asyncio.sleep(0)
     return await rig.workload.wait(

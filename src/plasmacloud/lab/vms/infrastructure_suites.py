@@ -9,9 +9,11 @@ from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.checks import check_one_writer, check_others, check_rpo, check_runs_once, tick_gaps_ms
 from plasmacloud.lab.vms.failovers import failovers
 from plasmacloud.lab.vms.host_faults import HostFault
-from plasmacloud.lab.vms.infrastructure import RestartControlPlane, StorageDeath
+from plasmacloud.lab.vms.infrastructure import RestartControlPlane, StorageCutOff, StorageDeath
+from plasmacloud.lab.vms.service_restart import COMPONENTS, RestartServices
 from plasmacloud.lab.vms.suite import VmHostDeath
 from plasmacloud.verify.checks import Check
+from plasmacloud.verify.events import ServiceResumed
 
 if TYPE_CHECKING:
     from plasmacloud.lab.judgement import Judgement
@@ -53,7 +55,7 @@ class VmReplicaFailover(_AllGoOn):
         "acknowledged tick is lost"
     )
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
-    storages = names.STORAGES
+    storages: tuple[str, ...] = names.STORAGES
 
     def fault(self) -> HostFault:
         return StorageDeath()
@@ -62,6 +64,19 @@ class VmReplicaFailover(_AllGoOn):
         evidence = self.load(case, directory)
         first, *others = super().judge(case, directory)
         return [first, check_rpo(failovers(case, evidence), evidence), *others]
+
+
+class VmStorageCutOff(VmReplicaFailover):
+    """A host loses the way to the disks, and nothing else."""
+
+    name = "vm-storage-cut-off"
+    must_hold = "host cut off from the storage for 5 s: its VMs wait and go on, none is started anew, no tick is lost"
+    default_trials = 3
+    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 20_000}
+    storages = (names.STORAGE,)
+
+    def fault(self) -> HostFault:
+        return StorageCutOff()
 
 
 class VmControlPlaneRestart(_AllGoOn):
@@ -78,3 +93,34 @@ class VmControlPlaneRestart(_AllGoOn):
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         return self.ticks_seen(case, directory)
+
+
+class ServiceRestart(VmControlPlaneRestart):
+    """Each component by itself, and an order that needs all of them."""
+
+    name = "service-restart"
+    must_hold = (
+        "store, pool, agents, identity server, API and console are killed in turn: the others reconnect by themselves, "
+        "orders are carried out again, no VM is started anew"
+    )
+    default_trials = len(COMPONENTS)
+    thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000, "back_max_ms": 20_000}
+
+    def fault(self) -> HostFault:
+        return RestartServices()
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        times = [(order.trial, order.waited_ms) for order in _orders(case) if order.ok]
+        never = [order.trial for order in _orders(case) if not order.ok]
+        return [
+            check_longest("back", times, never, case.plan.threshold("back_max_ms")),
+            *super().judge(case, directory),
+        ]
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        back = [order.waited_ms for order in _orders(case) if order.ok]
+        return ({"back_ms": back} if back else {}) | super().distributions(case, directory)
+
+
+def _orders(case: Case) -> list[ServiceResumed]:
+    return [event for event in case.record.events if isinstance(event, ServiceResumed)]

@@ -41,8 +41,9 @@ from plasmacloud.lab.vms.course import SECOND_COPY, drive
 from plasmacloud.lab.vms.failovers import PARTS, Evidence, acknowledged_ticks, failovers, load
 from plasmacloud.lab.vms.guest_faults import KillAgent, KillGuests, LoseStore
 from plasmacloud.lab.vms.headline import headline
-from plasmacloud.lab.vms.host_faults import CutOff, Freeze, HostFault, PowerCut
+from plasmacloud.lab.vms.host_faults import CutOff, Freeze, HostFault, Isolate, PowerCut
 from plasmacloud.lab.vms.hosts import Hosts
+from plasmacloud.lab.vms.keeper_faults import FreezeKeeper, KillKeeper
 from plasmacloud.lab.vms.rig import VmRig
 from plasmacloud.verify.checks import Check, Verdict, combine
 
@@ -228,6 +229,47 @@ class VmHostCutOff(_HostComesBack):
 
     def headline(self, judgement: "Judgement") -> str:
         return headline(judgement, "host cut off")
+
+
+class VmHostIsolated(_HostComesBack):
+    """The host has lost the others and the storage."""
+
+    name = "vm-host-isolated"
+    must_hold = "host cut off from everything: its VMs tick elsewhere; back again, the old copies write nothing"
+
+    def fault(self) -> HostFault:
+        return Isolate()
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "host isolated")
+
+
+class VmKeeperFreeze(_HostComesBack):
+    """Whoever should pause the guests in time stands still himself."""
+
+    name = "vm-keeper-freeze"
+    must_hold = "a host's keeper frozen under running guests: they tick elsewhere, and the old copies write nothing"
+
+    def fault(self) -> HostFault:
+        return FreezeKeeper()
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "keeper frozen")
+
+
+class VmKeeperKill(VmHostDeath):
+    """The parent of the guests is killed, on a machine that lives on."""
+
+    name = "vm-keeper-kill"
+    must_hold = "a host's keeper killed: its guests end with it and tick elsewhere, and no acknowledged tick is lost"
+    default_trials = 5
+    goes_first = False
+
+    def fault(self) -> HostFault:
+        return KillKeeper()
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "keeper killed")
 
 
 class VmQemuKill(VmHostDeath):

@@ -1,0 +1,49 @@
+"""wan: each node is a site of its own, far from the others, and one site after the other is cut off."""
+
+from typing import Final
+
+from plasmacloud.lab.faults.base import Fault
+from plasmacloud.lab.faults.partition import CutWays
+from plasmacloud.lab.network.base import isolate
+from plasmacloud.lab.network.impairment import Impairment
+from plasmacloud.lab.rig import Leadership, Rig
+from plasmacloud.lab.scenarios.held_fault import HELD_S, HeldFaultScenario
+
+FAR: Final = Impairment(delay_ms=50, jitter_ms=5, loss=0.01)
+"""In each direction."""
+
+
+class SiteCutOff(CutWays):
+    """Has landed only if what still passes is on the long lines."""
+
+    async def proof(self, rig: Rig) -> tuple[bool, str]:
+        assert rig.cluster.network is not None
+        landed, said = await super().proof(rig)
+        carried = (await rig.cluster.network.carried()).values()
+        packets, lost = sum(each.packets for each in carried), sum(each.lost for each in carried)
+        return landed and packets > 0, f"{said}; between the sites ({FAR}) {packets} have passed, {lost} were lost"
+
+
+class Wan(HeldFaultScenario):
+    """The lines are long from the start: the cluster forms, fails over and catches up on them."""
+
+    name = "wan"
+    must_hold = (
+        "100 ms there and back between sites, a hundredth is lost, and a site is cut off: service goes on, nothing "
+        "acknowledged is lost"
+    )
+    cuts = True
+    only_cuts = True
+    rate_max_per_s = 50
+    op_timeout_min_ms = 1500
+
+    async def prepare(self, rig: Rig) -> None:
+        assert rig.cluster.network is not None
+        await super().prepare(rig)
+        names = rig.cluster.names
+        await rig.cluster.network.impair({way for name in names for way in isolate(name, names)}, FAR)
+
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+        leader = leadership.node or rig.cluster.names[0]
+        site = leader if trial % 2 else rig.rng.choice(rig.cluster.others(leader))
+        return SiteCutOff("site-cut-off", site, isolate(site, rig.cluster.names), HELD_S, [])
