@@ -35,14 +35,14 @@ def configuration(name: str, data: Path, members: dict[str, list[str]]) -> dict[
     """Patroni's file."""
     secret = {"password": shared_password(data.parent / "pgpass")}
     database, api = (f"127.0.0.1:{port}" for port in members[name])
-    timers: dict[str, object] = {"ttl": 20, "loop_wait": 1, "retry_timeout": 5}
+    shared = {"ttl": 20, "loop_wait": 1, "retry_timeout": 5, "synchronous_mode": True, "synchronous_mode_strict": True}
     return {
         "scope": "lab",
         "name": name,
         "restapi": {"listen": api, "connect_address": api, "authentication": {"username": "lab", **secret}},
         "etcd3": {"hosts": [f"{STORE}:{port}" for port, _ in members.values()]},
         "bootstrap": {
-            "dcs": {**timers, "synchronous_mode": True, "synchronous_mode_strict": True},
+            "dcs": shared,
             "initdb": [{"encoding": "UTF8"}, {"locale": "C"}, "data-checksums"],
         },
         "postgresql": {

@@ -50,10 +50,15 @@ def kill_until_gone(find: Callable[[], list[int]]) -> list[int]:
         killed |= set(left)
         send(signal.SIGKILL, left)
         time.sleep(_PAUSE_S)
-    for pid in killed:
+    _reap(killed)
+    return sorted(killed)
+
+
+def _reap(pids: Iterable[int]) -> None:
+    """Until then their PIDs exist, and a server that finds one in its PID file believes that it runs already."""
+    for pid in pids:
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
-    return sorted(killed)
 
 
 def send(signum: int, pids: Iterable[int]) -> None:
@@ -78,10 +83,13 @@ class ServiceProcess(ManagedProcess):
     ) -> None:
         super().__init__(name, argv, log_path=log_path, env={**os.environ, **env}, cwd=folder)
         self._folder = folder
+        self._killed: list[int] = []  # with the node; they become our children when it has ended
         self._started = started
 
     def start(self) -> None:
         self._end_family()
+        _reap(self._killed)
+        self._killed = []
         self._folder.mkdir(parents=True, exist_ok=True)
         super().start()
         self._started.add(self.pid)
@@ -94,6 +102,7 @@ class ServiceProcess(ManagedProcess):
         super().signal(signum)
         send(signum, others)
         if signum == signal.SIGKILL:
+            self._killed = others
             self._end_family()
 
     def kill(self) -> None:
