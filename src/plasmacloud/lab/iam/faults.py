@@ -212,7 +212,7 @@ class KeysRotated(IamFault):
             return len(await rig.keys()) > 1
 
         await rig.poll(another, what="the servers make another key")
-        await rig.age_keys(days=1)
+        await rig.age_keys(days=1.1)  # it signs after a day, and tokens count in whole seconds
         after = await rig.signing_key()
         evidence = f"signed with {before} before, with {after} now; known: {_list(await rig.keys())}"
         rig.record(FaultProof, fault=self.name, landed=before != after, evidence=evidence)
