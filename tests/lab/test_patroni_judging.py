@@ -132,7 +132,7 @@ def test_without_patroni_one_line_says_how_to_get_it(monkeypatch: pytest.MonkeyP
     assert programs.find_patroni() is None
     problem = PatroniSuite().missing()
     assert problem is not None
-    assert "pip install 'plasmacloud[patroni]'" in problem
+    assert "pip install '.[patroni]' in a checkout" in problem
     monkeypatch.setattr(suite, "patroni_problem", lambda: None)
     monkeypatch.setattr(suite, "machines_problem", lambda: "no process namespaces")
     assert PatroniSuite().missing() == "no process namespaces"

@@ -206,7 +206,7 @@ def test_a_directory_without_postgresql_is_refused(tmp_path: Path) -> None:
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 6
     assert "has no initdb" in ran.stderr
-    assert "plasmacloud[postgres]" in ran.stderr
+    assert ".[postgres]" in ran.stderr
 
 
 class Apart(Val13):

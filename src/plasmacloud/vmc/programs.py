@@ -25,7 +25,7 @@ UNPACKED = ".qemu"
 """Beside the virtual environment; `./dev` makes it."""
 INSTALL_HINT = (
     "on Debian: apt-get install qemu-system-x86 qemu-utils; with glibc 2.38 or newer also: "
-    f"pip install 'plasmacloud[qemu]'; or name the directory of qemu-system-x86_64 in {VARIABLE}"
+    f"pip install '.[qemu]' in a checkout; or name the directory of qemu-system-x86_64 in {VARIABLE}"
 )
 _SYSTEM = "qemu-system-x86_64"
 _STORAGE = "qemu-storage-daemon"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
 
-INSTALL = "pip install 'plasmacloud[patroni]', or any Patroni with etcd3 and psycopg in PATH"
+INSTALL = "pip install '.[patroni]' in a checkout, or any Patroni with etcd3 and psycopg in PATH"
 _ASK_S = 30.0
 
 
