@@ -1,6 +1,6 @@
 """The VM plane: what its controller costs at rest, and how soon VMs run again when hosts or their processes die.
 
-Run: ``python -m bench vm [--trials 3] [--only records|machines] [--hosts 50] [--vms 2000] [--profile FILE]``.
+Run: ``python -m bench vm [--trials 20] [--only records|machines] [--hosts 50] [--vms 2000] [--profile FILE]``.
 
 ``records``: the real controller on a real store, with hosts and a pool that exist in the store only. ``machines``: the
 lab's suites, with QEMU, power cuts and the guests' own ticks.
@@ -24,15 +24,20 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
 from plasmacloud.lab.evidence import REPORT_JSON
 from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.vms.failovers import PARTS
 
 LARGE: Final = 100
 """VMs of a host that dies."""
+_MOST_LOSSES: Final = 5
+"""Among the records no host comes back, and the others need room."""
 _SETTLED_S: Final = 5.0
 _LAB_S: Final = 3600.0
+_OTHERS: Final = "Proxmox 2 min; Harvester 5 to 8 min; CloudStack 15 to 20 min; Incus: off by default, no fence"
 _SUITES: Final = {
     "vm-host-death": ("host loses its power: ticks elsewhere", "rto_ms", 6000.0),
-    "vm-qemu-kill": ("QEMU is killed: ticks again", "rto_ms", 2000.0),
-    "vm-live-migration": ("moves while it runs: longest time without a tick", "gap_ms", 300.0),
+    "vm-qemu-kill": ("QEMU is killed: ticks again", "rto_ms", 1000.0),
+    "vm-agent-kill": ("agent is killed: another one is there", "agent_ms", None),
+    "vm-live-migration": ("moves while it runs: longest time without a tick", "gap_ms", 250.0),
 }
 
 
@@ -53,7 +58,7 @@ class Figure(msgspec.Struct, frozen=True):
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench vm", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--trials", type=int, default=3, help="how often each thing dies (default 3)")
+    parser.add_argument("--trials", type=int, default=20, help="how often each thing dies (default 20)")
     parser.add_argument("--only", choices=["records", "machines"], help="one of the two parts")
     parser.add_argument("--hosts", type=int, default=50)
     parser.add_argument("--vms", type=int, default=2000)
@@ -61,7 +66,8 @@ def main() -> None:
     parser.add_argument("--store", choices=list(SYSTEMS), default="chainfire")
     parser.add_argument("--profile", default="", metavar="FILE", help="write there where the controller's time goes")
     options = parser.parse_args()
-    if options.vms < LARGE * options.trials or options.hosts < 2 * options.trials:
+    options.losses = min(options.trials, _MOST_LOSSES)
+    if options.vms < LARGE * options.losses or options.hosts < 2 * options.losses:
         parser.error(f"each trial needs a host with {LARGE} VMs, and others that have room for them")
     if warning := busy_machine():
         print(warning, file=sys.stderr)
@@ -73,6 +79,7 @@ def main() -> None:
     if options.only != "records":
         for figure in on_machines(options.trials):
             print(figure, flush=True)
+        print("\nA lost host elsewhere, as documented and not measured here: docs/lab-vms.md\n" + _OTHERS)
 
 
 def on_records(directory: Path, options: argparse.Namespace) -> list[Figure]:
@@ -92,7 +99,7 @@ def on_records(directory: Path, options: argparse.Namespace) -> list[Figure]:
 async def _measure(endpoints: list[str], controller: ManagedProcess, options: argparse.Namespace) -> list[Figure]:
     async with (
         Client(endpoints) as client,
-        Plane(client, options.hosts, options.vms, options.trials, LARGE) as plane,
+        Plane(client, options.hosts, options.vms, options.losses, LARGE) as plane,
     ):
         controller.start()
         await asyncio.sleep(_SETTLED_S)
@@ -145,6 +152,9 @@ def on_machines(trials: int) -> Iterator[Figure]:
         if not values:
             raise BenchError(f"{suite}: {judged.verdict.value}, and nothing was measured")
         yield Figure(what, values, "ms", target)
+        for part in PARTS if suite == "vm-host-death" else ():
+            if judged.distributions.get(part):
+                yield Figure(f"  of that: {part.removesuffix('_ms')}", judged.distributions[part], "ms")
         if done.returncode:
             print(f"  {suite}: {judged.verdict.value}; `plasma lab run {suite}` says why", flush=True)
 
