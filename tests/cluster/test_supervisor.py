@@ -5,14 +5,18 @@ import gc
 import os
 import signal
 import sys
+import venv
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cluster.holds import TRIAL, hold
 from plasmacloud.cluster.machine_state import FILE, MachineState, read_state, running_supervisor
+from plasmacloud.cluster.releases import Release, accept
 from plasmacloud.cluster.supervision import RoleState
 from plasmacloud.cluster.supervisor import Role, Supervisor
 
@@ -116,3 +120,38 @@ def test_there_is_one_supervisor_for_a_directory(tmp_path: Path) -> None:
             await running
 
     asyncio.run(story())
+
+
+def test_a_release_on_trial_lasts_as_long_as_its_hold_unless_it_is_accepted(tmp_path: Path) -> None:
+    new, directory = Release(str(tmp_path / "new")), tmp_path / "run"
+    venv.create(new.environment, symlinks=True)
+    roles = [replace(role("store", tmp_path), trial_flags=("--hold",)), role("host", tmp_path, has_guests=True)]
+
+    async def main() -> None:
+        story = Story(tmp_path, lambda: roles)
+
+        async def store_runs(python: str, *, held: bool) -> MachineState:
+            def does(state: MachineState) -> bool:
+                with suppress(OSError):
+                    words = Path(f"/proc/{state.roles[0].pid}/cmdline").read_text().split("\0")
+                    return not state.problems and (words[0], "--hold" in words) == (python, held)
+                return False
+
+            return await story.until(does)
+
+        running = asyncio.create_task(story.supervisor.run())
+        try:
+            await store_runs(sys.executable, held=False)
+            with hold(directory, TRIAL, new.environment):
+                await store_runs(new.python, held=True)
+            await store_runs(sys.executable, held=False)
+            with hold(directory, TRIAL, new.environment):
+                tried = await store_runs(new.python, held=True)
+                accept(directory, new)
+            accepted = await store_runs(new.python, held=False)
+            assert (accepted.release, accepted.roles[1].pid) == (new, tried.roles[1].pid)
+        finally:
+            tell(signal.SIGTERM)
+            await asyncio.wait_for(running, WITHIN_S)
+
+    asyncio.run(main())

@@ -9,6 +9,7 @@ import pytest
 from shown_pages import page_file
 from stories import Story, store
 
+from plasmacloud.cluster.records import DRILLS, DrilledVm, DrillRecord
 from plasmacloud.console.overview import look
 from plasmacloud.console.verdict import Level
 from plasmacloud.console.web.layout import Viewer, document
@@ -78,7 +79,7 @@ def test_names_logs_and_reasons_stay_text(tmp_path: Path) -> None:
     story.cluster.put(f"/plasmacloud/vmc/v1/hosts/{HOSTILE}", host)
     story.cluster.guest_ends("web", HOSTILE)
     story.cluster.decide()
-    for path in ("/", "/hosts", "/vms", "/vms/web", "/incidents"):
+    for path in ("/", "/hosts", "/vms", "/vms/web", "/incidents", "/networks", "/storage", "/store", "/activity"):
         text = document(draw(path, scene(story)), Viewer(name=HOSTILE), Level.WARN, 0)  # type: ignore[arg-type]
         found = Tags(text)
         assert found.names.count("script") == 1, path
@@ -94,3 +95,15 @@ def test_a_screen_on_the_wall_has_no_command_bar() -> None:
     assert page is not None
     assert 'id="command"' in document(page, Viewer(), Level.PASS, 0)
     assert 'id="command"' not in document(page, Viewer(reads_only=True), Level.PASS, 0)
+
+
+def test_the_overview_says_how_the_last_drill_went() -> None:
+    story = Story()
+    assert story.look().last_tried == {}
+    at_ns = story.snapshot().now_ns
+    back = DrilledVm(name="web", host="h2", generation=2, took_ns=4_100_000_000, closed=())
+    story.cluster.put(DRILLS + "1", DrillRecord(machine="h1", at_ns=at_ns, vms=(back,)))
+    story.pass_time(12 * 86_400)
+    assert "12 days ago, 4.1 s" in draw("/", scene(story)).parts["tried"]
+    story.cluster.put(DRILLS + "2", DrillRecord(machine="h1", at_ns=at_ns + 1, vms=(back,), problem="db is late"))
+    assert story.look().last_tried == {"drill": "12 days ago, db is late"}

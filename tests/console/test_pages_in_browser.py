@@ -70,7 +70,19 @@ def dying() -> Story:
 def test_every_page_can_be_read(browser: Chromium, tmp_path: Path, make: type[Story], width: int, dark: bool) -> None:
     story = make()
     incidents = [f"/incidents/{incident.id}" for incident in story.look().incidents]
-    for path in ("/", "/hosts", "/hosts/h1", "/vms", "/vms/db1", "/incidents", *incidents):
+    for path in (
+        "/",
+        "/hosts",
+        "/hosts/h1",
+        "/vms",
+        "/vms/db1",
+        "/incidents",
+        "/networks",
+        "/storage",
+        "/store",
+        "/activity",
+        *incidents,
+    ):
         browser.look(width=width, height=900, dark=dark)
         browser.open(page_file(tmp_path, story, path))
         assert browser.evaluate("document.documentElement.scrollWidth") <= width, path

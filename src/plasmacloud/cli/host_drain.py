@@ -63,7 +63,8 @@ class _Wait(Duration):
 def drain(settings: Settings, name: str, reason: str, dry_run: bool, wait_s: float) -> int:
     """Empty a host: it gets no VMs any more, and those that it has go elsewhere.
 
-    One after the other is asked to shut down, and starts anew on another host. A VM that no other host has room for
+    One after the other moves while it runs; one that cannot is shut down, and starts anew on another host.
+    A VM that no other host has room for
     stays and runs on; the exit code is then 9. The drain is in force until `plasma host undrain`, also when this
     command is interrupted.
     """

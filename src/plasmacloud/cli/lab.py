@@ -37,6 +37,7 @@ PRESET_NAMES = ("full", "quick", "demo", "resilience", "faults")
         "check": Lazy("plasmacloud.cli.lab_target:check", "Find the mistakes in such a file, and try it."),
         "replay": Lazy("plasmacloud.cli.lab_storm:replay", "Run the schedule of a storm again."),
         "shrink": Lazy("plasmacloud.cli.lab_storm:shrink", "Find a shorter schedule that still fails."),
+        "drill": Lazy("plasmacloud.cli.maintenance:drill", "Kill this machine of a running cloud, and record it."),
         "docs": Lazy("plasmacloud.cli.lab_docs:docs", "Write what survives what, as a page made of a run."),
         "check-history": Lazy("plasmacloud.cli.check_history:check_history", "Judge a history for linearizability."),
     },

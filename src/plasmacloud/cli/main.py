@@ -59,15 +59,18 @@ class PlasmaGroup(LazyGroup):
     lazy={
         "up": Lazy("plasmacloud.cli.up:up", "Start a three-node cluster on this machine."),
         "status": Lazy("plasmacloud.cli.status:status", "Say whether any one machine may die now."),
+        "top": Lazy("plasmacloud.cli.top:top", "Watch hosts, tasks and VMs on one screen."),
         "doctor": Lazy("plasmacloud.cli.doctor:doctor", "Find what will hurt tomorrow, and its cure."),
         "notify": Lazy("plasmacloud.cli.notify:notify", "Tell people when something is wrong."),
         "cluster": Lazy("plasmacloud.cli.cluster:cluster", "Make a cloud of several machines: init, join, leave."),
         "server": Lazy("plasmacloud.cli.server:server", "Run everything that this machine is there for."),
+        "upgrade": Lazy("plasmacloud.cli.maintenance:upgrade", "Upgrade this machine, with a way back."),
         "console": Lazy("plasmacloud.cli.console:console", "Serve the console for browsers."),
         "vm": Lazy("plasmacloud.cli.vm:vm", "Launch virtual machines and look after them."),
         "host": Lazy(
             "plasmacloud.cli.host:host", "Run this machine as a host of virtual machines; list and empty hosts."
         ),
+        "task": Lazy("plasmacloud.cli.task:task", "List, watch and cancel long work on VMs and hosts."),
         "pool": Lazy("plasmacloud.cli.pool:pool", "Serve the disks of virtual machines."),
         "image": Lazy("plasmacloud.cli.image:image", "Bring images of virtual machines into pools."),
         "backup": Lazy("plasmacloud.cli.backup:backup", "Back up the store, and prove that it can be restored."),

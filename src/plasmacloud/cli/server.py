@@ -1,6 +1,7 @@
 """`plasma server`: run everything that this machine is there for."""
 
 import os
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -88,6 +89,8 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
     from plasmacloud.cluster.machine_config import DEFAULT_FILE
 
     file = config or DEFAULT_FILE
+    if not check:
+        _become_accepted_release(file)
     machine, roles = read_server(file)
     if check:
         click.echo(
@@ -106,6 +109,22 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
     prepare(machine)
     supervisor = Supervisor(machine.name, lambda: read_server(file)[1], machine.run_dir, log_bytes=log_bytes(machine))
     asyncio.run(supervisor.run())
+
+
+def _become_accepted_release(file: Path) -> None:
+    """After `plasma upgrade` the machine's unit still names the first installation. Raises `ConfigError`."""
+    from plasmacloud.base.errors import ConfigError
+    from plasmacloud.cluster.machine_config import read_machine
+    from plasmacloud.cluster.releases import LINK, accepted_release
+
+    machine, _ = read_machine(file, lambda _roles: ())
+    python = accepted_release(machine.run_dir).python
+    if python != sys.executable:
+        try:
+            os.execv(python, [python, "-m", "plasmacloud", *sys.argv[1:]])
+        except OSError as error:
+            hint = f"remove {machine.run_dir / LINK} to run this installation in its place"
+            raise ConfigError(f"cannot run {python}, this machine's release: {error.strerror}", hint=hint) from error
 
 
 def _reload(machine: "MachineConfig") -> None:

@@ -227,6 +227,7 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
                 test=kind.test(machine, flags),
                 stops_within_s=kind.stops_within_s(flags),
                 has_guests=name == "host",
+                trial_flags=("--hold-cluster-version",) if name == "store" else (),
                 metrics=f"{_url(flags, kind.page)}/metrics" if kind.page else "",
             )
         )

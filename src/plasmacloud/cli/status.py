@@ -66,11 +66,16 @@ async def _watch(client: "Client", output: str) -> None:
         while True:
             now = look(follower.look())
             if drawn:
-                click.echo(_TOP + "".join(f"{line}{_REST_OF_LINE}\n" for line in screen(now)) + _REST, nl=False)
+                draw(screen(now))
             elif (news := (now.verdict.headline, now.verdict.why)) != said:
                 said = news
                 _tell(now, output)
             await follower.changed(_CLOCK_S if now.verdict.since_ns and drawn else _CALM_S)
+
+
+def draw(lines: list[str]) -> None:
+    """Over what is on the terminal."""
+    click.echo(_TOP + "".join(f"{line}{_REST_OF_LINE}\n" for line in lines) + _REST, nl=False)
 
 
 def _show(now: "Overview", output: str) -> None:
@@ -108,6 +113,7 @@ def plain(now: "Overview") -> dict[str, Any]:
         "vms_up": verdict.up,
         "vms_wanted": verdict.wanted,
         "figures": msgspec.to_builtins(verdict.figures),
+        "last_tried": now.last_tried,
         "must_not_die": msgspec.to_builtins(now.dangers),
         "advice": msgspec.to_builtins(now.advice),
         "hosts": [

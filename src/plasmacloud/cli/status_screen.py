@@ -20,7 +20,8 @@ _BAR: Final = 8
 
 def screen(now: Overview) -> list[str]:
     """The sentence, what it rests on, the hosts, and what to do."""
-    parts = [list(_verdict(now)), list(_hosts(now)), list(advice_lines(now.advice))]
+    tried = [safe(f"last {what}: {when}")[:COLUMNS] for what, when in now.last_tried.items()]
+    parts = [list(_verdict(now)), list(_hosts(now)), tried, list(advice_lines(now.advice))]
     lines: list[str] = []
     for part in filter(None, parts):
         lines += [*([""] if lines else []), *part]

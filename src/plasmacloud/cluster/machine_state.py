@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.cluster.releases import Release
 from plasmacloud.cluster.supervision import RoleState
 
 FILE = "state.json"
@@ -35,6 +36,7 @@ class MachineState(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     supervisor: int
     roles: tuple[RoleReport, ...] = ()
+    release: Release = Release()
 
     @property
     def problems(self) -> list[str]:

@@ -5,6 +5,8 @@
     /plasmacloud/cluster/v1/machines/NAME  `MachineRecord`  who let the machine in; stays until it leaves
     /plasmacloud/cluster/v1/alive/NAME     `MachineStatus`  the machine, under its lease: no key, it is silent
     /plasmacloud/cluster/v1/tokens/HASH    `TokenRecord`    `plasma cluster token`, under a lease as long as it is good
+    /plasmacloud/cluster/v1/drills/TIME    `DrillRecord`    `plasma lab drill`
+    /plasmacloud/cluster/v1/rejected/NAME  `RejectedRelease`  `plasma upgrade`, until the release has worked on trial
 
 Values are JSON. A reader ignores fields that it does not know. Times are wall-clock nanoseconds, for people.
 """
@@ -19,6 +21,10 @@ PREFIX = "/plasmacloud/cluster/v1/"
 MACHINES = PREFIX + "machines/"
 ALIVE = PREFIX + "alive/"
 TOKENS = PREFIX + "tokens/"
+DRILLS = PREFIX + "drills/"
+REJECTED = PREFIX + "rejected/"
+MAINTENANCE = PREFIX + "maintenance"
+"""The lock of whoever takes a machine down on purpose."""
 
 
 class MachineRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,10 +62,42 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     key: str = ""
 
 
-Record = TypeVar("Record", MachineRecord, MachineStatus, TokenRecord)
+class DrilledVm(msgspec.Struct, frozen=True, kw_only=True):
+    """A VM that runs again. ``took_ns``: since the kill. ``closed``: old ways to its disk, the proof of its fence."""
+
+    name: str
+    host: str
+    generation: int
+    took_ns: int
+    closed: tuple[str, ...]
 
 
-def encode(record: MachineRecord | MachineStatus | TokenRecord) -> bytes:
+class DrillRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A machine was killed on purpose. ``killed``: its processes. ``problem`` empty: it went as promised."""
+
+    machine: str
+    at_ns: int
+    killed: tuple[int, ...] = ()
+    vms: tuple[DrilledVm, ...] = ()
+    problem: str = ""
+
+    @property
+    def took_ns(self) -> int:
+        """Until the last VM ran again."""
+        return max((vm.took_ns for vm in self.vms), default=0)
+
+
+class RejectedRelease(msgspec.Struct, frozen=True, kw_only=True):
+    """No other machine is to try it."""
+
+    machine: str
+    problem: str
+
+
+Record = TypeVar("Record", MachineRecord, MachineStatus, TokenRecord, DrillRecord, RejectedRelease)
+
+
+def encode(record: MachineRecord | MachineStatus | TokenRecord | DrillRecord | RejectedRelease) -> bytes:
     """As it stands in the store."""
     return msgspec.json.encode(record)
 

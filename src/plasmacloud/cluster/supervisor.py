@@ -19,9 +19,11 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.restarts import describe_ending
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.units import format_duration
+from plasmacloud.cluster.holds import DOWN, read_hold
 from plasmacloud.cluster.log_files import keep_small, last_words
-from plasmacloud.cluster.machine_state import FILE, OWN_LOCK, MachineState, RoleReport, write_state
+from plasmacloud.cluster.machine_state import FILE, OWN_LOCK, MachineState, RoleReport, read_state, write_state
 from plasmacloud.cluster.readiness import Test
+from plasmacloud.cluster.releases import Release, release_in_force
 from plasmacloud.cluster.role_process import RoleProcess
 from plasmacloud.cluster.supervision import Kill, RoleState, Start, Stop, Supervision
 
@@ -35,7 +37,8 @@ log = get_logger("server")
 
 class Role(msgspec.Struct, frozen=True, kw_only=True):
     """One server that this machine runs. ``argv``: its command line; ``environment``: what others must not read there.
-    ``metrics``: where it has them, if anywhere. ``has_guests``: they would end with it."""
+    ``metrics``: where it has them, if anywhere. ``has_guests``: they would end with it.
+    ``trial_flags``: keep the way back open while a release is on trial."""
 
     name: str
     argv: tuple[str, ...]
@@ -44,6 +47,12 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     environment: Mapping[str, str] = {}
     metrics: str = ""
     has_guests: bool = False
+    trial_flags: tuple[str, ...] = ()
+
+    def command(self, release: Release) -> tuple[str, ...]:
+        """``argv``, which begins with an interpreter, as this release runs it."""
+        python = release.python if release.environment else self.argv[0]
+        return python, *self.argv[1:], *(self.trial_flags if release.on_trial else ())
 
 
 class Supervisor:
@@ -63,6 +72,8 @@ class Supervisor:
         self._supervision = Supervision({})
         self._tests: list[asyncio.Task[None]] = []
         self._wake = asyncio.Event()
+        self._release = Release()  # that the roles run
+        self._ending = False
         self._written: MachineState | None = None
 
     async def run(self, when_ready: Callable[[], Awaitable[None]] | None = None) -> None:
@@ -72,14 +83,17 @@ class Supervisor:
         ``when_ready``: called once, when every role has been ready for the first time. Raises `ConfigError`.
         """
         roles = self._read()
+        earlier = read_state(self._directory)
         lock = self._take_directory()
         stop_on_signals(self._stop, again=self._kill_all, log=log)
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, self._reload)
         trimming = asyncio.create_task(self._trim_logs())
         first = None
         try:
+            self._release = earlier.release if earlier is not None else release_in_force(self._directory)
             self._adopt(roles)
-            while self._leaving or not self._supervision.done:
+            while self._leaving or not (self._ending and self._supervision.done):
+                self._follow_release()
                 self._turn(_now())
                 if first is None and when_ready is not None and self._supervision.ready:
                     first = asyncio.create_task(_say(when_ready))
@@ -137,9 +151,29 @@ class Supervisor:
             log.error("the file has mistakes, and everything stays as it is", reason=str(error))
             return
         log.info("read the file again")
+        self._restart_changed()
+
+    def _follow_release(self) -> None:
+        """For another one all roles stop, and start again. The file is not read: the way back must not depend on it."""
+        if self._ending:
+            return
+        wanted = release_in_force(self._directory)
+        if self._supervision.done:
+            self._release = wanted
+            self._take_roles([*self._roles.values()])
+        elif self._supervision.stopping or wanted == self._release:
+            return
+        elif wanted.environment != self._release.environment:
+            log.info("all roles start anew with another release", python=wanted.python, on_trial=wanted.on_trial)
+            self._supervision.stop()
+        else:
+            self._release = wanted
+            self._restart_changed()
+
+    def _restart_changed(self) -> None:
         for name, process in self._processes.items():
             role = self._roles[name]
-            if not process.running() or process.was_started_with(role.argv, role.environment):
+            if not process.running() or process.was_started_with(role.command(self._release), role.environment):
                 continue
             if role.has_guests:
                 log.warning("has other flags now, which need a restart: drain it first", role=name)
@@ -179,6 +213,8 @@ class Supervisor:
                 self._ended(name, process, now)
         while (step := self._supervision.next_step(now)) is not None:
             match step:
+                case Start() if read_hold(self._directory, DOWN) is not None:
+                    break
                 case Start(name):
                     self._start(name, now)
                 case Stop(name):
@@ -193,7 +229,7 @@ class Supervisor:
         process = self._processes[name]
         self._supervision.started(name, now)
         try:
-            process.start(self._roles[name].argv, self._roles[name].environment)
+            process.start(self._roles[name].command(self._release), self._roles[name].environment)
         except ConfigError as error:
             wait_s = self._supervision.ended(name, error.exit_code, str(error), now)
             log.error("cannot start", role=name, reason=str(error), again_in=format_duration(wait_s))
@@ -213,6 +249,7 @@ class Supervisor:
         log.error(words, role=name, again_in=format_duration(wait_s), **facts)
 
     def _stop(self) -> None:
+        self._ending = True
         self._supervision.stop()
         self._wake.set()
 
@@ -242,7 +279,9 @@ class Supervisor:
                 elif problem and pid == was_ready:
                     log.warning("not ready any more", role=role.name, reason=problem)
                     was_ready = 0
-            await asyncio.sleep(_TEST_S if problem else _TEST_READY_S)
+            again_at = _now() + (_TEST_S if problem else _TEST_READY_S)
+            while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is asked at once
+                await asyncio.sleep(_TEST_S)
 
     async def _trim_logs(self) -> None:
         while self._log_bytes:
@@ -259,6 +298,7 @@ class Supervisor:
         state = MachineState(
             name=self._name,
             supervisor=os.getpid(),
+            release=self._release,
             roles=tuple(
                 RoleReport(
                     name=name,

@@ -9,7 +9,7 @@ from plasmacloud.console.advice import Advice, advise
 from plasmacloud.console.dangers import Danger, find_dangers
 from plasmacloud.console.incidents import Incident, Way, find_incidents
 from plasmacloud.console.snapshot import Snapshot, StoreHealth
-from plasmacloud.console.verdict import Verdict, is_down, judge
+from plasmacloud.console.verdict import Verdict, clock, is_down, judge
 from plasmacloud.vmc.drains import elsewhere
 from plasmacloud.vmc.host_status import HostStatus, host_statuses
 from plasmacloud.vmc.inventory import Vm
@@ -49,6 +49,8 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     store: StoreHealth | None
     protections: Mapping[str, Protection]
     now_ns: int
+    last_tried: dict[str, str] = {}
+    """When the last drill and the last proven backup were, in words; not what never was."""
 
 
 def look(snapshot: Snapshot) -> Overview:
@@ -63,7 +65,17 @@ def look(snapshot: Snapshot) -> Overview:
         store=snapshot.store,
         protections=protections,
         now_ns=snapshot.now_ns,
+        last_tried=_last_tried(snapshot),
     )
+
+
+def _last_tried(snapshot: Snapshot) -> dict[str, str]:
+    found = {}
+    for drill in snapshot.drills[:1]:
+        found["drill"] = f"{clock(snapshot.now_ns - drill.at_ns)} ago, {drill.problem or clock(drill.took_ns)}"
+    if proven_ns := max((report.proven_ns for report in snapshot.backups), default=0):
+        found["backup"] = f"{clock(snapshot.now_ns - proven_ns)} ago, restored for a trial"
+    return found
 
 
 def _protections(snapshot: Snapshot) -> dict[str, Protection]:

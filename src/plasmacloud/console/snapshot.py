@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from plasmacloud.backup.records import REPORTS, Report
 from plasmacloud.client import ClientError, RequestRefused
+from plasmacloud.cluster.records import DRILLS, DrillRecord
 from plasmacloud.vmc import catalogue, records
 from plasmacloud.vmc.copies import DiskPlaces
 from plasmacloud.vmc.inventory import Inventory, InventoryReader, View
@@ -15,13 +17,15 @@ from plasmacloud.vmc.records import Copies, DiskServer, Move
 if TYPE_CHECKING:
     from plasmacloud.client import Client, ClusterView
 
-PREFIXES: Final = (*catalogue.PREFIXES, records.MOVES, records.COPIES, records.SERVERS)
+PREFIXES: Final = (*catalogue.PREFIXES, records.MOVES, records.COPIES, records.SERVERS, REPORTS, DRILLS)
 """All that a `Snapshot` is made of."""
 _ANSWER_S: Final = 1.0
 _KINDS: Final[Mapping[str, type[Any]]] = {
     records.MOVES: Move,
     records.COPIES: Copies,
     records.SERVERS: DiskServer,
+    REPORTS: Report,
+    DRILLS: DrillRecord,
 }
 
 
@@ -53,7 +57,7 @@ class StoreHealth(msgspec.Struct, frozen=True, kw_only=True):
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """``moves``: of each VM, the newest last. ``store``: None of an etcd, which does not tell.
 
-    ``lost_since_ns``: of hosts without a lease, when somebody who watched has seen that.
+    ``lost_since_ns``: of hosts without a lease, when somebody who watched has seen that. ``drills``: the newest first.
     """
 
     inventory: Inventory
@@ -62,6 +66,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     store: StoreHealth | None
     now_ns: int
     lost_since_ns: Mapping[str, int] = {}
+    backups: tuple[Report, ...] = ()
+    drills: tuple[DrillRecord, ...] = ()
 
 
 class SnapshotReader:
@@ -79,8 +85,10 @@ class SnapshotReader:
         moves: dict[str, list[Move]] = {}
         servers: dict[str, DiskServer] = {}
         copies: dict[str, Copies] = {}
+        backups: list[Report] = []
+        drills: list[DrillRecord] = []
         for key, kv in view.items():
-            kind = _KINDS.get(key[: key.find("/", len(records.PREFIX)) + 1])
+            kind = _KINDS.get(key[: key.find("/", key.find("/v1/") + len("/v1/")) + 1])
             if kind is None:
                 continue
             known = before.get(key)
@@ -94,6 +102,10 @@ class SnapshotReader:
                     servers[server.name] = server
                 case Copies(deleted=False) as disk:
                     copies[records.disk_name(disk.vm, disk.uuid)] = disk
+                case Report() as report:
+                    backups.append(report)
+                case DrillRecord() as drill:
+                    drills.append(drill)
         return Snapshot(
             inventory=self._inventory.read(view),
             disks=DiskPlaces(servers, copies),
@@ -101,6 +113,8 @@ class SnapshotReader:
             store=store,
             now_ns=now_ns,
             lost_since_ns=lost_since_ns or {},
+            backups=tuple(backups),
+            drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),
         )
 
 

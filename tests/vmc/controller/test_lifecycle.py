@@ -7,7 +7,7 @@ import pytest
 from plasmacloud.vmc.lifecycle import TABLE, Event, IllegalEvent, after, diagram
 from plasmacloud.vmc.records import Phase
 
-MANUAL = Path(__file__).parents[3] / "docs" / "vms.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "vm.md"
 
 
 def test_a_failover_in_the_words_of_the_table() -> None:

@@ -78,6 +78,7 @@ def test_from_put_to_delete(plane: RunningPlane, api: Api) -> None:
     assert (made.status, made.body["status"]["state"], made.body["status"]["host"]) == (200, "running", "h1")
     assert (made.body["status"]["protected"], made.body["status"]["unprotected_why"]) == (True, None)
     assert {**made.body["spec"], **wanted} == made.body["spec"], "as it was written"
+    assert api.curl("GET", "/v1/tasks") == (200, [])
     (listed,) = api.curl("GET", "/v1/vms").body
     assert api.curl("GET", "/v1/vms/web1").body == listed == made.body
 

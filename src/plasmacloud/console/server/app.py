@@ -36,6 +36,7 @@ from plasmacloud.console.server.live import Live
 from plasmacloud.console.server.serial import MAX_TYPED_BYTES, Consoles
 from plasmacloud.console.server.sign_in import IdentityService, own_path, sign_in_page
 from plasmacloud.console.web.layout import ASSETS, POLICY, VERSION, Viewer, document, icon_of, plain_document
+from plasmacloud.console.web.pages import ROUTES
 from plasmacloud.identity.access_tokens import TokenRefused
 from plasmacloud.identity.guard import OPEN, caller_of, log_request, needs, still_admitted
 from plasmacloud.identity.verifier import Stale, Verifier
@@ -64,11 +65,7 @@ def _html(text: str, status: int = 200, headers: dict[str, str] | None = None) -
 # -- pages --
 
 
-@get(
-    ["/", "/hosts", "/vms", "/incidents", "/hosts/{name:str}", "/vms/{name:str}", "/incidents/{name:str}"],
-    opt=needs("vm.read"),
-    sync_to_thread=False,
-)
+@get([*ROUTES], opt=needs("vm.read"), sync_to_thread=False)
 def show_page(request: AnyRequest, live: Live) -> Response[str]:
     """As it is now; the browser then asks for `follow_page`."""
     page = live.page(request.url.path)

@@ -26,7 +26,16 @@ POLICY: Final = "; ".join(
 )
 """Content Security Policy: https://www.w3.org/TR/CSP3/"""
 _SVG: Final = "http://www.w3.org/2000/svg"
-_PAGES: Final = (("/", "Overview"), ("/hosts", "Hosts"), ("/vms", "VMs"), ("/incidents", "Incidents"))
+_PAGES: Final = (
+    ("/", "Overview"),
+    ("/hosts", "Hosts"),
+    ("/vms", "VMs"),
+    ("/networks", "Networks"),
+    ("/storage", "Storage"),
+    ("/store", "Store"),
+    ("/activity", "Activity"),
+    ("/incidents", "Incidents"),
+)
 
 Parts = Mapping[str, Markup]
 """By the name that each has in the page. A part is replaced when it has changed."""

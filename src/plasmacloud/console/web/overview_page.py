@@ -17,6 +17,7 @@ def overview_page(scene: Scene) -> Page:
     now, snapshot = scene.overview, scene.snapshot
     verdict = now.verdict
     running = next((incident for incident in now.incidents if incident.under_way), None)
+    tried = [[f"last {what}", now.last_tried.get(what, "never")] for what in ("drill", "backup")]
     return Page(
         title=f"{verdict.level.sign} {verdict.headline}",
         at="/",
@@ -35,8 +36,9 @@ def overview_page(scene: Scene) -> Page:
                 "incidents": parts.panel("Last failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
             },
             {
-                "store": parts.panel("Control plane", _store(now.store)),
-                "pools": parts.panel("Pools", _pools(snapshot)),
+                "store": parts.panel("Control plane", store_table(now.store)),
+                "pools": parts.panel("Pools", pool_table(snapshot)),
+                "tried": parts.panel("Tried for real", parts.table([], tried, label="Tried for real")),
             },
             {"events": parts.panel("Events", parts.happening_list(scene.happenings[:_EVENTS], now.now_ns))},
         ),
@@ -62,7 +64,8 @@ def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
     return parts.table(["when", "what", "VMs back", "in"], rows, label="Failovers")
 
 
-def _store(store: StoreHealth | None) -> Markup:
+def store_table(store: StoreHealth | None) -> Markup:
+    """Its votes and its leader."""
     if store is None:
         return el("p", "The store is an etcd, which does not tell how its members are.", class_="soft")
     answering = len(store.members) - len(store.silent)
@@ -76,7 +79,8 @@ def _store(store: StoreHealth | None) -> Markup:
     return parts.table([], rows, label="Control plane")
 
 
-def _pools(snapshot: Snapshot) -> Markup:
+def pool_table(snapshot: Snapshot) -> Markup:
+    """Each pool in a row."""
     pools, disks = snapshot.inventory.pools, snapshot.disks
     if not pools:
         return el("p", "None is served.", class_="soft")

@@ -4,8 +4,10 @@ from collections.abc import Callable, Mapping
 from typing import Final
 from urllib.parse import unquote
 
+from plasmacloud.console.web.activity_page import activity_page
 from plasmacloud.console.web.host_pages import host_page, hosts_page
 from plasmacloud.console.web.incident_pages import incident_page, incidents_page
+from plasmacloud.console.web.infrastructure_pages import networks_page, storage_page, store_page
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import overview_page
 from plasmacloud.console.web.scene import Scene
@@ -15,6 +17,10 @@ _LISTS: Final[Mapping[str, Callable[[Scene], Page]]] = {
     "/": overview_page,
     "/hosts": hosts_page,
     "/vms": vms_page,
+    "/networks": networks_page,
+    "/storage": storage_page,
+    "/store": store_page,
+    "/activity": activity_page,
     "/incidents": incidents_page,
 }
 _ONES: Final[Mapping[str, Callable[[Scene, str], Page | None]]] = {
@@ -22,6 +28,7 @@ _ONES: Final[Mapping[str, Callable[[Scene, str], Page | None]]] = {
     "vms": vm_page,
     "incidents": incident_page,
 }
+ROUTES: Final = (*_LISTS, *(f"/{kind}/{{name:str}}" for kind in _ONES))
 
 
 def draw(path: str, scene: Scene) -> Page | None:

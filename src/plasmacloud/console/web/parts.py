@@ -1,6 +1,6 @@
 """What several pages show: the sentence, clocks, commands, hosts with their VMs, advice."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import quote
@@ -180,3 +180,8 @@ def table(head: Iterable[Child], rows: Iterable[Iterable[Child]], *, label: str 
 def panel(title: str, *children: Child) -> Markup:
     """A titled part of a page."""
     return join([el("h2", title), children])
+
+
+def listing(title: str, head: Iterable[Child], rows: Sequence[Iterable[Child]], nothing: Child) -> Markup:
+    """A titled table; ``nothing``: what stands there in place of an empty one."""
+    return panel(title, table(head, rows, label=title) if rows else el("p", nothing, class_="soft"))

@@ -6,6 +6,7 @@ from plasmacloud.console.web import parts
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.scene import Scene
 from plasmacloud.vmc.inventory import Vm
+from plasmacloud.vmc.network.names import wanted_network
 from plasmacloud.vmc.protection import Protection
 from plasmacloud.vmc.records import HAS_GUEST, Copies, Move, disk_name
 from plasmacloud.vmc.state import reason_of, state_of
@@ -134,7 +135,7 @@ def _facts(vm: Vm) -> Markup:
     if spec is None:
         return el("p", "It is being deleted.", class_="soft")
     facts = [f"{spec.cpus} CPU", parts.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
-    facts += [f"network {spec.network}"] if spec.network != "none" else []
+    facts += [f"network {wanted_network(spec)}"] if wanted_network(spec) != "none" else []
     facts += [f"priority {spec.priority}"] if spec.priority else []
     return el("p", (el("span", fact) for fact in facts), class_="facts soft")
 

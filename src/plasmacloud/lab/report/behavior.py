@@ -62,7 +62,7 @@ COMPONENTS: Final = (
         "and wait where not.\n\n"
         "**To do**: nothing. When the machine is repaired, start it; VMs do not go back by themselves "
         "(`plasma host undrain --bring-back`, `plasma host balance`). When it never comes back: `plasma host remove`. "
-        "[More](vms.md#when-a-host-dies)",
+        "[More](vm.md#when-a-host-dies)",
     ),
     Component(
         "ChainFire, the store",
@@ -117,7 +117,7 @@ def render_page(report: RunReport) -> str:
     text = (
         "# What survives what\n\n"
         f"Measured by [the lab](lab.md), in {run}: `plasma lab docs` makes this page of its report. Times are medians "
-        "and the longest of all trials, on two shared cores.\n"
+        "and the longest of all trials, with their number.\n"
     )
     for component in COMPONENTS:
         own = [result for result in results if _component(result) is component]

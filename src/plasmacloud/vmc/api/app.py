@@ -17,7 +17,7 @@ from plasmacloud.identity.verifier import Verifier
 from plasmacloud.vmc import records
 from plasmacloud.vmc.api.callers import Callers
 from plasmacloud.vmc.api.events import list_events
-from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools
+from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools, list_tasks
 from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics
 from plasmacloud.vmc.api.orders import Orders
 from plasmacloud.vmc.api.problems import answer_refusal
@@ -77,7 +77,7 @@ def make_app(
     app = make_application(
         title="PlasmaVMC",
         description="Virtual machines, their hosts, and the pools of their disks.",
-        routes=[VmRoutes, HostRoutes, list_pools, list_events, livez, readyz, get_metrics],
+        routes=[VmRoutes, HostRoutes, list_pools, list_tasks, list_events, livez, readyz, get_metrics],
         values={"client": client, "waits": waits, "metrics": metrics, "orders": Orders(client, waits)},
         max_body_bytes=MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],

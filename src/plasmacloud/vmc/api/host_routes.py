@@ -1,4 +1,4 @@
-"""``/v1/hosts`` and ``/v1/pools``."""
+"""``/v1/hosts``, ``/v1/pools`` and ``/v1/tasks``."""
 
 from typing import Any
 
@@ -15,6 +15,7 @@ from plasmacloud.vmc.catalogue import read_inventory
 from plasmacloud.vmc.confirmed_death import confirm_dead
 from plasmacloud.vmc.host_status import DeathNote, HostStatus, host_statuses
 from plasmacloud.vmc.records import PoolRecord
+from plasmacloud.vmc.tasks import Task, read_tasks
 from plasmacloud.vmc.what_if import Outlook, look_ahead
 
 _ORDERS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
@@ -84,3 +85,11 @@ class HostRoutes(Controller):
 async def list_pools(client: Client) -> list[PoolRecord]:
     """With their images."""
     return [*(await read_inventory(client)).pools.values()]
+
+
+@get(
+    "/v1/tasks", summary="Long work that is under way", responses=refusals(STORE), opt=needs("vm.read"), tags=["tasks"]
+)
+async def list_tasks(client: Client) -> list[Task]:
+    """Whoever has ordered it."""
+    return await read_tasks(client)

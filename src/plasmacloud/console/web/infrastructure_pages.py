@@ -1,0 +1,95 @@
+"""What VMs stand on: their disks, their networks, and the store."""
+
+from plasmacloud.base.markup import Child, el
+from plasmacloud.console.verdict import Level
+from plasmacloud.console.web import parts
+from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.overview_page import pool_table, store_table
+from plasmacloud.console.web.scene import Scene
+from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
+from plasmacloud.vmc.records import Copies
+from plasmacloud.vmc.state import state_of
+
+
+def storage_page(scene: Scene) -> Page:
+    """Disks with one copy first."""
+    disks = scene.snapshot.disks
+
+    def is_safe(copies: Copies) -> bool:
+        return copies.in_sync and {copies.server, copies.replica} <= disks.servers.keys()
+
+    found = sorted(disks.copies.values(), key=lambda copies: (is_safe(copies), copies.vm))
+    safe = sum(map(is_safe, found))
+    said = f"{safe} of {len(found)} disks have two copies"
+    rows: list[list[Child]] = [
+        [parts.link("vms", each.vm), each.pool, parts.size(each.size_bytes >> 20), disks.say(each)] for each in found
+    ]
+    images = [[image, pool.name] for pool in scene.snapshot.inventory.pools.values() for image in pool.images]
+    return Page(
+        title="Storage",
+        at="/storage",
+        said=said,
+        top={
+            "verdict": parts.sentence(Level.PASS if safe == len(found) else Level.WARN, said, None),
+            "disks": parts.listing(
+                "Disks", ["VM", "pool", "size", "copies"], rows, "A VM gets one at its first start."
+            ),
+        },
+        columns=(
+            {"pools": parts.panel("Pools", pool_table(scene.snapshot))},
+            {"images": parts.listing("Images", ["image", "pool"], images, "No pool is served.")},
+        ),
+    )
+
+
+def networks_page(scene: Scene) -> Page:
+    """Who is on which, and by which addresses."""
+    inventory = scene.snapshot.inventory
+    cards = [(wanted_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
+    cards = sorted((card for card in cards if card[0] != "none"), key=lambda card: (card[0], card[1].name))
+    rows: list[list[Child]] = [
+        [network, parts.link("vms", vm.name), ip_address(spec) or "–", mac_address(spec.uuid), state_of(vm, inventory)]
+        for network, vm, spec in cards
+    ]
+    said = f"{len(rows)} of {len(inventory.vms)} VMs are on a network"
+    nothing = ["A network is there as soon as a VM names it: ", el("code", "plasma vm set NAME --network lan")]
+    return Page(
+        title="Networks",
+        at="/networks",
+        said=said,
+        top={
+            "verdict": parts.sentence(Level.PASS, said, None),
+            "cards": parts.listing("Cards", ["network", "VM", "address", "MAC", "state"], rows, nothing),
+        },
+    )
+
+
+def store_page(scene: Scene) -> Page:
+    """Its members, and its backups."""
+    store, now_ns = scene.snapshot.store, scene.snapshot.now_ns
+    level, said = Level.WARN, "The store does not tell how its members are"
+    members = []
+    if store is not None:
+        level = Level.PASS if store.spare > 0 else Level.WARN if store.spare == 0 else Level.FAIL
+        said = f"{len(store.members) - len(store.silent)} of {len(store.members)} members answer"
+        for member in store.members:
+            role = "leader" if member.name == store.leader else "follower"
+            members.append([member.name, role if member.answers else "✕ silent"])
+    backups: list[list[Child]] = [
+        [each.machine, each.folder, parts.moment(each.proven_ns, now_ns) if each.proven_ns else "never", each.problem]
+        for each in scene.snapshot.backups
+    ]
+    nothing = ["None yet: ", el("code", "plasma backup run FOLDER")]
+    return Page(
+        title="Store",
+        at="/store",
+        said=said,
+        top={
+            "verdict": parts.sentence(level, said, None),
+            "backups": parts.listing("Backups", ["by", "into", "last proven", "problem"], backups, nothing),
+        },
+        columns=(
+            {"members": parts.listing("Members", [], members, el("code", "etcdctl endpoint health --cluster"))},
+            {"store": parts.panel("Votes", store_table(store))},
+        ),
+    )
