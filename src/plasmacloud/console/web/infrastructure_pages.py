@@ -1,6 +1,7 @@
 """What VMs stand on: their disks, their networks, and the store."""
 
 from plasmacloud.base.markup import Child, el
+from plasmacloud.base.units import format_size
 from plasmacloud.console.verdict import Level
 from plasmacloud.console.web import parts
 from plasmacloud.console.web.layout import Page
@@ -22,7 +23,7 @@ def storage_page(scene: Scene) -> Page:
     safe = sum(map(is_safe, found))
     said = f"{safe} of {len(found)} disks have two copies"
     rows: list[list[Child]] = [
-        [parts.link("vms", each.vm), each.pool, parts.size(each.size_bytes >> 20), disks.say(each)] for each in found
+        [parts.link("vms", each.vm), each.pool, format_size(each.size_bytes), disks.say(each)] for each in found
     ]
     images = [[image, pool.name] for pool in scene.snapshot.inventory.pools.values() for image in pool.images]
     return Page(

@@ -52,7 +52,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     top: Parts
     columns: tuple[Parts, ...] = ()
     said: str = ""
-    hint: str = "plasma …"
+    hint: str = "…"
 
     @property
     def parts(self) -> dict[str, Markup]:
