@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plasmacloud.audit.chain import Broken, Verification, link
-from plasmacloud.audit.entries import BEGINNING, Event, Link, Outcome
+from plasmacloud.audit.entries import BEGINNING, AuditOutcome, Event, Link
 
 
 def event(what: str, at_s: float = 0.0) -> Event:
-    return Event(at_s=at_s, service="vm", who="ann", what=what, outcome=Outcome.DONE)
+    return Event(at_s=at_s, service="vm", who="ann", what=what, outcome=AuditOutcome.DONE)
 
 
 LINES, HEAD = link([event("a"), event("b"), event("c\n\x1b[31m"), event("d")], BEGINNING)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from plasmacloud.audit.entries import Event, Outcome
+from plasmacloud.audit.entries import AuditOutcome, Event
 from plasmacloud.audit.pending import BUDGET, GATHER_S, LATELY_S, MOST, REFILL_S, Pending
 
 NOW_S = 1_800_000_000.0
@@ -10,11 +10,11 @@ DAY_S = 24 * 3600
 
 
 def refusal(address: str, at_s: float = NOW_S, who: str = "") -> Event:
-    return Event(at_s=at_s, service="vm", who=who, what="vm.read", outcome=Outcome.REFUSED, address=address)
+    return Event(at_s=at_s, service="vm", who=who, what="vm.read", outcome=AuditOutcome.REFUSED, address=address)
 
 
 def change(number: int) -> Event:
-    return Event(at_s=NOW_S, service="vm", who="ann", what=f"vm.put default/{number}", outcome=Outcome.DONE)
+    return Event(at_s=NOW_S, service="vm", who="ann", what=f"vm.put default/{number}", outcome=AuditOutcome.DONE)
 
 
 def test_changes_are_written_at_once_and_refusals_with_others_of_their_kind() -> None:
@@ -70,5 +70,8 @@ def test_a_store_that_stays_away_costs_bounded_memory() -> None:
         pending.take(NOW_S, at_last=True), key=lambda event: event.what == "more than there was room for"
     )
     assert len(listed) == MOST
-    assert {(event.outcome, event.times) for event in (refused, dropped)} == {(Outcome.DONE, 7), (Outcome.REFUSED, 1)}
+    assert {(event.outcome, event.times) for event in (refused, dropped)} == {
+        (AuditOutcome.DONE, 7),
+        (AuditOutcome.REFUSED, 1),
+    }
     assert pending.due_in(NOW_S) is None

@@ -10,7 +10,7 @@ import pytest
 
 from plasmacloud.audit import entries, store
 from plasmacloud.audit.chain import Verification, read
-from plasmacloud.audit.entries import Event, Link, Outcome
+from plasmacloud.audit.entries import AuditOutcome, Event, Link
 from plasmacloud.client import Client
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "client"))
@@ -31,7 +31,7 @@ def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
 
 
 def event(what: str, at_s: float) -> Event:
-    return Event(at_s=at_s, service="vm", who="ann", what=what, outcome=Outcome.DONE)
+    return Event(at_s=at_s, service="vm", who="ann", what=what, outcome=AuditOutcome.DONE)
 
 
 async def read_all(client: Client) -> tuple[list[bytes], Verification]:

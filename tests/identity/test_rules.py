@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from plasmacloud.identity.decisions import UNDER_POLICIES
-from plasmacloud.identity.policies import Effect, Request, find_mistake, with_id
+from plasmacloud.identity.policies import AccessRequest, Effect, find_mistake, with_id
 from plasmacloud.identity.records import Policy
 from plasmacloud.identity.rules import Rules
 
@@ -57,7 +57,7 @@ texts = st.builds(
     conditions,
 )
 requests = st.builds(
-    Request,
+    AccessRequest,
     user=st.sampled_from(USERS),
     machine=st.booleans(),
     groups=st.sets(st.sampled_from(GROUPS)).map(lambda found: tuple(sorted(found))),
@@ -77,7 +77,7 @@ def mistake(text: str) -> str:
     return find_mistake("any", text, UNDER_POLICIES)
 
 
-def judge_by_all(policies: list[Policy], request: Request) -> tuple[Effect, str]:
+def judge_by_all(policies: list[Policy], request: AccessRequest) -> tuple[Effect, str]:
     """Cedar itself, with every policy and all that it can be told."""
     place = f"{request.project}/{request.name}"
     groups = [{"type": "Group", "id": group} for group in request.groups]
@@ -107,7 +107,7 @@ def judge_by_all(policies: list[Policy], request: Request) -> tuple[Effect, str]
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(texts, max_size=8), requests)
-def test_leaving_policies_out_changes_no_verdict(written: list[str], request: Request) -> None:
+def test_leaving_policies_out_changes_no_verdict(written: list[str], request: AccessRequest) -> None:
     policies = [Policy(name=f"p{number}", text=text) for number, text in enumerate(written)]
     for policy in policies:
         assert not mistake(policy.text)

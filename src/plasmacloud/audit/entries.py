@@ -17,7 +17,7 @@ ENTRIES: Final = PREFIX + "entries/"
 """Then the number of the last one of a batch, in twelve digits. The value has a line for each: see `chain`."""
 
 
-class Outcome(StrEnum):
+class AuditOutcome(StrEnum):
     """How it ended. ``failed``: it may have been executed."""
 
     DONE = "done"
@@ -46,7 +46,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     service: str
     who: str
     what: str
-    outcome: Outcome
+    outcome: AuditOutcome
     address: str = ""
     why: str = ""
     request: str = ""

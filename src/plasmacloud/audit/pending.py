@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.audit.entries import Event, Outcome
+from plasmacloud.audit.entries import AuditOutcome, Event
 
 BUDGET: Final = 50
 REFILL_S: Final = 60.0
@@ -57,7 +57,7 @@ class Pending:
         self._refusals: dict[_Kind, _Refusal] = {}
         self._listed: dict[_Kind, float] = {}  # when; of the last minutes
         self._budgets = {True: _Budget(), False: _Budget()}
-        self._uncounted = {Outcome.DONE: 0, Outcome.REFUSED: 0}
+        self._uncounted = {AuditOutcome.DONE: 0, AuditOutcome.REFUSED: 0}
         self._summed_s = 0.0
 
     def __len__(self) -> int:
@@ -68,7 +68,7 @@ class Pending:
         if len(self._changes) < MOST:
             self._changes.append(event)
         else:
-            self._uncounted[Outcome.DONE] += 1
+            self._uncounted[AuditOutcome.DONE] += 1
 
     def add_refusal(self, event: Event) -> None:
         """To be written, or counted, when its time comes."""
@@ -80,7 +80,7 @@ class Pending:
             listed_s = self._listed.get(kind, -LATELY_S)
             self._refusals[kind] = _Refusal(event, max(event.at_s + GATHER_S, listed_s + LATELY_S))
         else:
-            self._uncounted[Outcome.REFUSED] += 1
+            self._uncounted[AuditOutcome.REFUSED] += 1
 
     def due_in(self, now_s: float) -> float | None:
         """Seconds until there is something to write; None: there is nothing."""
@@ -95,7 +95,7 @@ class Pending:
         """What is due, in the order of time, and how many there was no room for. ``at_last``: all that waits."""
         due = {kind: refusal for kind, refusal in self._refusals.items() if at_last or refusal.due_s <= now_s}
         taken = sorted([*self._changes, *(refusal.event for refusal in due.values())], key=lambda event: event.at_s)
-        if at_last or self._uncounted[Outcome.DONE] or now_s >= self._summed_s + REFILL_S:
+        if at_last or self._uncounted[AuditOutcome.DONE] or now_s >= self._summed_s + REFILL_S:
             taken += [self._sum(outcome, times, now_s) for outcome, times in self._uncounted.items() if times]
             self._uncounted = dict.fromkeys(self._uncounted, 0)
             self._summed_s = now_s
@@ -105,6 +105,6 @@ class Pending:
         self._listed = lately | dict.fromkeys(due, now_s)
         return taken
 
-    def _sum(self, outcome: Outcome, times: int, now_s: float) -> Event:
+    def _sum(self, outcome: AuditOutcome, times: int, now_s: float) -> Event:
         what = "more than there was room for"
         return Event(at_s=now_s, service=self._service, who="", what=what, outcome=outcome, times=times)

@@ -13,7 +13,7 @@ from litestar.enums import ScopeType
 from litestar.types import ASGIApp, HTTPScope, Message, Receive, Scope, Send
 
 from plasmacloud.api.problems import ProblemOutcome, problem_of
-from plasmacloud.audit.entries import Event, Outcome
+from plasmacloud.audit.entries import AuditOutcome, Event
 from plasmacloud.audit.writer import Audit
 from plasmacloud.identity.guard import about_of, caller_of
 from plasmacloud.identity.secret_tokens import without_secrets
@@ -45,18 +45,18 @@ def mark_recorded() -> None:
         scope["state"][_RECORDED] = True
 
 
-def judge(method: str, status: int, *, known: bool, may_be_done: bool) -> Outcome | None:
+def judge(method: str, status: int, *, known: bool, may_be_done: bool) -> AuditOutcome | None:
     """How an answered request is recorded; None: not at all.
 
     ``known``: whose it is. ``may_be_done``: the answer does not rule out that it was.
     """
     if status in (401, 403):
-        return Outcome.REFUSED
+        return AuditOutcome.REFUSED
     if method in ("GET", "HEAD") or not known:
         return None
     if status < 400:
-        return Outcome.DONE
-    return Outcome.FAILED if may_be_done else Outcome.REFUSED
+        return AuditOutcome.DONE
+    return AuditOutcome.FAILED if may_be_done else AuditOutcome.REFUSED
 
 
 class AuditedRequests:
@@ -104,7 +104,7 @@ class AuditedRequests:
             why="" if problem is None else _cut(str(problem)),
         )
         event = _with_origin(event, scope)
-        if outcome is Outcome.REFUSED:
+        if outcome is AuditOutcome.REFUSED:
             self._audit.record_refusal(event)
         else:
             await self._audit.record_change(event)

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from plasmacloud.audit import chain, entries
-from plasmacloud.audit.entries import BEGINNING, Event, Link, Outcome
+from plasmacloud.audit.entries import BEGINNING, AuditOutcome, Event, Link
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import (
@@ -145,7 +145,7 @@ async def forget(client: Client, now_s: float, keep_s: float) -> bool:
         service="iam",
         who="",
         what=f"remove the entries up to {last.number} for their age",
-        outcome=Outcome.DONE,
+        outcome=AuditOutcome.DONE,
         forgotten=last,
     )
     addition = await prepare(client, [event])

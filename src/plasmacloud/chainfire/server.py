@@ -1,4 +1,4 @@
-"""One ChainFire member as a process: its event loop, its signals, and the doors through which clients come in.
+"""One ChainFire member as a process: its event loop, its signals, and its listener for clients.
 
 SIGTERM, SIGINT and SIGHUP make the member leave in good order (see `running_member`), and the process exit with 0. A
 second signal exits at once, which is safe too (`base.signals`).

@@ -124,11 +124,11 @@ def administrators_sql(role: str) -> str:
     ``role``: theirs; it gets the least that they can do with. ``pg_monitor`` is not among it: only whoever counts
     replicas (``--min-sync-replicas``) needs that.
     """
-    from plasmacloud.election import participants as contenders
+    from plasmacloud.election import participants
 
     name = '"' + role.replace('"', '""') + '"'
     grants = "".join(f"GRANT {rights} ON {table} TO {name};\n" for table, rights in (*_NEEDS, *_CONTENDER_NEEDS))
-    return f"BEGIN;\n{DDL}\n{contenders.DDL}\n{grants}COMMIT;\n"
+    return f"BEGIN;\n{DDL}\n{participants.DDL}\n{grants}COMMIT;\n"
 
 
 async def ensure_schema(connection: Any, election: str) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.audit.entries import Event, Outcome
+from plasmacloud.audit.entries import AuditOutcome, Event
 from plasmacloud.audit.requests import mark_recorded, with_origin
 from plasmacloud.audit.store import prepare
 from plasmacloud.client import Client, Op, Order, OutcomeUnknown, SortBy, Txn, delete, mod_revision, put, still_unknown
@@ -51,7 +51,7 @@ async def change(client: Client, by: str, what: str, plan: Callable[[Directory],
         noted = msgspec.json.encode(note)
         txn = Txn().when(mod_revision(records.CHANGES) == revisions.get(records.CHANGES, 0))
         txn = txn.then(put(records.CHANGES, noted), put(f"{records.LOG}{number:012}", noted), *_ops(planned))
-        event = Event(at_s=note.at_s, service="iam", who=by, what=what, outcome=Outcome.DONE)
+        event = Event(at_s=note.at_s, service="iam", who=by, what=what, outcome=AuditOutcome.DONE)
         entry = await prepare(client, [with_origin(event)])
         if await write_once(client, txn.when(entry.unchanged).then(*entry.ops), note):
             mark_recorded()

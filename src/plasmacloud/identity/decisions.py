@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.identity.directory import Directory
-from plasmacloud.identity.policies import Effect, Request
+from plasmacloud.identity.policies import AccessRequest, Effect
 from plasmacloud.identity.records import EVERYWHERE, Role
 
 NEEDED: Final[dict[str, Role]] = {
@@ -61,7 +61,7 @@ def decide(directory: Directory, user: str, action: str, project: str, name: str
     if action not in UNDER_POLICIES:
         return by_role
     groups = directory.groups_of(user)
-    verdict = directory.rules.judge(Request(user, who.machine, groups, action, project, name))
+    verdict = directory.rules.judge(AccessRequest(user, who.machine, groups, action, project, name))
     if verdict.effect is Effect.FORBID:
         return Decision(allowed=False, why=f"a policy forbids it: {verdict.by}")
     if verdict.effect is Effect.PERMIT and not by_role.allowed:

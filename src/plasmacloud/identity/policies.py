@@ -31,7 +31,7 @@ class Verdict(NamedTuple):
     by: str
 
 
-class Request(NamedTuple):
+class AccessRequest(NamedTuple):
     """``name`` of what it is about, in a project; empty: all that is there."""
 
     user: str

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.identity.policies import Effect, Request, Verdict, with_id
+from plasmacloud.identity.policies import AccessRequest, Effect, Verdict, with_id
 from plasmacloud.identity.records import Policy
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class Rules:
     def __init__(self, policies: tuple[Policy, ...]) -> None:
         self._by_head: dict[tuple[str | None, Entity | None], list[tuple[Entity | None, Policy]]] = defaultdict(list)
         self._readable = True
-        self.judge: Callable[[Request], Verdict] = functools.lru_cache(_MOST_VERDICTS)(self._judge)
+        self.judge: Callable[[AccessRequest], Verdict] = functools.lru_cache(_MOST_VERDICTS)(self._judge)
         """What they say to a request. Those that cannot be read or evaluated forbid: they may have been meant to."""
         for policy in policies:
             try:
@@ -57,13 +57,13 @@ class Rules:
                 for action in (None,) if head.actions is None else head.actions:
                     self._by_head[action, head.principal].append((head.resource, policy))
 
-    def _judge(self, request: Request) -> Verdict:
+    def _judge(self, request: AccessRequest) -> Verdict:
         if not self._readable:
             return Verdict(Effect.FORBID, "one that cannot be read")
         found = tuple(self._about(request))
         return _evaluate(found, request) if found else _NONE
 
-    def _about(self, request: Request) -> Iterator[Policy]:
+    def _about(self, request: AccessRequest) -> Iterator[Policy]:
         places = (None, Entity("Project", request.project), Entity("Resource", f"{request.project}/{request.name}"))
         who = (None, Entity("User", request.user), *(Entity("Group", group) for group in request.groups))
         for action in (None, request.action):
@@ -101,7 +101,7 @@ def _entity(said: dict[str, Any]) -> Entity | None:
     return Entity(found["type"], found["id"]) if found else None
 
 
-def _evaluate(policies: tuple[Policy, ...], request: Request) -> Verdict:
+def _evaluate(policies: tuple[Policy, ...], request: AccessRequest) -> Verdict:
     import cedarpy
 
     asked = {
@@ -118,7 +118,7 @@ def _evaluate(policies: tuple[Policy, ...], request: Request) -> Verdict:
     return Verdict(Effect.FORBID if result.diagnostics.reasons else Effect.NONE, by)
 
 
-def _entities(request: Request) -> list[dict[str, object]]:
+def _entities(request: AccessRequest) -> list[dict[str, object]]:
     groups = [{"type": "Group", "id": group} for group in request.groups]
     project = {"type": "Project", "id": request.project}
     user = {"type": "User", "id": request.user}

@@ -23,7 +23,7 @@ OLDEST = 1000
 AGAIN = "chainfire: the history was compacted meanwhile; ask again, the place in the queue is kept"
 
 
-class Waiter(NamedTuple):
+class QueuedCaller(NamedTuple):
     """Waits for the turn of one life of a key: that which began with this revision."""
 
     created: int
@@ -38,7 +38,7 @@ class QueueTurns:
         self._watches = watches
         self._prefix = prefix
         self._deletions = Selection(prefix, range_end(prefix_end(prefix)), puts=False)
-        self._waiting: dict[bytes, list[Waiter]] = {}  # by their keys
+        self._waiting: dict[bytes, list[QueuedCaller]] = {}  # by their keys
         self._oldest: dict[bytes, int] = {}  # key -> the revision that created it, the first at the head
         self._seen = 0  # all deletions up to here
         self._first_since = 0
@@ -59,7 +59,7 @@ class QueueTurns:
         if record is None or KeyValue.FromString(record).create_revision != created:
             return None
         loop = asyncio.get_running_loop()
-        waiter = Waiter(created, loop.create_future())
+        waiter = QueuedCaller(created, loop.create_future())
         self._waiting.setdefault(key, []).append(waiter)
         if self._following is None:
             self._oldest, self._seen = {}, self._store.revision
@@ -127,12 +127,12 @@ class QueueTurns:
             if not waiter.turn.done():
                 waiter.turn.set_exception(error)
 
-    def _remove(self, key: bytes, waiter: Waiter) -> None:
+    def _remove(self, key: bytes, waiter: QueuedCaller) -> None:
         self._waiting[key].remove(waiter)
         if not self._waiting[key]:
             del self._waiting[key]
 
 
-def _tell(waiter: Waiter, since: int | None) -> None:
+def _tell(waiter: QueuedCaller, since: int | None) -> None:
     if not waiter.turn.done():
         waiter.turn.set_result(since)

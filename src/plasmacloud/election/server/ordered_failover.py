@@ -32,7 +32,7 @@ log = get_logger("election")
 
 
 def refuse(verdict: Verdict, *, others: int, force: bool) -> Problem | None:
-    """Why leadership is better not handed over now; None: it may be. ``others``: contenders that are alive.
+    """Why leadership is better not handed over now; None: it may be. ``others``: participants that are alive.
 
     Without a database nobody can take over, so no force helps against that.
     """

@@ -1,7 +1,7 @@
 """Probes of PostgreSQL: one session of their own, one probe at a time, a deadline on each.
 
 A probe reads what the server says of itself and its replicas, and then commits a real write, this server's own row
-among the contenders. A write that waits for a synchronous replica that is gone waits for ever, beyond the death of its
+among the participants. A write that needs a synchronous replica that is gone waits for ever, beyond the death of its
 client. So a probe that is late is abandoned together with its session: the socket is closed without waiting for
 anything, and the next session ends the backend that was left behind, so that there is never more than one.
 """

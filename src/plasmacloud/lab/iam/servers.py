@@ -14,7 +14,7 @@ STORE_AWAY: Final = "store-unavailable"
 UNAUTHENTICATED: Final = 401
 
 
-class Refusal(msgspec.Struct):
+class ProblemDocument(msgspec.Struct):
     """A problem document, as far as clients look at it."""
 
     type: str = ""
@@ -26,12 +26,12 @@ class Refusal(msgspec.Struct):
         return self.type.removeprefix(PROBLEM)
 
 
-def read_refusal(answer: Answer) -> Refusal:
+def read_refusal(answer: Answer) -> ProblemDocument:
     """What an answer says that is none of success."""
     try:
-        return msgspec.json.decode(answer.body, type=Refusal)
+        return msgspec.json.decode(answer.body, type=ProblemDocument)
     except msgspec.DecodeError:
-        return Refusal(detail=f"status {answer.status}")
+        return ProblemDocument(detail=f"status {answer.status}")
 
 
 class IdentityServers:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from plasmacloud.lab.service.definition import Definition, Request
+from plasmacloud.lab.service.definition import Definition, NodeRequest
 from plasmacloud.lab.service.placeholders import fill
 from plasmacloud.lab.service.python_class import PythonClient
 from plasmacloud.lab.service.replies import Reply, check_written, says_yes, value_in
@@ -154,7 +154,7 @@ class ServiceConnection:
         self.last_reply = await self._transports[section].ask({**self._values, **more}, timeout)
         return self.last_reply
 
-    def _transport(self, request: Request) -> Transport:
+    def _transport(self, request: NodeRequest) -> Transport:
         if request.http:
             return HttpTransport(request, self._node)
         if request.redis:

@@ -18,7 +18,7 @@ SHELL: Final = "/bin/sh"
 MEMBER: Final = "{host}:{peer_port}"
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True):
+class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
     """What one node is asked, in exactly one way: ``http`` (method and path), ``command``, ``sql`` or ``redis``.
 
     ``ok``: the statuses that mean yes (HTTP: 200 to 299; a command: 0). ``match``: a regular expression that the answer
@@ -41,14 +41,14 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
         return [way for way in ("http", "command", "redis", "sql") if getattr(self, way)]
 
 
-class Write(Request, frozen=True, kw_only=True):
+class Write(NodeRequest, frozen=True, kw_only=True):
     """``refused``: statuses that promise that nothing was written. ``repeatable``: the same write may be sent twice."""
 
     refused: tuple[Status, ...] = ()
     repeatable: bool = False
 
 
-class LocalRead(Request, frozen=True, kw_only=True):
+class LocalRead(NodeRequest, frozen=True, kw_only=True):
     """What a node has itself. ``match``: its first group is the value; without it the whole answer is. ``absent``:
     statuses that mean that the key is not there."""
 
@@ -63,7 +63,7 @@ class Read(LocalRead, frozen=True, kw_only=True):
     linearizable: bool = False
 
 
-class Leader(Request, frozen=True, kw_only=True):
+class Leader(NodeRequest, frozen=True, kw_only=True):
     """Whether a node leads. ``timeout``: after so long a silent leader is replaced. ``hands_over``: a leader that is
     told to stop sees to its successor first."""
 
@@ -71,7 +71,7 @@ class Leader(Request, frozen=True, kw_only=True):
     hands_over: bool = False
 
 
-class Ready(Request, frozen=True, kw_only=True):
+class Ready(NodeRequest, frozen=True, kw_only=True):
     """Whether a node serves; asked until it does, ``within`` so long after the start. Without a way to ask it is ready
     when its port accepts connections."""
 

@@ -5,7 +5,7 @@ import re
 import msgspec
 
 from plasmacloud.base.shown_text import without_commands
-from plasmacloud.lab.service.definition import LocalRead, Request, Write
+from plasmacloud.lab.service.definition import LocalRead, NodeRequest, Write
 from plasmacloud.lab.wire import AttemptFailed, Known
 
 _SHOWN = 200
@@ -26,7 +26,7 @@ class Reply(msgspec.Struct, frozen=True):
         return f"status {self.status}" + (f": {text[:_SHOWN]}" if text else "")
 
 
-def says_yes(request: Request, reply: Reply) -> bool:
+def says_yes(request: NodeRequest, reply: Reply) -> bool:
     """Whether the answer has one of the statuses that mean yes, and contains what it must."""
     good = reply.status in request.ok if request.ok else reply.status == 0 or 200 <= reply.status < 300
     return good and (not request.match or re.search(request.match, reply.text or "") is not None)

@@ -20,9 +20,9 @@ from plasmacloud.lab.service.definition import (
     Leader,
     Load,
     LocalRead,
+    NodeRequest,
     Read,
     Ready,
-    Request,
     Thresholds,
     Write,
     milliseconds,
@@ -203,7 +203,7 @@ def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterato
         yield mistake("", "start", "nobody tells the service its port: use {port} in start or env, or set port")
 
 
-def _check_request(section: str, request: Request, said: Definition, mistake: Named) -> Iterator[Mistake]:
+def _check_request(section: str, request: NodeRequest, said: Definition, mistake: Named) -> Iterator[Mistake]:
     given = request.ways
     if len(given) > 1:
         yield mistake(section, given[1], f"there is {given[0]} already: a node is asked in one way")
@@ -244,7 +244,7 @@ def _check_request(section: str, request: Request, said: Definition, mistake: Na
             yield mistake(section, given[0], f"{{{needed}}} is nowhere in it")
 
 
-def _all_texts(request: Request) -> list[str]:
+def _all_texts(request: NodeRequest) -> list[str]:
     """All in which there may be placeholders."""
     lines = [*_texts(request.command), *_texts(request.redis), request.sql]
     return [request.http, request.body, *request.headers.values(), *lines]

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from plasmacloud.lab.http_link import HttpLink
-from plasmacloud.lab.service.definition import Request, words
+from plasmacloud.lab.service.definition import NodeRequest, words
 from plasmacloud.lab.service.placeholders import fill, fill_all, quoted
 from plasmacloud.lab.service.redis_link import RedisLink
 from plasmacloud.lab.service.replies import Reply
@@ -23,7 +23,7 @@ _OUTPUT_BYTES: Final = 1 << 16
 class Transport(ABC):
     """One of the ways, for one node and one request. ``values``: what the placeholders mean."""
 
-    def __init__(self, request: Request, node: NodeSpec) -> None:
+    def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
         self.request = request
         self.node = node
 
@@ -38,7 +38,7 @@ class Transport(ABC):
 class HttpTransport(Transport):
     """A path such as ``:{peer_port}/health`` asks another port than that for clients."""
 
-    def __init__(self, request: Request, node: NodeSpec) -> None:
+    def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
         super().__init__(request, node)
         self._link: HttpLink | None = None
 
@@ -62,7 +62,7 @@ class CommandTransport(Transport):
     """A command line; its exit status and its output are the answer. It runs in the folder of the target's file.
     ``started`` hears the PID of each."""
 
-    def __init__(self, request: Request, node: NodeSpec, started: Callable[[int], None]) -> None:
+    def __init__(self, request: NodeRequest, node: NodeSpec, started: Callable[[int], None]) -> None:
         super().__init__(request, node)
         self._started = started
 
@@ -109,7 +109,7 @@ class RedisTransport(Transport):
     """Commands of Redis, one after the other; the last answer counts. An error in answer to the first is a refusal. A
     first word such as ``:{peer_port}`` names another port."""
 
-    def __init__(self, request: Request, node: NodeSpec) -> None:
+    def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
         super().__init__(request, node)
         self._link: RedisLink | None = None
 
@@ -130,7 +130,7 @@ class RedisTransport(Transport):
 class SqlTransport(Transport):
     """One statement, which commits by itself."""
 
-    def __init__(self, request: Request, node: NodeSpec, link: SqlLink) -> None:
+    def __init__(self, request: NodeRequest, node: NodeSpec, link: SqlLink) -> None:
         super().__init__(request, node)
         self._link = link
 
