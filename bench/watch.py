@@ -1,8 +1,10 @@
-"""Watchers of one prefix while keys in it are put: events per second and CPU, beside etcd.
+"""Watchers of one prefix while keys in it are put: events per second, latency and CPU, beside etcd.
 
 Every put has to reach every watcher, each on a stream of its own over a few connections to the leader. ``CPU/put`` is
 that of all nodes for a put and everything it causes; ``CPU/event`` is what a watcher adds to that: the difference to
 the same puts with nobody watching, for each event delivered. Alternating between the systems, medians of the rounds.
+``p99``: from sending a put until a watcher has read its event, one put at a time. With many watchers most of that is
+the time of this one process, which reads for all of them.
 """
 
 import argparse
@@ -23,9 +25,9 @@ from plasmacloud.rpc.proto import rpc_pb2
 
 WATCH, PUT = "/etcdserverpb.Watch/Watch", "/etcdserverpb.KV/Put"
 PREFIX, END = b"bench/", b"bench0"
-CONNECTIONS = 8
+CONNECTIONS = 16
 IN_FLIGHT = 16
-DEADLINE_S = 60.0
+DEADLINE_S = 180.0
 
 
 class Run(NamedTuple):
@@ -33,6 +35,7 @@ class Run(NamedTuple):
 
     events_per_s: float
     cpu_us: float  # of all nodes, for one put
+    p99_ms: float
 
 
 async def _count(stream: ClientStream, puts: int) -> None:
@@ -70,7 +73,25 @@ async def _run(cluster: Cluster, watchers: int, puts: int) -> Run:
         writers = [_put(channels[-1], range(first, puts, IN_FLIGHT)) for first in range(IN_FLIGHT)]
         await asyncio.gather(*writers, *(_count(stream, puts) for stream in streams))
         took_s = time.perf_counter() - before_s
-        return Run(puts * max(1, watchers) / took_s, 1e6 * (cluster.cpu_s() - cpu_s) / puts)
+        cpu_us = 1e6 * (cluster.cpu_s() - cpu_s) / puts
+        return Run(puts * max(1, watchers) / took_s, cpu_us, await _p99_ms(channels[-1], streams))
+
+
+async def _p99_ms(channel: Channel, streams: Sequence[ClientStream]) -> float:
+    async def heard(stream: ClientStream) -> float:
+        await _count(stream, 1)
+        return time.perf_counter()
+
+    if not streams:
+        return 0.0
+    delays_s: list[float] = []
+    for number in range(min(500, max(5, 20_000 // len(streams)))):
+        waiting = asyncio.gather(*map(heard, streams))
+        await asyncio.sleep(0)
+        sent_s = time.perf_counter()
+        await _put(channel, [number])
+        delays_s += [at_s - sent_s for at_s in await waiting]
+    return 1e3 * statistics.quantiles(delays_s, n=100)[-1]
 
 
 def measure(cluster: Cluster, watchers: int, puts: int) -> Run:
@@ -81,7 +102,7 @@ def measure(cluster: Cluster, watchers: int, puts: int) -> Run:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n", maxsplit=1)[0])
-    parser.add_argument("--watchers", type=int, nargs="+", default=[1, 1000], help="how many (default: 1 1000)")
+    parser.add_argument("--watchers", type=int, nargs="+", default=[1, 100, 1000, 10_000], help="default: %(default)s")
     parser.add_argument("--puts", type=int, default=1000, help="of a run; with many watchers fewer (default: 1000)")
     parser.add_argument("--rounds", type=int, default=3, help="runs of each; medians are printed (default: 3)")
     parser.add_argument("--directory", type=Path, help="where the data goes: a real disk, not tmpfs")
@@ -94,11 +115,12 @@ def main() -> None:
     ):
         print(f"{IN_FLIGHT} puts in flight, medians of {arguments.rounds}, {os.cpu_count()} cores\n")
         print(
-            f"{'watchers':>8} {'system':<10}{'events/s':>10}{'CPU/put µs':>12}{'CPU/event µs':>14}   vs etcd: rate, CPU"
+            f"{'watchers':>8} {'system':<10}{'events/s':>10}{'CPU/put µs':>12}{'CPU/event µs':>14}"
+            f"{'p99 ms':>9}   vs etcd: rate, CPU"
         )
         alone: dict[str, float] = {}
         for watchers in [0, *arguments.watchers]:
-            puts = max(100, arguments.puts // max(1, watchers // 100))
+            puts = max(2 * IN_FLIGHT, arguments.puts // max(1, watchers // 100))
             found: dict[str, list[Run]] = {cluster.system: [] for cluster in clusters}
             for _ in range(arguments.rounds):
                 for cluster in clusters:
@@ -111,7 +133,7 @@ def _print(watchers: int, found: dict[str, list[Run]], alone: dict[str, float]) 
     etcd = medians["etcd"]
     for system, run in medians.items():
         alone.setdefault(system, run.cpu_us)
-        event = f"{(run.cpu_us - alone[system]) / watchers:>14.1f}" if watchers else " " * 14
+        event = f"{(run.cpu_us - alone[system]) / watchers:>14.1f}{run.p99_ms:>9.1f}" if watchers else " " * 23
         line = f"{watchers:>8} {system:<10}{run.events_per_s:>10.0f}{run.cpu_us:>12.0f}{event}"
         if system != "etcd":
             line += f"   {run.events_per_s / etcd.events_per_s:.2f}x  {etcd.cpu_us / run.cpu_us:.2f}x"
