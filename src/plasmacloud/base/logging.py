@@ -27,6 +27,7 @@ class _Log:
     def __init__(self) -> None:
         self.least = LEVELS["warning"]
         self.take: Callable[[Facts], None] = lambda facts: StreamLines(sys.stderr).write_line(_text(facts))
+        self.out_of_memory: Callable[[], None] = lambda: None
 
 
 _log = _Log()
@@ -51,6 +52,11 @@ def configure_logging(level: str = "info", format: str = "text", stream: TextIO 
     lines: Lines = standard_error(missing) if stream is None else StreamLines(stream)
     _log.least = LEVELS[level]
     _log.take = lambda facts: lines.write_line(render(facts))
+
+
+def on_memory_error(call: Callable[[], None]) -> None:
+    """Whoever catches any exception logs it: so this hears of a `MemoryError` that would be taken for a defect."""
+    _log.out_of_memory = call
 
 
 def silence_logging() -> None:
@@ -95,10 +101,13 @@ class Logger:
     def _write(self, level: str, event: str, facts: Facts) -> None:
         if LEVELS[level] < _log.least:
             return
-        trace = _traceback(facts.pop("exc_info", None))
-        if trace:
-            facts["exception"] = trace
-        _log.take(_timed({"component": self._component, **facts, "event": event}, level))
+        try:
+            trace = _traceback(facts.pop("exc_info", None))
+            if trace:
+                facts["exception"] = trace
+            _log.take(_timed({"component": self._component, **facts, "event": event}, level))
+        except MemoryError:  # the line is lost, and not what its writer does next
+            _log.out_of_memory()
 
 
 def get_logger(component: str) -> Logger:
@@ -119,6 +128,8 @@ def _traceback(error: object) -> str:
         error = error[1]
     if not isinstance(error, BaseException):
         return ""
+    if isinstance(error, MemoryError):
+        _log.out_of_memory()
     import traceback
 
     return "".join(traceback.format_exception(error)).rstrip("\n")

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.logging import Logger
+from plasmacloud.base.out_of_memory import crash_when_out_of_memory
 
 
 def stopping_signals() -> tuple[signal.Signals, ...]:
@@ -25,7 +26,8 @@ def stop_on_signals(
 ) -> None:
     """On the running loop: the first signal calls ``stop``, every later one but SIGHUP ``again``.
 
-    Without ``again`` the second one ends the process at once, with `ExitCode.INTERRUPTED`.
+    Without ``again`` the second one ends the process at once, with `ExitCode.INTERRUPTED`. Who has a ``log`` is a
+    server that somebody starts again: it also ends when it is refused memory.
     """
     asked = False
 
@@ -46,5 +48,7 @@ def stop_on_signals(
             os._exit(ExitCode.INTERRUPTED)
 
     loop = asyncio.get_running_loop()
+    if log is not None:
+        crash_when_out_of_memory(loop)
     for signum in stopping_signals():
         loop.add_signal_handler(signum, received, signum)

@@ -1,0 +1,41 @@
+"""A server that is refused memory ends, wherever that happens; it goes on after any other defect."""
+
+import subprocess
+import sys
+
+import pytest
+
+SERVER = """
+import asyncio, uvloop
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.signals import stop_on_signals
+
+log = get_logger("test")
+
+def uncaught(*_):
+    {defect}
+
+def caught():
+    try:
+        uncaught()
+    except Exception:
+        log.error("handler failed", exc_info=True)
+
+def while_logging():
+    log.error("stopping", fact=type("Fact", (), dict(__str__=uncaught))())
+
+async def main():
+    stop_on_signals(print, log=log)
+    asyncio.get_running_loop().call_soon({where})
+    await asyncio.sleep(0.01)
+
+uvloop.run(main())
+"""
+
+
+@pytest.mark.parametrize("where", ["uncaught", "caught", "while_logging"])
+@pytest.mark.parametrize(("defect", "status", "said"), [("bytes(2**62)", 1, "out of memory"), ("1 / 0", 0, "ZeroDiv")])
+def test_only_a_lack_of_memory_ends_it(where, defect, status, said) -> None:
+    program = SERVER.format(defect=defect, where=where)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, said in done.stderr) == (status, True), done.stderr
