@@ -1,5 +1,6 @@
 """`plasma lab docs`: what survives what, as a page made of a run's report."""
 
+import functools
 from pathlib import Path
 
 import click
@@ -16,16 +17,23 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
         "plasma lab docs plasma-lab/20260101-120000/report.json --facts ha-behavior.json   # keep what the page needs",
     )
 )
-@click.argument("report", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument(
+    "reports",
+    metavar="REPORT...",
+    nargs=-1,
+    required=True,
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+)
 @click.option("--facts", type=_FILE, help="Also write what the page needs of REPORT, which will do in its place.")
-def docs(report: Path, facts: Path | None) -> None:
+def docs(reports: tuple[Path, ...], facts: Path | None) -> None:
     """Print what each component survives, how long that takes and what to do, as Markdown.
 
-    REPORT is the report.json of a run. The page says no more than the run has shown.
+    REPORT is the report.json of a run. The page says no more than the run has shown. Scenarios of a further
+    REPORT take the place of those before, and the page says so.
     """
-    from plasmacloud.lab.report.behavior import encode_facts, read_report, render_page
+    from plasmacloud.lab.report.behavior import encode_facts, read_report, render_page, with_later
 
-    found = read_report(report)
+    found = functools.reduce(with_later, map(read_report, reports))
     if facts is not None:
         write_page(facts, encode_facts(found).decode())
     click.echo(render_page(found), nl=False)

@@ -22,6 +22,9 @@ class RunFacts(msgspec.Struct, frozen=True):
     started: str
     commit: str | None = None
 
+    def __str__(self) -> str:
+        return f"the run of {self.started[:10]}" + (f" on {self.commit[:10]}" if self.commit else "")
+
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
     """Of one scenario."""
@@ -39,10 +42,11 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunReport(msgspec.Struct, frozen=True, kw_only=True):
-    """As much of a `report.json` as the page needs."""
+    """As much of a `report.json` as the page needs. ``repeated``: scenarios whose result is of a later run."""
 
     run: RunFacts
     results: list[Result]
+    repeated: dict[str, RunFacts] = {}
 
 
 class Component(NamedTuple):
@@ -98,6 +102,13 @@ def read_report(path: Path) -> RunReport:
         raise UnreadableEvidence(f"{path} is no report of a run: {error}") from error
 
 
+def with_later(report: RunReport, later: RunReport) -> RunReport:
+    """The results of a later run take the place of the same scenarios'; the page says which."""
+    results = {(result.target, result.scenario): result for result in (*report.results, *later.results)}
+    repeated = report.repeated | {result.scenario: later.run for result in later.results}
+    return RunReport(run=report.run, results=[*results.values()], repeated=repeated)
+
+
 def encode_facts(report: RunReport) -> bytes:
     """The report without what the page does not need, small enough to be kept with the sources."""
     results = []
@@ -105,20 +116,19 @@ def encode_facts(report: RunReport) -> bytes:
         if not result.reference:
             kept = {name: [round(value, 1) for value in result.distributions[name]] for name in _main(result)}
             results.append(msgspec.structs.replace(result, distributions=kept))
-    return msgspec.json.format(msgspec.json.encode(RunReport(run=report.run, results=results)), indent=1) + b"\n"
+    return msgspec.json.format(msgspec.json.encode(msgspec.structs.replace(report, results=results)), indent=1) + b"\n"
 
 
 def render_page(report: RunReport) -> str:
     """In Markdown."""
     results = [result for result in report.results if not result.reference]
-    run = f"the run of {report.run.started[:10]}"
-    if report.run.commit:
-        run += f" on {report.run.commit[:10]}"
+    run = str(report.run)
     text = (
         "# What survives what\n\n"
         f"Measured by [the lab](lab.md), in {run}: `plasma lab docs` makes this page of its report. Times are medians "
         "and the longest of all trials, with their number.\n"
     )
+    text += "".join(f"`{scenario}` is of {later}.\n" for scenario, later in report.repeated.items())
     for component in COMPONENTS:
         own = [result for result in results if _component(result) is component]
         if own:
