@@ -135,3 +135,15 @@ def test_an_agent_that_hangs_is_killed_and_started_again(sleeper: ManagedProcess
     assert "ended with status -9" in agent.tick(120.0, 0.1)
     agent.tick(130.0, 0.1)
     assert sleeper.pid != pid
+
+
+@pytest.mark.parametrize(("worked", "waits"), [(True, ["0.1", "0.1", "0.1"]), (False, ["0.1", "0.2", "0.4"])])
+def test_an_agent_that_worked_and_was_killed_is_no_crash_loop(tmp_path, worked, waits):
+    process = ManagedProcess("agent", ["sleep", "60"], log_path=tmp_path / "log")
+    agent = AgentProcess(process, 0.0)
+    for now_s, wait in enumerate(waits):
+        agent.tick(now_s, 0.0)
+        if worked:
+            agent.heard(now_s + 0.1)
+        process.kill()
+        assert agent.tick(now_s + 0.2, 0.0).endswith(f"again in {wait} s")

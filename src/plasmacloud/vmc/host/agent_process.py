@@ -67,6 +67,8 @@ class AgentProcess:
         if self._start_at_s is not None:
             return self._start(now_s) if now_s >= self._start_at_s else ""
         if not self._process.running:
+            if self._process.returncode == -signal.SIGKILL and self._heard_s > self._started_s:
+                self._restarts = Restarts()  # it worked, and was killed: that is no crash loop
             return f"the agent ended with status {self._process.returncode}; {self._again(now_s)}"
         if now_s - self._heard_s > SILENT_S:
             self._heard_s = now_s
