@@ -97,7 +97,7 @@ def test_a_workloads_token_needs_its_certificate(
     assert [ask(secure.url, other) for other in ("n2", "ann", "")] == [401, 401, 401]
     assert ask(server.url, "") == 200, "a server that sees no certificates cannot tell"
     assert token not in secure.log + server.log
-    assert "a machine's: nobody logs in with it" in ann.plasma("login", *get_token[3:]).stderr
+    assert "a machine's: nobody logs in with it" in ann.plasma("login", *get_token[2:]).stderr
     ann.does("iam", "user", "disable", "n1")
     until(lambda: ask(secure.url, "n1") == 401, "it is still good")
     assert "n1 is disabled" in ann.plasma(*get_token).stderr
