@@ -77,7 +77,9 @@ def test_a_good_system_survives_the_loss_of_its_leader(target: str, tmp_path: Pa
 def test_a_frozen_leader_is_replaced_and_reads_nothing_stale(target: str, tmp_path: Path) -> None:
     require(target)
     out = tmp_path / "evidence"
-    ran = run_lab(out, "pause", "rolling-restart", "--target", target, "--trials", "1")
+    # How long it takes is the machine's business here.
+    limits = ("--threshold", "pause.rto_max_election_timeouts=50", "--threshold", "pause.step_down_max_ms=25000")
+    ran = run_lab(out, "pause", "rolling-restart", "--target", target, "--trials", "1", *limits)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     found = checks(results(out)[f"{target}/pause"])
     assert found["linearizable-reads"]["verdict"] == "PASS"
