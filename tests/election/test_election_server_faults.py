@@ -87,7 +87,6 @@ def test_an_epoch_that_a_failover_lost_is_not_the_one_that_is_given_again(tmp_pa
                 await until(lambda: waiting.leads, "b leads")
                 assert waiting.candidate.leadership.epoch == Epoch(2, 2)
                 assert waiting.candidate.leadership.epoch > lost
-                await standby.execute("CHECKPOINT")  # pg_rewind of PostgreSQL 15 sees the old timeline until then
                 await rewind_to(primary, standby)
                 await waiting.end()
             finally:

@@ -155,7 +155,6 @@ def test_failover_to_the_synchronous_standby_loses_nothing_and_epochs_go_up(tmp_
             assert [number for _, number in numbers] == list(range(1, len(numbers) + 1))
             for each in sorted((a, b), key=lambda each: each.leads):  # else the other one begins another epoch
                 await each.end()
-            await standby.execute("CHECKPOINT")  # pg_rewind of PostgreSQL 15 sees the old timeline until then
             await rewind_to(primary, standby)
             await primary.start()
             await asyncio.wait_for(_same_epochs(primary, numbers, election), DEADLINE_S)

@@ -94,7 +94,6 @@ def test_an_old_primary_is_rewound_and_forgets_what_it_alone_had(make_server) ->
         await standby.execute("INSERT INTO t VALUES (9)")
         with pytest.raises(PostgresError, match="runs and cannot be rewound"):
             await rewind_to(standby, primary)
-        await standby.execute("CHECKPOINT")  # pg_rewind of PostgreSQL 15 sees the old timeline until then
         await rewind_to(primary, standby)
         await primary.start()
         await until(primary, "SELECT sum(n) FROM t", 9)

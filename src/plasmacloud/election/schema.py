@@ -166,6 +166,8 @@ async def _check_search_path(connection: Any, election: str) -> None:
     """Epochs of one election are given out by one row. A session that is led past it by its ``search_path`` would make
     another one, which begins anew, while the lock is the same for the whole database."""
     for row in await connection.fetch(_ELSEWHERE):
+        if await connection.fetchval("SELECT to_regclass('leadership_state') = to_regclass($1::text)", row["name"]):
+            continue  # another server has made it just now, where the path leads
         if await connection.fetchval(f"SELECT EXISTS (SELECT FROM {row['name']} WHERE election = $1)", election):
             path = await connection.fetchval("SELECT current_setting('search_path')")
             raise ElectionRefused(

@@ -73,6 +73,7 @@ async def rewind_to(old_primary: PostgresServer, new_primary: PostgresServer) ->
     """Make a stopped former primary a standby of the one that took its place, without what it alone had committed."""
     if old_primary.running:
         raise PostgresError(f"{old_primary.name} runs and cannot be rewound", hint="stop it first")
+    await new_primary.execute("CHECKPOINT")  # pg_rewind of PostgreSQL 15 sees the old timeline until then
     old_primary.adopt_password(new_primary)
     old_primary.settings["cluster_name"] = standby_name(old_primary)
     arguments = ["-D", str(old_primary.data_dir), f"--source-server={_conninfo(new_primary, old_primary)}"]
