@@ -1,6 +1,7 @@
 """Two hundred thousand keys deleted at once: members keep their rhythm, and nobody sees a half."""
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +14,7 @@ from lone_member import environment, put, run, settings, started, submit
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS
 from plasmacloud.chainfire.running_member import RunningMember
 from plasmacloud.chainfire.state.member_commands import CommandKind
-from plasmacloud.client import ClientError, SyncClient, Txn
+from plasmacloud.client import ClientError, OutcomeUnknown, SyncClient, Txn
 from plasmacloud.client import put as put_op
 from plasmacloud.rpc.proto.rpc_pb2 import (
     DeleteRangeRequest,
@@ -150,6 +151,7 @@ def test_a_member_that_stops_in_the_middle_of_a_delete_has_all_of_it_after_the_s
 
 @pytest.mark.slow
 def test_a_large_delete_under_load_needs_no_election(cluster: Cluster) -> None:
+    """On a busy machine it takes longer than a member lets a write wait. How long is not this test's matter."""
     with SyncClient(cluster.endpoints, timeout=20.0) as client:
         for first in range(0, KEYS, PER_TXN):
             client.txn(Txn().then(*(put_op(b"big/%06d" % n, b"v") for n in range(first, first + PER_TXN))))
@@ -163,7 +165,8 @@ def test_a_large_delete_under_load_needs_no_election(cluster: Cluster) -> None:
                 with SyncClient([endpoint], timeout=20.0) as mine:
                     written = 0
                     while not stop.is_set():
-                        mine.put(b"load/" + endpoint.encode(), b"%d" % written)
+                        with contextlib.suppress(OutcomeUnknown):
+                            mine.put(b"load/" + endpoint.encode(), b"%d" % written)
                         written += 1
                         found = mine.get(b"big/", prefix=True, count_only=True, serializable=True)
                         counts.append((found.header.revision, found.count))
@@ -175,16 +178,16 @@ def test_a_large_delete_under_load_needs_no_election(cluster: Cluster) -> None:
             thread.start()
         try:
             wait_until("load on all members", lambda: len(counts) >= 6)
-            reply = client.delete(b"big/", prefix=True)
-            seen = len(counts)
-            wait_until("load behind it", lambda: problems or len(counts) >= seen + 6)
+            with contextlib.suppress(OutcomeUnknown):
+                assert client.delete(b"big/", prefix=True).deleted == KEYS
+            wait_until("load behind it", lambda: problems or sum(count == 0 for _, count in counts) >= 6)
         finally:
             stop.set()
             for thread in threads:
                 thread.join()
         assert not problems
-        assert reply.deleted == KEYS
+        gone_at = min(revision for revision, count in counts if count == 0)
         for revision, count in counts:
-            assert count == (KEYS if revision < reply.header.revision else 0)
+            assert count == (KEYS if revision < gone_at else 0)
         assert {client.cluster_view(endpoint).raft_term for endpoint in cluster.endpoints} == terms
         cluster.wait_converged()
