@@ -340,10 +340,10 @@ def test_etcdctl_member(etcdctl: Etcdctl, three: MembershipServer) -> None:
     three.seen[int(new, 16)] = LAGS
     assert "in sync with leader" in etcdctl("member", "promote", new, status=1)
     three.seen.clear()
-    assert f"Member {new} promoted" in etcdctl("member", "promote", new)
-    assert f"Member {new} updated" in etcdctl("member", "update", new, "--peer-urls=http://127.0.0.1:3001")
+    assert f"Member {new:>16} promoted" in etcdctl("member", "promote", new)
+    assert f"Member {new:>16} updated" in etcdctl("member", "update", new, "--peer-urls=http://127.0.0.1:3001")
     assert "127.0.0.1:3001" in etcdctl("member", "list")
-    assert f"Member {new} removed" in etcdctl("member", "remove", new)
+    assert f"Member {new:>16} removed" in etcdctl("member", "remove", new)
     assert "member not found" in etcdctl("member", "remove", new, status=1)
     assert "Member" in etcdctl("member", "add", "n5", "--peer-urls=http://127.0.0.1:3005")
     assert "Peer URLs already exists" in etcdctl("member", "add", "n6", "--peer-urls=http://127.0.0.1:3005", status=1)

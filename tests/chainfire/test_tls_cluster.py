@@ -123,7 +123,7 @@ def test_etcdctl_with_and_without_a_certificate(secure: Cluster, pki: Path) -> N
     assert (health.stdout + health.stderr).count("is healthy") == 3
     added = ask_etcdctl(secure, *files, "member", "add", "n4", "--learner", "--peer-urls=https://127.0.0.1:9")
     assert added.returncode == 0, added.stderr
-    member_id = added.stdout.split("Member ")[1].split(" ")[0]
+    member_id = added.stdout.split("Member ")[1].split()[0]  # a short one is padded
     assert ask_etcdctl(secure, *files, "member", "remove", member_id).returncode == 0
     refused = ask_etcdctl(secure, files[0], "put", "c", "2")
     assert refused.returncode != 0
