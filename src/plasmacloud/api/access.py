@@ -25,6 +25,11 @@ class Access(msgspec.Struct, frozen=True):
         return f"Access({self.listen})"
 
     @property
+    def url(self) -> str:
+        """For its clients."""
+        return self.listen.url_with("http" if self.tls is None else "https")
+
+    @property
     def certificates(self) -> bool:
         """Whether a client's certificate proves who calls."""
         return self.tls is not None and self.tls.authority is not None

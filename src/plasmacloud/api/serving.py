@@ -6,10 +6,7 @@ last client has gone. Here it serves until it is told to stop, and has no say in
 
 import asyncio
 import contextlib
-import errno
 import logging
-import os
-import socket
 import ssl
 from collections.abc import Iterator
 from typing import Any
@@ -19,32 +16,13 @@ from litestar.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from plasmacloud.api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY, PEER_SCOPE_KEY
-from plasmacloud.base.address import Address
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.api.listening import bind
 from plasmacloud.base.tls import ServerTls, TlsFiles
 
+__all__ = ["DRAIN_S", "HttpServer", "PeerCertificateProtocol", "bind"]
+
 DRAIN_S = 2
-_BACKLOG = 256
 _MAX_CONNECTIONS = 512
-
-
-def bind(address: Address) -> socket.socket:
-    """A listening socket. Raises `ConfigError` when the address cannot be had."""
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    sock = socket.socket(family, socket.SOCK_STREAM)
-    try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind((address.host, address.port))
-        sock.listen(_BACKLOG)
-        sock.setblocking(False)
-    except OSError as error:
-        sock.close()
-        hint = (
-            "another process listens there" if error.errno == errno.EADDRINUSE else "is it an address of this machine?"
-        )
-        why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
-        raise ConfigError(f"cannot listen on {address}: {why}", hint=hint) from None
-    return sock
 
 
 class PeerCertificateProtocol(H11Protocol):

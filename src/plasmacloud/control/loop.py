@@ -66,9 +66,15 @@ class ElectedLoop:
     async def _lead(self, mirror: Mirror) -> None:
         async with self._client.election(self._election).lead(self._identity, self._ttl_s) as leadership:
             log.info("leads", election=self._election, identity=self._identity, token=leadership.token)
-            term = _Term(self._client, self._reconciler, mirror, leadership, timeout_s=self._ttl_s / 2)
-            await leadership.during(term.run())
+            await leadership.during(reconcile(self._client, self._reconciler, mirror, leadership, self._ttl_s))
         log.info("leads no longer", election=self._election, identity=self._identity, token=leadership.token)
+
+
+async def reconcile(
+    client: Client, reconciler: Reconciler, mirror: Mirror, leadership: Leadership, ttl_s: int = 3
+) -> None:
+    """Run a controller for one leadership: until cancelled, or until its fence does not hold."""
+    await _Term(client, reconciler, mirror, leadership, timeout_s=ttl_s / 2).run()
 
 
 class _Term:

@@ -1,0 +1,40 @@
+"""HTTP for data, not for control: raw paths and streamed bodies, with nothing between aiohttp and the handler."""
+
+import contextlib
+import logging
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final
+
+from aiohttp import web
+
+from plasmacloud.base.tls import ServerTls, TlsFiles
+
+_IDLE_S: Final = 75.0
+"""Also for the head of a request."""
+_DRAIN_S: Final = 2.0
+
+
+@contextlib.asynccontextmanager
+async def serve_data(
+    sock: socket.socket, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], files: TlsFiles | None
+) -> AsyncIterator[None]:
+    """While the block lasts. A request has up to 128 headers of 8 KiB. With an authority, clients may show a
+    certificate of it."""
+    logging.getLogger("aiohttp.server").disabled = True  # a traceback for every malformed request
+    tls = None if files is None else ServerTls(files, ask_client=files.authority is not None, protocols=("http/1.1",))
+    server = web.Server(
+        handler,
+        access_log=None,
+        auto_decompress=False,
+        keepalive_timeout=_IDLE_S,
+        max_line_size=32 << 10,
+        read_bufsize=1 << 19,
+    )
+    runner = web.ServerRunner(server, shutdown_timeout=_DRAIN_S)
+    await runner.setup()
+    try:
+        await web.SockSite(runner, sock, ssl_context=None if tls is None else tls.context, backlog=1024).start()
+        yield
+    finally:
+        await runner.cleanup()

@@ -1,0 +1,23 @@
+"""Work in the background."""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+
+async def run_until_first_ends(*work: Coroutine[Any, Any, object]) -> None:
+    """Run all; when one returns or raises, cancel the others and do as it did."""
+    tasks = [asyncio.create_task(each) for each in work]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await cancel_all(*tasks)
+    for task in done:
+        task.result()
+
+
+async def cancel_all(*tasks: asyncio.Future[Any]) -> None:
+    """Returns when they have ended, however that was."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,253 @@
+"""Calls between the servers of one service that carry megabytes: many on one connection, with one copy of the bytes.
+
+::
+
+    frame = call (u32), length of the head (u32), length of the body (u32), kind (u8), head, body
+
+A request's kind is its method, an answer's is `_OK` or `_FAILED`. The first frame has the secret of the service as its
+head; nothing longer is read before it. A request with the call 0 gets no answer.
+"""
+
+import asyncio
+import contextlib
+import hmac
+import socket
+import struct
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Final, cast
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tls import ClientTls, ServerTls
+
+Bytes = bytes | memoryview
+Message = tuple[Bytes, Bytes]
+"""Head and body."""
+BulkHandler = Callable[[int, Bytes, Bytes], Awaitable[Message]]
+
+MAX_FRAME_BYTES: Final = 512 << 20
+_HEADER: Final = struct.Struct("!IIIB")
+_OK, _FAILED = 0, 1
+_HELLO_BYTES: Final = 256
+_HELLO_S: Final = 10.0
+_CONNECT_S: Final = 2.0
+_UNANSWERED_BYTES: Final = 256 << 20
+
+log = get_logger("rpc")
+
+
+class BulkFailed(PlasmaError):
+    """No answer, or the answer is an error. The call may have been executed."""
+
+    exit_code = ExitCode.UNAVAILABLE
+
+
+class _Framed(asyncio.Protocol):
+    transport: asyncio.Transport
+
+    def __init__(self, most_bytes: int) -> None:
+        self.most_bytes = most_bytes
+        self.heard = 0
+        self._received: list[Bytes] = []
+        self._missing = _HEADER.size
+        self._unsent: list[Bytes] = []
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        self.heard += 1
+        self._received.append(data)
+        self._missing -= len(data)
+        if self._missing > 0:
+            return
+        rest = memoryview(b"".join(self._received))
+        while len(rest) >= (needed := _HEADER.size):
+            call, head_bytes, body_bytes, kind = _HEADER.unpack_from(rest)
+            if head_bytes + body_bytes > self.most_bytes or self.transport.is_closing():
+                self.transport.abort()
+                return
+            middle = _HEADER.size + head_bytes
+            if len(rest) < (needed := middle + body_bytes):
+                break
+            self.frame_received(call, kind, rest[_HEADER.size : middle], rest[middle:needed])
+            rest = rest[needed:]
+        self._received, self._missing = [rest] if rest else [], needed - len(rest)
+
+    def frame_received(self, call: int, kind: int, head: Bytes, body: Bytes) -> None:
+        raise NotImplementedError
+
+    def send(self, call: int, kind: int, head: Bytes, body: Bytes) -> None:
+        if not self._unsent:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._unsent.append(_HEADER.pack(call, len(head), len(body), kind) + head)
+        if body:
+            self._unsent.append(body)
+
+    def _flush(self) -> None:
+        unsent, self._unsent = self._unsent, []
+        if not self.transport.is_closing():
+            self.transport.writelines(unsent)
+
+
+class _Served(_Framed):
+    def __init__(self, handler: BulkHandler, secret: bytes, everyone: set["_Served"]) -> None:
+        super().__init__(_HELLO_BYTES)
+        self.tasks: set[asyncio.Task[None]] = set()
+        self._handler = handler
+        self._secret = secret
+        self._everyone = everyone
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._everyone.add(self)
+        self._hello = asyncio.get_running_loop().call_later(_HELLO_S, self.transport.abort)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._everyone.discard(self)
+        self._hello.cancel()
+
+    def frame_received(self, call: int, kind: int, head: Bytes, body: Bytes) -> None:
+        if self.most_bytes == MAX_FRAME_BYTES:
+            task = asyncio.create_task(self._answer(call, kind, head, body))
+            self.tasks.add(task)
+            task.add_done_callback(self.tasks.discard)
+        elif hmac.compare_digest(head, self._secret):
+            self._hello.cancel()
+            self.most_bytes = MAX_FRAME_BYTES
+        else:
+            self.transport.abort()
+
+    async def _answer(self, call: int, method: int, head: Bytes, body: Bytes) -> None:
+        try:
+            answer = await self._handler(method, head, body)
+            if call:
+                self.send(call, _OK, *answer)
+        except PlasmaError as error:
+            self.send(call, _FAILED, str(error).encode(), b"")
+        except Exception:
+            log.error("a call of another server has failed", method=method, exc_info=True)
+            self.send(call, _FAILED, b"an internal error; its log has it", b"")
+
+
+@contextlib.asynccontextmanager
+async def serve_bulk(
+    sock: socket.socket, handler: BulkHandler, secret: bytes, tls: ServerTls | None
+) -> AsyncIterator[None]:
+    """Answer those who know the secret. A `PlasmaError` of the handler reaches the caller as `BulkFailed`."""
+    everyone: set[_Served] = set()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    server = await asyncio.get_running_loop().create_server(
+        lambda: _Served(handler, secret, everyone), sock=sock, ssl=None if tls is None else tls.context
+    )
+    try:
+        yield
+    finally:
+        server.close()
+        for connection in list(everyone):
+            connection.transport.abort()
+            await cancel_all(*connection.tasks)
+
+
+class _Calling(_Framed):
+    def __init__(self, address: Address, on_lost: Callable[[], None]) -> None:
+        super().__init__(MAX_FRAME_BYTES)
+        self.calls: dict[int, asyncio.Future[Message]] = {}
+        self._address = address
+        self._on_lost = on_lost
+
+    def frame_received(self, call: int, kind: int, head: Bytes, body: Bytes) -> None:
+        if kind != _OK:
+            self.fail(call, bytes(head).decode(errors="replace"))
+        elif (future := self.calls.get(call)) is not None and not future.done():
+            future.set_result((head, body))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        for call in self.calls:
+            self.fail(call, "the connection is lost")
+        self._on_lost()
+
+    def fail(self, call: int, why: str) -> None:
+        if (future := self.calls.get(call)) is not None and not future.done():
+            future.set_exception(BulkFailed(f"{self._address}: {why}"))
+
+    def give_up(self, call: int, heard_before: int) -> None:
+        self.fail(call, "no answer in time")
+        if self.heard == heard_before:  # after a partition a new connection is there sooner than TCP tries again
+            self.transport.abort()
+
+
+class BulkChannel:
+    """To one server; connects when it has to."""
+
+    def __init__(self, address: Address, secret: bytes, tls: ClientTls | None) -> None:
+        self.address = address
+        self.on_lost: Callable[[], None] = lambda: None
+        self._secret = secret
+        self._tls = tls
+        self._connection: _Calling | None = None
+        self._connecting: asyncio.Task[str] | None = None
+        self._calls = 0
+        self._unanswered_bytes = 0
+
+    async def call(self, method: int, head: Bytes, body: Bytes = b"", *, timeout_s: float) -> Message:
+        """Raises `BulkFailed`; at once if the server is far behind, so that a frozen one costs bounded memory."""
+        if self._unanswered_bytes > _UNANSWERED_BYTES:
+            raise BulkFailed(f"{self.address}: it does not keep up")
+        self._unanswered_bytes += len(body)
+        try:
+            return await self._call(await self._connected(), method, head, body, timeout_s)
+        finally:
+            self._unanswered_bytes -= len(body)
+
+    def post(self, method: int, head: Bytes) -> None:
+        """Without an answer. It is dropped unless a `call` has made a connection, and that keeps up."""
+        connection = self._connection
+        if connection is None or connection.transport.is_closing():
+            return
+        if connection.transport.get_write_buffer_size() < _UNANSWERED_BYTES:
+            connection.send(0, method, head, b"")
+
+    def close(self) -> None:
+        """Calls under way fail."""
+        if self._connection is not None:
+            self._connection.transport.abort()
+
+    async def _call(self, connection: _Calling, method: int, head: Bytes, body: Bytes, timeout_s: float) -> Message:
+        loop = asyncio.get_running_loop()
+        call = self._calls = self._calls % 0xFFFFFFFF + 1
+        future: asyncio.Future[Message] = loop.create_future()
+        connection.calls[call] = future
+        timer = loop.call_later(timeout_s, connection.give_up, call, connection.heard)
+        connection.send(call, method, head, body)
+        try:
+            return await future
+        finally:
+            timer.cancel()
+            del connection.calls[call]
+
+    async def _connected(self) -> _Calling:
+        problem = ""
+        if self._connection is None or self._connection.transport.is_closing():
+            if self._connecting is None or self._connecting.done():
+                self._connecting = asyncio.create_task(self._connect())
+            problem = await asyncio.shield(self._connecting)
+        if self._connection is None or self._connection.transport.is_closing():
+            raise BulkFailed(f"{self.address}: {problem or 'the connection is lost'}")
+        return self._connection
+
+    async def _connect(self) -> str:
+        """What went wrong."""
+        tls = None if self._tls is None else self._tls.context
+        try:
+            async with asyncio.timeout(_CONNECT_S):
+                _, connection = await asyncio.get_running_loop().create_connection(
+                    lambda: _Calling(self.address, self.on_lost), self.address.host, self.address.port, ssl=tls
+                )
+        except OSError as error:
+            return error.strerror or str(error) or "no connection in time"
+        connection.send(0, 0, self._secret, b"")
+        self._connection = connection
+        return ""

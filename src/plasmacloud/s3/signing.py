@@ -1,0 +1,96 @@
+"""AWS Signature Version 4, as S3 uses it. Pure.
+
+Paths are encoded once and never normalised: ``a//../b`` is a key like any other.
+"""
+
+import functools
+import hashlib
+import hmac
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote_to_bytes
+
+ALGORITHM: Final = "AWS4-HMAC-SHA256"
+UNSIGNED: Final = "UNSIGNED-PAYLOAD"
+EMPTY_SHA256: Final = hashlib.sha256().hexdigest()
+TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+
+
+def canonical_path(raw: str) -> str:
+    """Unreserved characters and slashes bare, every other byte in upper-case hex. A slash that was sent encoded stays
+    so."""
+    return "/".join(quote(_bytes(segment), safe="") for segment in raw.split("/")) or "/"
+
+
+def split_query(raw: str) -> list[tuple[bytes, bytes]]:
+    """Names and values, decoded. A plus is a space."""
+    pairs = (pair.replace("+", " ").partition("=") for pair in raw.split("&") if pair)
+    return [(_bytes(name), _bytes(value)) for name, _, value in pairs]
+
+
+def canonical_query(raw: str) -> str:
+    """Sorted as encoded, and without the signature itself."""
+    pairs = sorted((quote(name, safe=""), quote(value, safe="")) for name, value in split_query(raw))
+    return "&".join(f"{name}={value}" for name, value in pairs if name != "X-Amz-Signature")
+
+
+def canonical_request(method: str, target: str, headers: Iterable[tuple[str, str]], payload: str) -> str:
+    """``target``: path and query as they are sent. ``headers``: the signed ones, with names in lower case."""
+    path, _, query = target.partition("?")
+    ordered = sorted(headers)
+    lines = "".join(f"{name}:{_trimmed(value)}\n" for name, value in ordered)
+    names = ";".join(name for name, _ in ordered)
+    return f"{method}\n{canonical_path(path)}\n{query and canonical_query(query)}\n{lines}\n{names}\n{payload}"
+
+
+class Signer(NamedTuple):
+    """For one request. ``scope``: ``DATE/REGION/SERVICE/aws4_request``."""
+
+    secret: str
+    timestamp: str
+    scope: str
+
+    def sign(self, text: str) -> str:
+        """Of any text, in hex."""
+        return hmac.digest(_key(self.secret, self.scope), text.encode(), "sha256").hex()
+
+    def request(self, canonical: str) -> str:
+        """Of a canonical request."""
+        digest = hashlib.sha256(canonical.encode(errors="surrogateescape")).hexdigest()
+        return self.sign(f"{ALGORITHM}\n{self.timestamp}\n{self.scope}\n{digest}")
+
+    def chunk(self, previous: str, sha256: str) -> str:
+        """Of a chunk of a body, chained to the signature before it."""
+        return self.sign(f"{ALGORITHM}-PAYLOAD\n{self.timestamp}\n{self.scope}\n{previous}\n{EMPTY_SHA256}\n{sha256}")
+
+    def trailer(self, previous: str, lines: bytes) -> str:
+        """Of the headers behind the last chunk; each line ends with a line feed."""
+        digest = hashlib.sha256(lines).hexdigest()
+        return self.sign(f"{ALGORITHM}-TRAILER\n{self.timestamp}\n{self.scope}\n{previous}\n{digest}")
+
+    def authorization(self, access_key: str, method: str, target: str, headers: Mapping[str, str]) -> str:
+        """The header that signs all of these."""
+        signature = self.request(canonical_request(method, target, headers.items(), headers["x-amz-content-sha256"]))
+        names = ";".join(sorted(headers))
+        return f"{ALGORITHM} Credential={access_key}/{self.scope}, SignedHeaders={names}, Signature={signature}"
+
+
+def same(expected: str, given: str) -> bool:
+    """In constant time."""
+    return given.isascii() and hmac.compare_digest(expected, given)
+
+
+@functools.lru_cache(maxsize=1024)
+def _key(secret: str, scope: str) -> bytes:
+    key = f"AWS4{secret}".encode()
+    for part in scope.split("/"):
+        key = hmac.digest(key, part.encode(), "sha256")
+    return key
+
+
+def _trimmed(value: str) -> str:
+    return " ".join(filter(None, value.replace("\t", " ").split(" ")))
+
+
+def _bytes(text: str) -> bytes:
+    return unquote_to_bytes(text.encode(errors="surrogateescape"))
