@@ -1,0 +1,165 @@
+"""Who a request says it is from, and whether its signature proves that.
+
+Version 2 is taken for presigned URLs and forms only: that is what boto3 makes unless it is told otherwise.
+"""
+
+import hashlib
+import hmac
+import re
+import time
+from base64 import b64encode
+from collections.abc import Collection
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from typing import Final, NamedTuple
+
+from plasmacloud.lightningstor.api.bodies import read_unverified
+from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.records import AccessKey, decode_access_key
+from plasmacloud.lightningstor.rules.values import integer
+from plasmacloud.s3.signing import ALGORITHM, TIME_FORMAT, UNSIGNED, Signer, canonical_request, same
+
+SKEW_S: Final = 900
+_LONGEST_S: Final = 7 * 86_400
+_HEADER: Final = re.compile(rf"{ALGORITHM} +Credential=([^,]+), *SignedHeaders=([^,]+), *Signature=(\S+)")
+_CREDENTIAL: Final = re.compile(r"(.+)/([0-9]{8}/[^/]{0,64}/s3/aws4_request)")
+_TIMESTAMP: Final = re.compile(r"[0-9]{8}T[0-9]{6}Z")
+_PRESIGNED: Final = ("Algorithm", "Credential", "Date", "Expires", "SignedHeaders", "Signature")
+_PAYLOAD: Final = "x-amz-content-sha256"
+
+
+class SignatureClaim(NamedTuple):
+    """``scope`` empty: of version 2."""
+
+    access_key: str
+    signature: str
+    scope: str = ""
+    timestamp: str = ""
+    names: str = ""
+    presigned: bool = True
+
+
+def read_claim(request: S3Request) -> SignatureClaim | None:
+    """None: it is anonymous. Refuses one that is malformed or out of date."""
+    header, query = request.headers.get("authorization"), request.query
+    in_query = "X-Amz-Algorithm" in query or "X-Amz-Signature" in query
+    if (header is not None) + in_query + ("AWSAccessKeyId" in query) > 1:
+        raise S3Error("InvalidArgument", "a request is signed in one way only")
+    if header is not None:
+        return _of_header(request, header)
+    if in_query:
+        return _of_query(query)
+    if "AWSAccessKeyId" not in query:
+        return None
+    if integer(query.get("Expires", ""), "Expires", code="AccessDenied") < time.time():
+        raise S3Error("AccessDenied", "Request has expired")
+    return SignatureClaim(query["AWSAccessKeyId"], query.get("Signature", ""))
+
+
+def find_key(request: S3Request, access_key: str, record: bytes | None) -> AccessKey:
+    """``record``: what the store has under that name."""
+    root = request.backend.root
+    if root is not None and root.id == access_key:
+        return root
+    if record is None:
+        raise S3Error("InvalidAccessKeyId", "there is no such access key")
+    return decode_access_key(record)
+
+
+async def verify(request: S3Request, claim: SignatureClaim, key: AccessKey, subresources: Collection[str]) -> None:
+    """Makes the key the request's caller. ``subresources``: the parameters that choose an operation."""
+    hoisted = {name.lower(): value for name, value in request.query.items() if name.lower().startswith("x-amz-")}
+    if claim.scope:
+        expected = await _version_4(request, claim, key)
+    else:
+        expected = sign_version_2(key, _text_of_version_2(request, hoisted, subresources))
+    if not same(expected, claim.signature):
+        why = "is the secret key right?"
+        if request.early_body:
+            why += f" With curl -T, add the header {_PAYLOAD}: {UNSIGNED}"
+        raise S3Error("SignatureDoesNotMatch", f"the signature is not that of this request: {why}")
+    if claim.presigned:  # but a checksum there is that of no body, in what the SDK for JavaScript makes
+        request.headers |= {name: value for name, value in hoisted.items() if "checksum" not in name}
+    request.caller = key
+
+
+def sign_version_2(key: AccessKey, text: str) -> str:
+    """In base64."""
+    return b64encode(hmac.digest(key.secret.encode(), text.encode(errors="surrogateescape"), "sha1")).decode()
+
+
+def split_credential(credential: str, timestamp: str, code: str) -> tuple[str, str]:
+    """Access key and scope. Any region will do: there is one."""
+    found = _CREDENTIAL.fullmatch(credential)
+    if found is None or found[2][:8] != timestamp[:8]:
+        raise S3Error(code, "the credential must be KEY/DATE/REGION/s3/aws4_request, with the date of the request")
+    return found[1], found[2]
+
+
+def _of_header(request: S3Request, header: str) -> SignatureClaim:
+    found = _HEADER.fullmatch(header)
+    if found is None:
+        if header.startswith("AWS "):  # clients change over when they read exactly this
+            said = f"The authorization mechanism you have provided is not supported. Please use {ALGORITHM}."
+            raise S3Error("InvalidRequest", said)
+        raise S3Error("AuthorizationHeaderMalformed", f"it must be {ALGORITHM} Credential=, SignedHeaders=, Signature=")
+    timestamp = request.headers.get("x-amz-date") or _from_http_date(request.headers.get("date", ""))
+    if abs(ahead_s := _seconds(timestamp, "AccessDenied") - time.time()) > SKEW_S:
+        raise S3Error("RequestTimeTooSkewed", f"its time differs from the server's by {ahead_s:+.0f} s")
+    access_key, scope = split_credential(found[1], timestamp, "AuthorizationHeaderMalformed")
+    return SignatureClaim(access_key, found[3], scope, timestamp, found[2], presigned=False)
+
+
+def _of_query(query: dict[str, str]) -> SignatureClaim:
+    code, given = "AuthorizationQueryParametersError", [query.get(f"X-Amz-{name}", "") for name in _PRESIGNED]
+    algorithm, credential, timestamp, expires, names, signature = given
+    if algorithm != ALGORITHM or not all(given):
+        raise S3Error(code, f"a presigned URL has X-Amz-{', X-Amz-'.join(_PRESIGNED)}")
+    age_s = time.time() - _seconds(timestamp, code)
+    if not -SKEW_S <= age_s < integer(expires, "X-Amz-Expires", -_LONGEST_S, _LONGEST_S, code):
+        raise S3Error("AccessDenied", "Request has expired" if age_s > 0 else "Request is not valid yet")
+    access_key, scope = split_credential(credential, timestamp, code)
+    return SignatureClaim(access_key, signature, scope, timestamp, names)
+
+
+async def _version_4(request: S3Request, claim: SignatureClaim, key: AccessKey) -> str:
+    headers, names = request.headers, claim.names.split(";")
+    if unsigned := {"host", *(name for name in headers if name.startswith("x-amz-"))} - {*names, _PAYLOAD}:
+        raise S3Error("AccessDenied", f"headers are not signed: {', '.join(sorted(unsigned))}")
+    if claim.presigned and _PAYLOAD not in names:
+        payload = request.query.get("X-Amz-Content-Sha256", UNSIGNED)
+    elif _PAYLOAD in headers:
+        payload = headers[_PAYLOAD]
+    else:  # curl signs the hash of the body without saying it
+        request.early_body = await read_unverified(request)
+        payload = hashlib.sha256(request.early_body).hexdigest()
+    signer = Signer(key.secret, claim.timestamp, claim.scope)
+    request.signed = signer, claim.signature
+    signed = [(name, headers.get(name, "")) for name in names]
+    return signer.request(canonical_request(request.http.method, request.http.raw_path, signed, payload))
+
+
+def _text_of_version_2(request: S3Request, hoisted: dict[str, str], subresources: Collection[str]) -> str:
+    headers, query = request.headers | hoisted, request.query
+    lines = [request.http.method, headers.get("content-md5", ""), headers.get("content-type", ""), query["Expires"]]
+    lines += [f"{name}:{headers[name]}" for name in sorted(headers) if name.startswith("x-amz-")]
+    signed = {*subresources, "versionId", "partNumber"}
+    names = sorted(name for name in query if name in signed or name.startswith("response-"))
+    path = (request.host_bucket and f"/{request.host_bucket}") + request.http.raw_path.partition("?")[0]
+    parameters = "&".join(f"{name}={query[name]}" if query[name] else name for name in names)
+    return "\n".join([*lines, f"{path}?{parameters}" if names else path])
+
+
+def _seconds(timestamp: str, code: str) -> float:
+    try:
+        return datetime.fromisoformat(timestamp if _TIMESTAMP.fullmatch(timestamp) else "").timestamp()
+    except ValueError:
+        raise S3Error(code, "X-Amz-Date must be a time such as 20300131T235959Z") from None
+
+
+def _from_http_date(text: str) -> str:
+    try:
+        return parsedate_to_datetime(text).strftime(TIME_FORMAT)
+    except (ValueError, OverflowError):
+        return text

@@ -1,0 +1,60 @@
+"""Whether a caller may: by the policies of his key or his roles in IAM, and by the policy of the bucket."""
+
+from typing import Final
+
+from plasmacloud.identity.records import DEFAULT_PROJECT
+from plasmacloud.identity.verifier import Caller
+from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.records import AccessKey, Bucket, now_ms
+from plasmacloud.lightningstor.rules.policies import ARN, HEADER_KEYS, QUERY_KEYS, judge
+from plasmacloud.lightningstor.rules.values import iso_time
+
+_WRITES: Final = ("PutObject", "DeleteObject", "AbortMultipartUpload")
+
+
+def authorize(request: S3Request, action: str, bucket: Bucket | None, key: str) -> None:
+    """Raises `S3Error` if not. ``bucket`` None: there is none, or not yet."""
+    if not may(request, action, bucket, key):
+        raise S3Error("AccessDenied", f"{request.user or 'a caller without a key'} may not s3:{action} here")
+
+
+def may(request: S3Request, action: str, bucket: Bucket | None, key: str) -> bool:
+    """No policy locks the owner of a bucket out of that policy."""
+    caller, name = request.caller, request.bucket_name if bucket is None else bucket.name
+    if caller is not None and caller is request.backend.root:
+        return True
+    owner = request.user if bucket is None else bucket.owner
+    texts = [] if caller is None else list(caller.policies.values())
+    if bucket and "policy" in bucket.settings and not (action.endswith("BucketPolicy") and owner == request.user):
+        texts.append(bucket.settings["policy"])
+    resource = f"{ARN}{name}/{key}" if key else f"{ARN}{name}"
+    effect = judge(texts, request.user, action, resource, lambda: _facts(request, owner))
+    if caller is None or caller.iam_since_s is None:
+        return effect == "Allow"
+    project = DEFAULT_PROJECT if bucket is None else bucket.project
+    return effect != "Deny" and _iam_allows(request, caller, action, project, name)
+
+
+def _iam_allows(request: S3Request, caller: AccessKey, action: str, project: str, name: str) -> bool:
+    identities = request.backend.identities
+    user = identities.directory.users.get(caller.user)
+    if user is None or user.created_s != caller.iam_since_s:
+        return False
+    kind = "s3.read" if action.startswith(("Get", "List")) else "s3.write" if action.startswith(_WRITES) else "s3.admin"
+    return identities.decide(Caller(name=caller.user, token_id=caller.id), kind, project, name).allowed
+
+
+def _facts(request: S3Request, owner: str) -> dict[str, str]:
+    facts = {
+        "aws:username": request.user or None,
+        "aws:sourceip": (request.http.remote or "").removeprefix("::ffff:") or None,
+        "aws:securetransport": str(request.http.get_extra_info("sslcontext") is not None).lower(),
+        "aws:referer": request.headers.get("referer"),
+        "aws:useragent": request.headers.get("user-agent"),
+        "aws:currenttime": iso_time(now_ms()),
+        "s3:resourceaccount": owner,
+        **{f"s3:{name}": request.headers.get(name) for name in HEADER_KEYS},
+        **{f"s3:{name.lower()}": request.query.get(name) for name in QUERY_KEYS},
+    }
+    return {name: value for name, value in facts.items() if value is not None}

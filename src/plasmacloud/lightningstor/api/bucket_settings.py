@@ -1,0 +1,115 @@
+"""Documents that a bucket keeps: checked when they are put, and given back as they came."""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from plasmacloud.base.text_file import decode_text
+from plasmacloud.lightningstor.api.bodies import read_document
+from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.records import Bucket
+from plasmacloud.lightningstor.rules import object_lock
+from plasmacloud.lightningstor.rules.cors import read_cors
+from plasmacloud.lightningstor.rules.lifecycle import read_lifecycle
+from plasmacloud.lightningstor.rules.policies import check_policy, is_public
+from plasmacloud.lightningstor.rules.values import read_xml, tags_in
+from plasmacloud.s3.documents import fields
+
+_BLOCK: Final = "publicAccessBlock"
+
+
+class BucketSetting(NamedTuple):
+    """``name``: its subresource. ``action``: behind Get and Put. ``missing``: the code when there is none."""
+
+    name: str
+    action: str
+    missing: str
+    check: Callable[[str], object]
+
+    async def get(self, request: S3Request) -> web.Response:
+        """As it was put."""
+        if self.name not in request.bucket.settings:
+            raise S3Error(self.missing, f"{request.bucket_name} has no {self.name}")
+        headers = {"Content-Type": "application/json" if self.name == "policy" else "application/xml"}
+        return request.reply(200, headers, request.bucket.settings[self.name].encode())
+
+    async def put(self, request: S3Request) -> web.Response:
+        """In place of the one before."""
+        text = decode_text(await read_document(request))
+        self.check(text)
+        await request.catalog.update_bucket(
+            request.bucket_name,
+            lambda bucket: _consistent(replace(bucket, settings=bucket.settings | {self.name: text})),
+        )
+        return request.reply(204 if self.name in ("policy", "tagging") else 200)
+
+    async def delete(self, request: S3Request) -> web.Response:
+        """Also if there is none."""
+
+        def update(bucket: Bucket) -> Bucket:
+            return replace(bucket, settings={name: text for name, text in bucket.settings.items() if name != self.name})
+
+        await request.catalog.update_bucket(request.bucket_name, update)
+        return request.reply(204)
+
+
+def _blocks_policies(text: str) -> bool:
+    root = read_xml(text, "PublicAccessBlockConfiguration")
+    return "true" in (root.findtext("BlockPublicPolicy"), root.findtext("RestrictPublicBuckets"))
+
+
+def _is_public(bucket: Bucket) -> bool:
+    return "policy" in bucket.settings and is_public(bucket.settings["policy"])
+
+
+def _consistent(bucket: Bucket) -> Bucket:
+    if object_lock.SETTING in bucket.settings and bucket.versioning != "Enabled":
+        raise S3Error("InvalidBucketState", "object lock needs versioning")
+    if _BLOCK in bucket.settings and _blocks_policies(bucket.settings[_BLOCK]) and _is_public(bucket):
+        raise S3Error("AccessDenied", "a public policy and a block of public access do not go together")
+    return bucket
+
+
+SETTINGS: Final = (
+    BucketSetting("policy", "BucketPolicy", "NoSuchBucketPolicy", lambda text: check_policy(text, of_bucket=True)),
+    BucketSetting("cors", "BucketCORS", "NoSuchCORSConfiguration", read_cors),
+    BucketSetting("lifecycle", "LifecycleConfiguration", "NoSuchLifecycleConfiguration", read_lifecycle),
+    BucketSetting("tagging", "BucketTagging", "NoSuchTagSet", lambda text: tags_in(read_xml(text, "Tagging"), 50)),
+    BucketSetting(_BLOCK, "BucketPublicAccessBlock", "NoSuchPublicAccessBlockConfiguration", _blocks_policies),
+    BucketSetting(
+        object_lock.SETTING,
+        "BucketObjectLockConfiguration",
+        "ObjectLockConfigurationNotFoundError",
+        object_lock.read_default_retention,
+    ),
+)
+_NEVER_SET: Final = {
+    "website": "NoSuchWebsiteConfiguration",
+    "encryption": "ServerSideEncryptionConfigurationNotFoundError",
+    "replication": "ReplicationConfigurationNotFoundError",
+}
+_ALWAYS: Final = {
+    "accelerate": ("AccelerateConfiguration", fields()),
+    "logging": ("BucketLoggingStatus", fields()),
+    "notification": ("NotificationConfiguration", fields()),
+    "requestPayment": ("RequestPaymentConfiguration", fields(Payer="BucketOwner")),
+    "ownershipControls": ("OwnershipControls", fields(Rule=fields(ObjectOwnership="BucketOwnerEnforced"))),
+}
+FIXED: Final = (*_NEVER_SET, *_ALWAYS)
+"""What cannot be put, and tools ask every bucket for."""
+
+
+async def get_fixed(request: S3Request) -> web.Response:
+    """That it is off."""
+    name = next(name for name in FIXED if name in request.query)
+    if name in _NEVER_SET:
+        raise S3Error(_NEVER_SET[name], f"{request.bucket_name} has no {name} of S3's kind")
+    return request.xml(*_ALWAYS[name])
+
+
+async def get_policy_status(request: S3Request) -> web.Response:
+    """Whether anybody may do something."""
+    return request.xml("PolicyStatus", fields(IsPublic=_is_public(request.bucket)))

@@ -1,0 +1,113 @@
+"""Buckets themselves, and their versioning."""
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from plasmacloud.lightningstor.api.authorization import authorize, may
+from plasmacloud.lightningstor.api.bodies import read_document
+from plasmacloud.lightningstor.api.listings import person
+from plasmacloud.lightningstor.api.object_reads import wanted_version
+from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.records import Bucket, now_ms
+from plasmacloud.lightningstor.rules import object_lock
+from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml, tags_in
+from plasmacloud.s3.documents import Xml, document, escape, fields
+
+_GRANTEE = '<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">{}</Grantee>'
+
+
+async def list_buckets(request: S3Request) -> web.Response:
+    """Those that the caller's own rights cover: nobody can put a bucket into another one's list by its policy."""
+    if request.caller is None:
+        raise S3Error("AccessDenied", "this is LightningStor, which speaks S3: sign the request")
+    prefix, after = request.query.get("prefix", ""), request.query.get("continuation-token", "")
+    most = integer(request.query.get("max-buckets", "10000"), "max-buckets", 1, 10_000)
+    found = [
+        bucket
+        for bucket in await request.catalog.buckets()
+        if bucket.name.startswith(prefix) and bucket.name > after
+        if any(may(request, action, replace(bucket, settings={}), "") for action in ("ListAllMyBuckets", "ListBucket"))
+    ]
+    listed = fields(Bucket=[fields(Name=each.name, CreationDate=iso_time(each.created_ms)) for each in found[:most]])
+    token = found[most - 1].name if len(found) > most else None
+    result = fields(Owner=person(request.user), Buckets=listed, ContinuationToken=token)
+    return request.xml("ListAllMyBucketsResult", result)
+
+
+async def create_bucket(request: S3Request) -> web.Response:
+    """In the one region that there is, whatever a client calls it."""
+    authorize(request, "CreateBucket", None, "")
+    settings, versioning = {}, ""
+    if (body := await read_document(request)) and (tags := tags_in(read_xml(body, "CreateBucketConfiguration"), 50)):
+        listed = fields(Tag=[fields(Key=key, Value=value) for key, value in tags.items()])
+        settings["tagging"] = document("Tagging", fields(TagSet=listed)).decode()
+    if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
+        settings[object_lock.SETTING], versioning = object_lock.WITHOUT_DEFAULT, "Enabled"
+    name, found = request.bucket_name, request.found_bucket
+    if found is not None and found.owner == request.user and not settings:  # as in us-east-1: it stays as it is
+        return request.reply(headers={"Location": f"/{name}"})
+    await request.catalog.create_bucket(
+        Bucket(name=name, owner=request.user, created_ms=now_ms(), settings=settings, versioning=versioning)
+    )
+    return request.reply(headers={"Location": f"/{name}"})
+
+
+async def head_bucket(request: S3Request) -> web.Response:
+    """That it exists, the gateway has seen."""
+    return request.reply(headers={"x-amz-bucket-region": request.backend.region})
+
+
+async def delete_bucket(request: S3Request) -> web.Response:
+    """An empty one."""
+    await request.catalog.delete_bucket(request.bucket_name)
+    return request.reply(204)
+
+
+async def get_location(request: S3Request) -> web.Response:
+    """S3 has no name for its first region."""
+    return request.xml("LocationConstraint", Xml(escape(request.backend.region.replace("us-east-1", ""))))
+
+
+async def get_versioning(request: S3Request) -> web.Response:
+    """Without a Status if it never had any."""
+    return request.xml("VersioningConfiguration", fields(Status=request.bucket.versioning or None))
+
+
+async def put_versioning(request: S3Request) -> web.Response:
+    """It holds for the very next write, on every server."""
+    root = read_xml(await read_document(request), "VersioningConfiguration")
+    status = root.findtext("Status", "")
+    if root.findtext("MfaDelete") == "Enabled":
+        raise not_implemented("MfaDelete")
+    if status not in ("Enabled", "Suspended"):
+        raise malformed("the Status is Enabled or Suspended")
+
+    def update(bucket: Bucket) -> Bucket:
+        if status != "Enabled" and object_lock.SETTING in bucket.settings:
+            raise S3Error("InvalidBucketState", "a bucket with object lock keeps its versions")
+        return replace(bucket, versioning=status)
+
+    await request.catalog.update_bucket(request.bucket_name, update)
+    return request.reply()
+
+
+async def get_acl(request: S3Request) -> web.Response:
+    """Of a bucket or an object. As in S3 without ACLs: all belongs to the bucket's owner, and policies say the rest."""
+    if request.key:
+        await wanted_version(request)
+    owner = person(request.bucket.owner)
+    grant = Xml(_GRANTEE.format(owner) + fields(Permission="FULL_CONTROL"))
+    return request.xml("AccessControlPolicy", fields(Owner=owner, AccessControlList=fields(Grant=grant)))
+
+
+async def put_acl(request: S3Request) -> web.Response:
+    """Only the one that there is."""
+    if request.key:
+        await wanted_version(request)
+    if body := await read_document(request):
+        grants = read_xml(body, "AccessControlPolicy").iter("Grant")
+        given = [(grant.findtext("Grantee/ID"), grant.findtext("Permission")) for grant in grants]
+        if given != [(request.bucket.owner, "FULL_CONTROL")]:
+            raise not_implemented("ACLs: give the bucket a policy")
+    return request.reply()

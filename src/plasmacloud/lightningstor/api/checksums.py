@@ -1,0 +1,93 @@
+"""The checksums that clients ask for, in base64: of a body, and of all parts together."""
+
+import hashlib
+from base64 import b64decode, b64encode
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from awscrt import checksums
+
+from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.records import Part
+from plasmacloud.rpc.bulk import Bytes
+
+HEADER: Final = "x-amz-checksum-"
+COMPOSITE: Final = "COMPOSITE"
+FULL_OBJECT: Final = "FULL_OBJECT"
+TYPES: Final = {
+    "CRC32": (COMPOSITE, FULL_OBJECT),
+    "CRC32C": (COMPOSITE, FULL_OBJECT),
+    "CRC64NVME": (FULL_OBJECT,),
+    "SHA1": (COMPOSITE,),
+    "SHA256": (COMPOSITE,),
+    "SHA512": (COMPOSITE,),
+}
+"""What each algorithm can be for a multipart upload; the first unless a client says."""
+_CRCS: Final = {
+    "CRC32": (checksums.crc32, checksums.combine_crc32, 4),
+    "CRC32C": (checksums.crc32c, checksums.combine_crc32c, 4),
+    "CRC64NVME": (checksums.crc64nvme, checksums.combine_crc64nvme, 8),
+}
+
+
+class RunningChecksum:
+    """Without an algorithm it is empty."""
+
+    def __init__(self, algorithm: str) -> None:
+        self.algorithm = algorithm
+        self._crc = 0
+        self._hash = hashlib.new(algorithm.lower()) if algorithm.startswith("SHA") else None
+
+    def update(self, data: Bytes) -> None:
+        """With the next bytes."""
+        if self._hash is not None:
+            self._hash.update(data)
+        elif self.algorithm:
+            self._crc = _CRCS[self.algorithm][0](data, self._crc)
+
+    def text(self) -> str:
+        """Of all so far."""
+        if self._hash is not None:
+            return b64encode(self._hash.digest()).decode()
+        return b64encode(self._crc.to_bytes(_CRCS[self.algorithm][2])).decode() if self.algorithm else ""
+
+
+def algorithm_of(headers: Mapping[str, str]) -> str:
+    """The one that a request sends, announces or asks for; empty: none."""
+    names = [name for name in (*headers, headers.get("x-amz-trailer", "").lower()) if name.startswith(HEADER)]
+    found = {name.removeprefix(HEADER).upper() for name in names} - {"ALGORITHM", "MODE", "TYPE"}
+    if len(found) > 1:
+        raise S3Error("InvalidRequest", "a request has one checksum at most")
+    algorithm = found.pop() if found else headers.get(f"{HEADER}algorithm", "").upper()
+    if algorithm and algorithm not in TYPES:
+        raise not_implemented(f"the checksum {algorithm}")
+    return algorithm
+
+
+def combine(algorithm: str, kind: str, parts: Sequence[Part]) -> str:
+    """Of an object, from those of its parts."""
+    if not algorithm:
+        return ""
+    if kind == COMPOSITE:
+        checksum = RunningChecksum(algorithm)
+        checksum.update(b"".join(b64decode(part.checksum) for part in parts))
+        return f"{checksum.text()}-{len(parts)}"
+    crc, (_, join, length) = 0, _CRCS[algorithm]
+    for part in parts:
+        crc = join(crc, int.from_bytes(b64decode(part.checksum)), part.blob.size)
+    return b64encode(crc.to_bytes(length)).decode()
+
+
+def type_of(checksum: str) -> str:
+    """Of an object's."""
+    return COMPOSITE if "-" in checksum else FULL_OBJECT
+
+
+def as_headers(algorithm: str, checksum: str) -> dict[str, str]:
+    """For an answer."""
+    return {HEADER + algorithm.lower(): checksum, f"{HEADER}type": type_of(checksum)} if checksum else {}
+
+
+def as_fields(algorithm: str, checksum: str) -> dict[str, str]:
+    """For a document."""
+    return {f"Checksum{algorithm}": checksum} if checksum else {}

@@ -1,0 +1,150 @@
+"""The way of every request: one read of the store for key, bucket and object; signature; policies; its handler."""
+
+import os
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from aiohttp import web
+
+from plasmacloud.audit.entries import AuditOutcome, Event
+from plasmacloud.audit.writer import Audit
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.metrics import CONTENT_TYPE
+from plasmacloud.client import ClientError, OutcomeUnknown
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api.authentication import find_key, read_claim, verify
+from plasmacloud.lightningstor.api.authorization import authorize
+from plasmacloud.lightningstor.api.object_headers import refuse_missing
+from plasmacloud.lightningstor.api.request import S3Backend, S3Request
+from plasmacloud.lightningstor.api.routes import SUBRESOURCES, find_route
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.rules.cors import cors_headers
+from plasmacloud.s3.documents import fields
+
+MOST_REQUESTS: Final = 512
+_LIVE: Final = ("/livez", "/minio/health/live")
+_READY: Final = ("/readyz", "/minio/health/ready", "/minio/health/cluster")
+_OWN: Final = frozenset({*_LIVE, *_READY, "/metrics"})
+
+log = get_logger("s3")
+
+
+class S3Gateway:
+    """``answered``: by action and status. ``log_objects``: a line for every request, not only for buckets' changes."""
+
+    def __init__(self, backend: S3Backend, audit: Audit, metrics: Callable[[], bytes], *, log_objects: bool) -> None:
+        self.answered: Counter[tuple[str, int]] = Counter()
+        self._backend = backend
+        self._audit = audit
+        self._metrics = metrics
+        self._log_objects = log_objects
+        self._at_work = 0
+
+    async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
+        """Whatever goes wrong is one of S3's error documents."""
+        request, why = S3Request(http, self._backend, os.urandom(8).hex()), ""
+        self._at_work += 1
+        try:
+            answer = await self._answer(request)
+        except Exception as failure:  # noqa: BLE001 - logged there
+            error = _as_s3_error(request, failure)
+            told = fields(Code=error.code, Message=str(error), Resource=http.rel_url.raw_path, RequestId=request.id)
+            answer, why = request.xml("Error", told, status=error.status, headers=error.headers), error.code
+        finally:
+            self._at_work -= 1
+        if (request.waits_to_send and http.body_exists) or why in ("IncompleteBody", "RequestTimeout"):
+            answer.force_close()  # nobody knows where the next request begins
+        await self._record(request, answer.status, why)
+        return answer
+
+    async def _answer(self, request: S3Request) -> web.StreamResponse:
+        http = request.http
+        if http.raw_path in _OWN and not request.host_bucket and "authorization" not in request.headers:
+            return await self._about_itself(request)
+        if self._at_work > MOST_REQUESTS:
+            raise S3Error("SlowDown", f"this server has {MOST_REQUESTS} requests at work", {"Retry-After": "1"})
+        request.read_target()
+        claim = None if http.method == "OPTIONS" else read_claim(request)
+        record = await _load(request, "" if claim is None else claim.access_key)
+        if http.method == "OPTIONS":
+            return _preflight(request)
+        if "origin" in request.headers and request.found_bucket and (cors := request.bucket.settings.get("cors")):
+            request.answer |= cors_headers(cors, request.headers["origin"], http.method, "")
+        if claim is not None:
+            await verify(request, claim, find_key(request, claim.access_key, record), SUBRESOURCES)
+        route = find_route(request)
+        request.action = route.action
+        if route.guarded:
+            authorize(request, route.action, request.bucket, request.key)
+        if (owner := request.headers.get("x-amz-expected-bucket-owner")) and owner != request.bucket.owner:
+            raise S3Error("AccessDenied", "the bucket has another owner")
+        refuse_missing(request.headers)
+        return await route.answer(request)
+
+    async def _about_itself(self, request: S3Request) -> web.Response:
+        if request.http.raw_path == "/metrics":
+            return request.reply(200, {"Content-Type": CONTENT_TYPE}, self._metrics())
+        if request.http.raw_path in _READY:
+            await request.catalog.read(records.EPOCH.encode())
+            if not self._backend.blobs.has_machines():
+                raise S3Error("ServiceUnavailable", "too few machines are there to write to")
+        return request.reply(200, {"Content-Type": "text/plain"}, b"ok\n")
+
+    async def _record(self, request: S3Request, status: int, why: str) -> None:
+        self.answered[request.action, status] += 1
+        changed_bucket = (
+            status < 300 and not request.key and request.http.method in ("PUT", "DELETE") and request.action
+        )
+        if not (changed_bucket or status == 403 or (self._log_objects and request.action)):
+            return
+        event = Event(
+            at_s=time.time(),
+            service="s3",
+            who=request.user,
+            what=f"s3:{request.action or request.http.method} {request.bucket_name[:63]}",
+            outcome=AuditOutcome.REFUSED if why else AuditOutcome.DONE,
+            address=request.http.remote or "",
+            why=why,
+            token_id="" if request.caller is None else request.caller.id,
+            request_id=request.id,
+        )
+        if self._log_objects:
+            log.info("request", what=event.what, key=request.key, status=status, user=event.who, address=event.address)
+        if changed_bucket:
+            await self._audit.record_change(event)
+        elif status == 403:
+            self._audit.record_refusal(event)
+
+
+async def _load(request: S3Request, access_key: str) -> bytes | None:
+    """Bucket and head into the request; returns the record of the access key."""
+    key, bucket = records.ACCESS_KEYS + access_key.encode()[:256], records.BUCKETS + request.bucket_name.encode()[:64]
+    head = records.head_key(request.bucket_name[:64], request.key)
+    request.revision, found = await request.catalog.read(key, bucket, head)
+    if bucket in found:
+        request.found_bucket = records.decode_bucket(found[bucket])
+        request.head = records.decode_version(found[head]) if head in found else None
+    return found.get(key)
+
+
+def _preflight(request: S3Request) -> web.Response:
+    origin, method = request.headers.get("origin"), request.headers.get("access-control-request-method")
+    if not origin or not method:
+        raise S3Error("BadRequest", "OPTIONS needs Origin and Access-Control-Request-Method")
+    cors, asked = request.bucket.settings.get("cors"), request.headers.get("access-control-request-headers", "")
+    if cors is None or not (headers := cors_headers(cors, origin, method, asked)):
+        raise S3Error("AccessForbidden", "no CORS rule of this bucket allows that")
+    return request.reply(headers=headers)
+
+
+def _as_s3_error(request: S3Request, failure: Exception) -> S3Error:
+    if isinstance(failure, S3Error):
+        return failure
+    if isinstance(failure, OutcomeUnknown):
+        return S3Error("InternalError", "it may or may not have been done: ask again")
+    if isinstance(failure, ClientError):
+        return S3Error("ServiceUnavailable", "the store of metadata does not answer")
+    log.error("a request has failed", action=request.action, request_id=request.id, exc_info=True)
+    return S3Error("InternalError", "the server's log has the cause, under this request's ID")

@@ -1,0 +1,159 @@
+"""Lists of objects, of versions and of unfinished uploads."""
+
+import functools
+from urllib.parse import quote
+
+from aiohttp import web
+
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.metadata.listing import Row, walk, walk_versions
+from plasmacloud.lightningstor.records import VersionSummary, decode_summary
+from plasmacloud.lightningstor.rules.values import integer, iso_time
+from plasmacloud.s3.documents import Xml, escape, fields
+
+
+class _ListQuery:
+    """What all three are asked."""
+
+    def __init__(self, request: S3Request, limit: str) -> None:
+        query = request.query
+        self.prefix, self.delimiter = query.get("prefix", ""), query.get("delimiter", "")
+        self.most = min(1000, integer(query.get(limit) or "1000", limit))
+        self._request = request
+        self._encoding = query.get("encoding-type") or None
+        if self._encoding not in (None, "url") or "\0" in self.prefix:
+            raise S3Error("InvalidArgument", "the only encoding-type is url, and a prefix has no NUL")
+        self.encode = quote if self._encoding else escape
+
+    def text(self, text: str | None) -> Xml | None:
+        return None if text is None else Xml(self.encode(text))
+
+    def echo(self, prefixes: list[str], *, truncated: bool) -> Xml:
+        return fields(
+            Prefix=self.text(self.prefix),
+            Delimiter=self.text(self.delimiter or None),
+            EncodingType=self._encoding,
+            IsTruncated=truncated,
+            CommonPrefixes=[fields(Prefix=self.text(each)) for each in prefixes],
+        )
+
+    async def page(self, base: bytes, start: str, *, hide_markers: bool = False) -> tuple[list[Row], bool]:
+        """And whether there is more."""
+        rows = await walk(
+            self._request.catalog.client,
+            base,
+            prefix=self.prefix,
+            delimiter=self.delimiter,
+            start=start,
+            limit=self.most + 1,
+            revision=self._request.revision,
+            visible=(lambda value: not decode_summary(value).marker) if hide_markers else None,
+        )
+        return rows[: self.most], 0 < self.most < len(rows)
+
+
+def person(user: str) -> Xml:
+    """An Owner, an Initiator or a Grantee."""
+    return fields(ID=user, DisplayName=user)
+
+
+async def list_objects(request: S3Request) -> web.Response:
+    """Both versions of the call."""
+    bucket, query, asked = request.bucket, request.query, _ListQuery(request, "max-keys")
+    second, token = query.get("list-type") == "2", query.get("continuation-token")
+    after = query.get("start-after" if second else "marker", "")
+    if second and token:
+        try:
+            after = bytes.fromhex(token).decode()
+        except ValueError:
+            raise S3Error("InvalidArgument", "this is no continuation token") from None
+    rows, more = await asked.page(records.head_key(bucket.name), after + "\0", hide_markers=bool(bucket.versioning))
+    if second:
+        position = fields(
+            KeyCount=len(rows),
+            StartAfter=asked.text(query.get("start-after")),
+            ContinuationToken=token,
+            NextContinuationToken=rows[-1][0].encode().hex() if more else None,
+        )
+    else:
+        position = fields(Marker=asked.text(after), NextMarker=asked.text(rows[-1][0]) if more else None)
+    owner = fields(Owner=person(bucket.owner)) if not second or query.get("fetch-owner") == "true" else ""
+    contents = [
+        f"<Contents><Key>{asked.encode(key)}</Key>{_facts(decode_summary(value))}{owner}</Contents>"
+        for key, value in rows
+        if value is not None
+    ]
+    echo = asked.echo([key for key, value in rows if value is None], truncated=more)
+    name = fields(Name=bucket.name, MaxKeys=asked.most)
+    return request.xml("ListBucketResult", name, position, echo, Xml("".join(contents)))
+
+
+async def list_versions(request: S3Request) -> web.Response:
+    """Of each key from new to old."""
+    bucket, asked = request.bucket, _ListQuery(request, "max-keys")
+    after = request.query.get("key-marker", ""), request.query.get("version-id-marker", "")
+    if after[1] and not after[0]:
+        raise S3Error("InvalidArgument", "version-id-marker needs key-marker")
+    rows = await walk_versions(
+        request.catalog.client,
+        bucket.name,
+        prefix=asked.prefix,
+        delimiter=asked.delimiter,
+        after=after,
+        limit=asked.most + 1,
+        revision=request.revision,
+    )
+    rows, more = rows[: asked.most], 0 < asked.most < len(rows)
+    content = [fields(Name=bucket.name, MaxKeys=asked.most, KeyMarker=asked.text(after[0]), VersionIdMarker=after[1])]
+    if more:  # by its place, which stays one when the version is deleted
+        key, last, _ = rows[-1]
+        content.append(fields(NextKeyMarker=asked.text(key), NextVersionIdMarker=last and last.place))
+    owner = person(bucket.owner)
+    for key, version, newest in rows:
+        if version is not None:
+            entry = Xml(
+                fields(Key=asked.text(key), VersionId=version.id, IsLatest=newest, Owner=owner) + _facts(version)
+            )
+            content.append(fields(DeleteMarker=entry) if version.marker else fields(Version=entry))
+    echo = asked.echo([key for key, version, _ in rows if version is None], truncated=more)
+    return request.xml("ListVersionsResult", echo, *content)
+
+
+async def list_uploads(request: S3Request) -> web.Response:
+    """Of each key from old to new."""
+    bucket, asked = request.bucket, _ListQuery(request, "max-uploads")
+    key, upload_id = request.query.get("key-marker", ""), request.query.get("upload-id-marker", "")
+    content = [fields(Bucket=bucket.name, MaxUploads=asked.most, KeyMarker=asked.text(key), UploadIdMarker=upload_id)]
+    rows, more = await asked.page(records.upload_key(bucket.name), f"{key}\0{upload_id}\0" if upload_id else key + "\1")
+    for name, value in rows:
+        key, _, upload_id = name.partition("\0")
+        if value is not None:
+            upload = records.decode_upload(value)
+            entry = fields(
+                Key=asked.text(key),
+                UploadId=upload_id,
+                Initiator=person(upload.initiator),
+                Owner=person(bucket.owner),
+                StorageClass="STANDARD",
+                Initiated=iso_time(upload.draft.modified_ms),
+            )
+            content.append(fields(Upload=entry))
+    if more:
+        content.append(fields(NextKeyMarker=asked.text(key), NextUploadIdMarker=upload_id))
+    echo = asked.echo([name for name, value in rows if value is None], truncated=more)
+    return request.xml("ListMultipartUploadsResult", echo, *content)
+
+
+@functools.lru_cache(maxsize=4096)
+def _modified(second: int) -> str:
+    """Whole seconds, as the header Last-Modified has them: clients compare the two."""
+    return f"<LastModified>{iso_time(second * 1000)}</LastModified>"
+
+
+def _facts(version: VersionSummary) -> str:
+    modified = _modified(version.modified_ms // 1000)
+    if version.marker:
+        return modified
+    return f'{modified}<ETag>"{version.etag}"</ETag><Size>{version.size}</Size><StorageClass>STANDARD</StorageClass>'

@@ -1,0 +1,200 @@
+"""Multipart uploads. Completing one moves no bytes: its parts become the manifest of a version, in one transaction."""
+
+import hashlib
+import os
+from collections.abc import AsyncIterator
+from itertools import pairwise
+from typing import Final
+from urllib.parse import quote
+from xml.etree.ElementTree import Element
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from plasmacloud.base.keys import prefix_end
+from plasmacloud.client import delete, put
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api import checksums, conditions
+from plasmacloud.lightningstor.api.bodies import Digests, payload, read_document
+from plasmacloud.lightningstor.api.listings import person
+from plasmacloud.lightningstor.api.object_headers import draft_of, with_default_retention, written_headers
+from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
+from plasmacloud.lightningstor.api.object_writes import store_blob
+from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.metadata.object_change import ObjectChange
+from plasmacloud.lightningstor.records import Blob, Part, Upload, Version, decode_part, now_ms, pack, part_key
+from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml
+from plasmacloud.rpc.bulk import Bytes
+from plasmacloud.s3.documents import fields
+
+_MOST_PARTS: Final = 10_000
+_LEAST_BYTES: Final = 5 << 20
+
+
+async def create_upload(request: S3Request) -> web.Response:
+    """Its ID begins with the time, which uploads of one key are listed by."""
+    algorithm = checksums.algorithm_of(request.headers)
+    kinds = checksums.TYPES.get(algorithm, ("",))
+    kind = request.headers.get("x-amz-checksum-type", kinds[0]).upper()
+    if kind not in kinds:
+        raise S3Error("InvalidRequest", f"the type {kind} does not go with {algorithm or 'no algorithm'}")
+    upload = Upload(replace(draft_of(request), algorithm=algorithm, modified_ms=now_ms()), request.user, kind)
+    upload_id = f"{now_ms():012x}{os.urandom(10).hex()}"
+
+    async def decide(change: ObjectChange) -> None:
+        change.ops.append(put(records.upload_key(request.bucket_name, request.key, upload_id), pack(upload)))
+
+    await request.catalog.change(request.bucket, request.key, decide)
+    headers = {"x-amz-checksum-algorithm": algorithm, "x-amz-checksum-type": kind} if algorithm else {}
+    result = fields(Bucket=request.bucket_name, Key=request.key, UploadId=upload_id)
+    return request.xml("InitiateMultipartUploadResult", result, headers=headers)
+
+
+async def upload_part(request: S3Request) -> web.Response:
+    """From the body, or from another object. It replaces one of the same number."""
+    number = integer(request.query.get("partNumber", ""), "partNumber", 1, _MOST_PARTS)
+    wanted, sent = (await _find(request)).draft.algorithm, checksums.algorithm_of(request.headers)
+    if wanted and sent and wanted != sent:
+        raise S3Error("InvalidRequest", f"the parts of this upload have a {wanted}, not a {sent}")
+    data: AsyncIterator[Bytes]
+    if copied := "x-amz-copy-source" in request.headers:
+        _, _, source = await copy_source(request)
+        span = conditions.copied_range(request.headers.get("x-amz-copy-source-range"), source.size)
+        digests, data = Digests(wanted, {}), await bytes_of(request, source, *span)
+    else:
+        digests, data = Digests(wanted or sent, request.headers), payload(request)
+
+    async def decide(change: ObjectChange, blob: Blob) -> Part:
+        _existing(await change.read(_key(request)))
+        key = part_key(request.query["uploadId"], number)
+        if (before := await change.read(key)) is not None:
+            change.discard(decode_part(before).blob)
+        part = Part(number, blob, digests.checksum.text() if wanted else "", digests.md5.hexdigest(), now_ms())
+        change.adopt(blob)
+        change.ops.append(put(key, pack(part)))
+        return part
+
+    part = await store_blob(request, digests.of(data), decide)
+    if copied:
+        return request.xml("CopyPartResult", fields(**_part_fields(part, wanted)))
+    checksum = checksums.as_headers(digests.checksum.algorithm, digests.checksum.text())
+    return request.reply(headers={"ETag": f'"{part.etag}"', **checksum})
+
+
+async def complete_upload(request: S3Request) -> web.Response:
+    """Asked again, it answers the same while that version is the newest."""
+    listed = read_xml(await read_document(request, 4 << 20, own_checksum=False), "CompleteMultipartUpload").findall(
+        "Part"
+    )
+    if not listed:
+        raise malformed("it names no part")
+    upload_id = request.query["uploadId"]
+
+    async def decide(change: ObjectChange) -> Version:
+        if upload_id and change.head is not None and change.head.upload_id == upload_id:
+            return change.head
+        upload = _existing(await change.read(_key(request)))
+        conditions.check_write(request.headers, change.head)
+        stored = {part.number: part for part in map(decode_part, await change.read_all(part_key(upload_id)))}
+        parts = _choose(listed, stored, upload.draft.algorithm)
+        for number in stored.keys() - {part.number for part in parts}:
+            change.discard(stored[number].blob)
+        manifest = pack([Part(part.number, part.blob, part.checksum) for part in parts])
+        change.ops += [delete(_key(request)), delete(part_key(upload_id), prefix=True)]
+        change.ops.append(put(records.MANIFESTS + upload_id.encode(), manifest))
+        return await change.add(with_default_retention(change.bucket, _assemble(request, upload, parts)))
+
+    version = await request.catalog.change(request.bucket, request.key, decide)
+    result = fields(
+        Location=quote(f"/{request.bucket_name}/{request.key}"),
+        Bucket=request.bucket_name,
+        Key=request.key,
+        ETag=f'"{version.etag}"',
+        ChecksumType=checksums.type_of(version.checksum) if version.checksum else None,
+        **checksums.as_fields(version.algorithm, version.checksum),
+    )
+    return request.xml("CompleteMultipartUploadResult", result, headers=written_headers(request, version))
+
+
+async def abort_upload(request: S3Request) -> web.Response:
+    """A part that is under way is refused when it has arrived."""
+    if not await request.catalog.abort_upload(request.bucket, request.key, request.query["uploadId"]):
+        _existing(None)
+    return request.reply(204)
+
+
+async def list_parts(request: S3Request) -> web.Response:
+    """By their numbers."""
+    upload, upload_id = await _find(request), request.query["uploadId"]
+    marker = min(_MOST_PARTS, integer(request.query.get("part-number-marker") or "0", "part-number-marker"))
+    most = min(1000, integer(request.query.get("max-parts", "1000"), "max-parts"))
+    found = await request.catalog.client.get(
+        part_key(upload_id, marker + 1), range_end=prefix_end(part_key(upload_id)), limit=most + 1
+    )
+    parts, algorithm = [decode_part(kv.value) for kv in found.kvs[:most]], upload.draft.algorithm
+    result = fields(
+        Bucket=request.bucket_name,
+        Key=request.key,
+        UploadId=upload_id,
+        Initiator=person(upload.initiator),
+        Owner=person(request.bucket.owner),
+        StorageClass="STANDARD",
+        ChecksumAlgorithm=algorithm or None,
+        ChecksumType=upload.checksum_type or None,
+        PartNumberMarker=marker,
+        NextPartNumberMarker=parts[-1].number if parts else marker,
+        MaxParts=most,
+        IsTruncated=len(found.kvs) > most,
+        Part=[fields(PartNumber=part.number, Size=part.blob.size, **_part_fields(part, algorithm)) for part in parts],
+    )
+    return request.xml("ListPartsResult", result)
+
+
+def _choose(listed: list[Element], stored: dict[int, Part], algorithm: str) -> list[Part]:
+    numbers = [integer(each.findtext("PartNumber", ""), "PartNumber") for each in listed]
+    if any(first >= second for first, second in pairwise(numbers)):
+        raise S3Error("InvalidPartOrder", "parts are named in the order of their numbers")
+    for number, element in zip(numbers, listed, strict=True):
+        part = stored.get(number)
+        if part is None or element.findtext("ETag", "").strip().strip('"') != part.etag:
+            raise S3Error("InvalidPart", f"there is no part {number} with this ETag")
+        if element.findtext(f"Checksum{algorithm}", part.checksum) != part.checksum:
+            raise S3Error("InvalidPart", f"part {number} has another {algorithm}")
+        if part.blob.size < _LEAST_BYTES and number != numbers[-1]:
+            raise S3Error("EntityTooSmall", f"part {number} has less than 5 MiB, and is not the last")
+    return [stored[number] for number in numbers]
+
+
+def _assemble(request: S3Request, upload: Upload, parts: list[Part]) -> Version:
+    size, algorithm = sum(part.blob.size for part in parts), upload.draft.algorithm
+    checksum = checksums.combine(algorithm, upload.checksum_type, parts)
+    if checksums.algorithm_of(request.headers) not in ("", algorithm):
+        raise S3Error("InvalidRequest", "the upload was not begun with this kind of checksum")
+    if request.headers.get(checksums.HEADER + algorithm.lower()) not in (None, checksum, checksum.partition("-")[0]):
+        raise S3Error("BadDigest", f"the object does not have its {algorithm}")
+    if request.headers.get("x-amz-mp-object-size") not in (None, str(size)):
+        raise S3Error("InvalidRequest", f"the parts have {size} bytes")
+    md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts)), usedforsecurity=False).hexdigest()
+    upload_id = request.query["uploadId"]
+    return replace(upload.draft, size=size, etag=f"{md5}-{len(parts)}", checksum=checksum, upload_id=upload_id)
+
+
+def _part_fields(part: Part, algorithm: str) -> dict[str, str]:
+    checksum = checksums.as_fields(algorithm, part.checksum)
+    return {"LastModified": iso_time(part.modified_ms), "ETag": f'"{part.etag}"', **checksum}
+
+
+def _key(request: S3Request) -> bytes:
+    return records.upload_key(request.bucket_name, request.key, request.query["uploadId"])
+
+
+async def _find(request: S3Request) -> Upload:
+    _, found = await request.catalog.read(_key(request))
+    return _existing(found.get(_key(request)))
+
+
+def _existing(record: bytes | None) -> Upload:
+    if record is None:
+        raise S3Error("NoSuchUpload", "there is no such upload; it may have been completed or aborted")
+    return records.decode_upload(record)

@@ -1,0 +1,136 @@
+"""What is known of a version beside its bytes: from the headers of a request, and as those of an answer."""
+
+import re
+from typing import Final
+from urllib.parse import parse_qsl, quote
+from wsgiref.handlers import format_date_time
+
+from msgspec.structs import replace
+
+from plasmacloud.lightningstor.api.authorization import authorize
+from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.records import Bucket, Version, now_ms
+from plasmacloud.lightningstor.rules import object_lock
+from plasmacloud.lightningstor.rules.lifecycle import expiry
+from plasmacloud.lightningstor.rules.values import check_tags, iso_time, read_time
+
+KEPT: Final = (
+    "content-type",
+    "content-encoding",
+    "content-language",
+    "content-disposition",
+    "cache-control",
+    "expires",
+)
+_META: Final = "x-amz-meta-"
+_LOCK: Final = "x-amz-object-lock-"
+_MOST_BYTES: Final = 8 << 10
+_TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_CONTROL: Final = re.compile("[\x00-\x08\x0a-\x1f\x7f]")
+_MISSING: Final = (
+    "x-amz-server-side-encryption",
+    "x-amz-copy-source-server-side-encryption",
+    "x-amz-grant-",
+    "x-amz-website-redirect-location",
+    "x-amz-write-offset-bytes",
+    "x-amz-if-match-",
+    "x-amz-mfa",
+    "x-amz-rename-source",
+    "x-minio-force-",
+)
+_ONLY: Final = {
+    "x-amz-acl": ("private", "bucket-owner-full-control"),
+    "x-amz-storage-class": ("STANDARD",),
+    "x-amz-object-ownership": ("BucketOwnerEnforced",),
+}
+
+
+def refuse_missing(headers: dict[str, str]) -> None:
+    """Headers that ask for what is not there."""
+    for name, value in headers.items():
+        if name.startswith(_MISSING):
+            raise not_implemented(name)
+        if name in _ONLY and value and value not in _ONLY[name]:
+            raise not_implemented(f"{name}: {value}, only {' and '.join(_ONLY[name])}")
+
+
+def check_header(name: str, value: str) -> str:
+    """Of one that came in a query or a form, and will be sent as a header."""
+    if not _TOKEN.fullmatch(name) or _CONTROL.search(value):
+        raise S3Error("InvalidArgument", f"{name!r} cannot be a header")
+    return value
+
+
+def draft_of(request: S3Request) -> Version:
+    """Metadata, tags and locks of a new version."""
+    headers = request.headers
+    kept = {
+        name: check_header(name, value) for name, value in headers.items() if name in KEPT or name.startswith(_META)
+    }
+    if encodings := [
+        each for each in kept.pop("content-encoding", "").split(",") if each.strip() not in ("", "aws-chunked")
+    ]:
+        kept["content-encoding"] = ",".join(encodings).strip()
+    if sum(len(name) + len(value.encode()) for name, value in kept.items()) > _MOST_BYTES:
+        raise S3Error("MetadataTooLarge", f"metadata may have {_MOST_BYTES} bytes")
+    mode, until, hold = (headers.get(_LOCK + name, "") for name in ("mode", "retain-until-date", "legal-hold"))
+    tagging = headers.get("x-amz-tagging", "")
+    for given, action in ((tagging, "Tagging"), (mode, "Retention"), (hold, "LegalHold")):
+        if given:
+            authorize(request, f"PutObject{action}", request.bucket, request.key)
+    if mode or until or hold:
+        object_lock.require_lock(request.bucket)
+        if mode not in (object_lock.MODES if until else ("",)) or hold not in ("", "ON", "OFF"):
+            raise S3Error("InvalidArgument", "a retention has a mode and a date; a legal hold is ON or OFF")
+    tags = check_tags(parse_qsl(tagging, keep_blank_values=True)) if tagging else {}
+    return Version(headers=kept, tags=tags, lock_mode=mode, locked_until_ms=future_ms(until), legal_hold=hold)
+
+
+def future_ms(until: str) -> int:
+    """The end of a retention; 0 for none."""
+    until_ms = read_time(until, "the end of a retention") if until else 0
+    if until and until_ms <= now_ms():
+        raise S3Error("InvalidArgument", "the end of a retention must be in the future")
+    return until_ms
+
+
+def with_default_retention(bucket: Bucket, draft: Version) -> Version:
+    """The bucket's, counted from now, unless it has its own."""
+    if draft.lock_mode or object_lock.SETTING not in bucket.settings:
+        return draft
+    mode, period_ms = object_lock.read_default_retention(bucket.settings[object_lock.SETTING])
+    return replace(draft, lock_mode=mode, locked_until_ms=now_ms() + period_ms) if mode else draft
+
+
+def version_headers(bucket: Bucket, version: Version) -> dict[str, str]:
+    """Which one it is, where there can be several."""
+    headers = {"x-amz-version-id": version.id} if bucket.versioning else {}
+    return headers | ({"x-amz-delete-marker": "true"} if version.marker else {})
+
+
+def written_headers(request: S3Request, version: Version) -> dict[str, str]:
+    """Of a version that was put, or is read."""
+    headers = {"ETag": f'"{version.etag}"'} | ({} if version.null else {"x-amz-version-id": version.id})
+    if not version.replaced_ms and (due := expiry(request.bucket, request.key, version)):
+        headers["x-amz-expiration"] = f'expiry-date="{format_date_time(due[0] // 1000)}", rule-id="{quote(due[1])}"'
+    return headers
+
+
+def read_headers(request: S3Request, version: Version) -> dict[str, str]:
+    """Of a version that is read."""
+    headers = {"content-type": "binary/octet-stream", **version.headers, **written_headers(request, version)}
+    headers |= version_headers(request.bucket, version)
+    headers |= {"Last-Modified": format_date_time(version.modified_ms // 1000), "Accept-Ranges": "bytes"}
+    if version.tags:
+        headers["x-amz-tagging-count"] = str(len(version.tags))
+    if version.lock_mode:
+        headers |= {f"{_LOCK}mode": version.lock_mode, f"{_LOCK}retain-until-date": iso_time(version.locked_until_ms)}
+    if version.legal_hold:
+        headers[f"{_LOCK}legal-hold"] = version.legal_hold
+    for name in KEPT if request.query else ():
+        if (value := request.query.get(f"response-{name}")) is not None:
+            if request.caller is None:
+                raise S3Error("InvalidRequest", "only a signed request may choose the headers of its answer")
+            headers[name] = check_header(name, value)
+    return headers

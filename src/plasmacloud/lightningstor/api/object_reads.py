@@ -1,0 +1,165 @@
+"""GetObject, HeadObject and GetObjectAttributes; and the source of a copy."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from urllib.parse import parse_qsl
+
+from aiohttp import web
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api import checksums, conditions
+from plasmacloud.lightningstor.api.authorization import authorize
+from plasmacloud.lightningstor.api.bodies import IDLE_S
+from plasmacloud.lightningstor.api.object_headers import read_headers, version_headers
+from plasmacloud.lightningstor.api.request import S3Request, split_path
+from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
+from plasmacloud.lightningstor.metadata.object_change import find_version
+from plasmacloud.lightningstor.records import Bucket, Part, Version
+from plasmacloud.lightningstor.rules.values import integer
+from plasmacloud.rpc.bulk import Bytes
+from plasmacloud.s3.documents import Xml, fields
+
+log = get_logger("s3")
+
+
+def existing(bucket: Bucket, version: Version | None, version_id: str | None) -> Version:
+    """The version, if it is one that has bytes."""
+    if version is None:
+        raise S3Error("NoSuchKey" if version_id is None else "NoSuchVersion", "there is no such object")
+    if version.marker:
+        code = "NoSuchKey" if version_id is None else "MethodNotAllowed"
+        raise S3Error(code, "the object was deleted", version_headers(bucket, version))
+    return version
+
+
+async def wanted_version(request: S3Request) -> Version:
+    """The one that a request is about."""
+    bucket, version_id = request.bucket, request.query.get("versionId")
+    client = request.catalog.client
+    found = await find_version(client, request.revision, bucket.name, request.key, request.head, version_id)
+    return existing(bucket, found, version_id)
+
+
+async def copy_source(request: S3Request) -> tuple[str, str, Version]:
+    """Bucket, key and version, if the caller may read that and its conditions hold."""
+    path, _, query = request.headers["x-amz-copy-source"].partition("?")
+    (name, key), version_id = split_path(path), dict(parse_qsl(query)).get("versionId")
+    if not key:
+        raise S3Error("InvalidArgument", "x-amz-copy-source must be BUCKET/KEY")
+    bucket_key, head_key = records.BUCKETS + name.encode(), records.head_key(name, key)
+    revision, found = await request.catalog.read(bucket_key, head_key)
+    if bucket_key not in found:
+        raise no_such_bucket(name)
+    bucket = records.decode_bucket(found[bucket_key])
+    authorize(request, "GetObject" if version_id is None else "GetObjectVersion", bucket, key)
+    head = records.decode_version(found[head_key]) if head_key in found else None
+    version = await find_version(request.catalog.client, revision, name, key, head, version_id)
+    version = existing(bucket, version, version_id)
+    if not conditions.is_modified(request.headers, version, "x-amz-copy-source-"):
+        raise conditions.failed()
+    if bucket.versioning:
+        request.answer["x-amz-copy-source-version-id"] = version.id
+    return name, key, version
+
+
+async def bytes_of(request: S3Request, version: Version, start: int, end: int) -> AsyncGenerator[Bytes, None]:
+    """A stripe at a time."""
+    return request.backend.blobs.read([part.blob for part in await request.catalog.parts_of(version)], start, end)
+
+
+async def get_object(request: S3Request) -> web.StreamResponse:
+    """And HEAD."""
+    version = await wanted_version(request)
+    headers = read_headers(request, version)
+    if not conditions.is_modified(request.headers, version):
+        return request.reply(304, headers)
+    span = conditions.wanted_range(request.headers, version)
+    checksum = "" if span else version.checksum
+    if "partNumber" in request.query:
+        if span is not None:
+            raise S3Error("InvalidRequest", "ask for a range or for a part")
+        parts = await request.catalog.parts_of(version)
+        span, checksum = _part(parts, integer(request.query["partNumber"], "partNumber", 1, 10_000))
+        headers |= {"x-amz-mp-parts-count": str(len(parts))} if version.upload_id else {}
+    if checksum and request.headers.get("x-amz-checksum-mode") == "ENABLED":
+        headers |= checksums.as_headers(version.algorithm, checksum)
+        headers["x-amz-checksum-type"] = checksums.type_of(version.checksum)
+    start, end = span or (0, version.size)
+    status, headers["Content-Length"] = 200, str(end - start)
+    if span and end > start:
+        status, headers["Content-Range"] = 206, f"bytes {start}-{end - 1}/{version.size}"
+    if request.http.method == "HEAD" or start == end:
+        return request.reply(status, headers)
+    async with contextlib.aclosing(await bytes_of(request, version, start, end)) as stripes:
+        first = await anext(stripes)
+        if len(first) == end - start <= 32 << 10:
+            return request.reply(status, headers, bytes(first))
+        return await _stream(
+            request, web.StreamResponse(status=status, headers=request.answer | headers), first, stripes
+        )
+
+
+async def _stream(
+    request: S3Request, answer: web.StreamResponse, first: Bytes, rest: AsyncGenerator[Bytes, None]
+) -> web.StreamResponse:
+    """Behind the status, the only way to tell of an error is to break the connection."""
+    try:
+        await answer.prepare(request.http)
+        stripe: Bytes | None = first
+        while stripe is not None:
+            async with asyncio.timeout(10 * IDLE_S):
+                await answer.write(stripe)
+            stripe = await anext(rest, None)
+    except (OSError, S3Error) as error:
+        if isinstance(error, S3Error):
+            log.error("an answer breaks off", bucket=request.bucket_name, key=request.key, problem=str(error))
+        if request.http.transport is not None:
+            request.http.transport.abort()
+    return answer
+
+
+def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
+    if number > len(parts):
+        raise S3Error("InvalidPartNumber", f"the object has {len(parts)} parts")
+    start, part = sum(part.blob.size for part in parts[: number - 1]), parts[number - 1]
+    return (start, start + part.blob.size), part.checksum
+
+
+async def get_attributes(request: S3Request) -> web.Response:
+    """Those that are asked for."""
+    version = await wanted_version(request)
+    checksum = checksums.as_fields(version.algorithm, version.checksum.partition("-")[0])
+    known = {
+        "ETag": version.etag,
+        "Checksum": fields(**checksum, ChecksumType=checksums.type_of(version.checksum)) if checksum else None,
+        "ObjectParts": await _parts_attribute(request, version) if version.upload_id else None,
+        "StorageClass": "STANDARD",
+        "ObjectSize": version.size,
+    }
+    asked = request.headers.get("x-amz-object-attributes", "").replace(" ", "").split(",")
+    if set(asked) - known.keys():
+        raise S3Error("InvalidArgument", f"x-amz-object-attributes names some of {', '.join(known)}")
+    headers = version_headers(request.bucket, version) | {
+        "Last-Modified": read_headers(request, version)["Last-Modified"]
+    }
+    return request.xml("GetObjectAttributesResponse", fields(**{name: known[name] for name in asked}), headers=headers)
+
+
+async def _parts_attribute(request: S3Request, version: Version) -> Xml:
+    parts = await request.catalog.parts_of(version)
+    marker = integer(request.headers.get("x-amz-part-number-marker", "0"), "x-amz-part-number-marker")
+    most = min(1000, integer(request.headers.get("x-amz-max-parts", "1000"), "x-amz-max-parts"))
+    left = [part for part in parts if part.number > marker]
+    return fields(
+        PartsCount=len(parts),
+        PartNumberMarker=marker,
+        NextPartNumberMarker=max((part.number for part in left[:most]), default=marker),
+        MaxParts=most,
+        IsTruncated=len(left) > most,
+        Part=[
+            fields(PartNumber=part.number, Size=part.blob.size, **checksums.as_fields(version.algorithm, part.checksum))
+            for part in left[:most]
+        ],
+    )

@@ -1,0 +1,91 @@
+"""Tags, retention and legal hold of a version that exists."""
+
+from collections.abc import Callable
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from plasmacloud.lightningstor.api.bodies import read_document
+from plasmacloud.lightningstor.api.object_headers import future_ms, version_headers
+from plasmacloud.lightningstor.api.object_reads import existing, wanted_version
+from plasmacloud.lightningstor.api.object_writes import bypasses_governance
+from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.metadata.object_change import ObjectChange, is_retained
+from plasmacloud.lightningstor.records import Version
+from plasmacloud.lightningstor.rules.object_lock import MODES, require_lock
+from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml, tags_in
+from plasmacloud.s3.documents import fields
+
+
+async def get_tagging(request: S3Request) -> web.Response:
+    """By their keys."""
+    version = await wanted_version(request)
+    tags = fields(Tag=[fields(Key=key, Value=value) for key, value in version.tags.items()])
+    return request.xml("Tagging", fields(TagSet=tags), headers=version_headers(request.bucket, version))
+
+
+async def put_tagging(request: S3Request) -> web.Response:
+    """In place of all that it has."""
+    tags = tags_in(read_xml(await read_document(request), "Tagging"))
+    return await _update(request, lambda version: replace(version, tags=tags))
+
+
+async def delete_tagging(request: S3Request) -> web.Response:
+    """All."""
+    return await _update(request, lambda version: replace(version, tags={}), 204)
+
+
+async def get_retention(request: S3Request) -> web.Response:
+    """Also one that is over."""
+    require_lock(request.bucket)
+    version = await wanted_version(request)
+    if not version.lock_mode:
+        raise S3Error("NoSuchObjectLockConfiguration", "this version has no retention")
+    return request.xml("Retention", fields(Mode=version.lock_mode, RetainUntilDate=iso_time(version.locked_until_ms)))
+
+
+async def put_retention(request: S3Request) -> web.Response:
+    """One that lasts can only be made longer."""
+    require_lock(request.bucket)
+    root = read_xml(await read_document(request), "Retention", "ObjectLockRetention")
+    mode, until = root.findtext("Mode", ""), root.findtext("RetainUntilDate", "")
+    if mode not in (MODES if until else ("",)):
+        raise malformed("a retention has a Mode and a RetainUntilDate, or neither")
+    until_ms, bypass = future_ms(until), bypasses_governance(request, request.key)
+
+    def retain(version: Version) -> Version:
+        if is_retained(version, bypass=bypass) and (mode != version.lock_mode or until_ms < version.locked_until_ms):
+            raise S3Error("AccessDenied", "this version is protected by object lock")
+        return replace(version, lock_mode=mode, locked_until_ms=until_ms)
+
+    return await _update(request, retain)
+
+
+async def get_legal_hold(request: S3Request) -> web.Response:
+    """If it was ever set."""
+    require_lock(request.bucket)
+    if not (status := (await wanted_version(request)).legal_hold):
+        raise S3Error("NoSuchObjectLockConfiguration", "this version has no legal hold")
+    return request.xml("LegalHold", fields(Status=status))
+
+
+async def put_legal_hold(request: S3Request) -> web.Response:
+    """ON or OFF."""
+    require_lock(request.bucket)
+    status = read_xml(await read_document(request), "LegalHold", "ObjectLockLegalHold").findtext("Status", "")
+    if status not in ("ON", "OFF"):
+        raise malformed("the Status is ON or OFF")
+    return await _update(request, lambda version: replace(version, legal_hold=status))
+
+
+async def _update(request: S3Request, update: Callable[[Version], Version], status: int = 200) -> web.Response:
+    version_id = request.query.get("versionId")
+
+    async def decide(change: ObjectChange) -> Version:
+        version = update(existing(change.bucket, await change.find(version_id), version_id))
+        change.update(version)
+        return version
+
+    version = await request.catalog.change(request.bucket, request.key, decide)
+    return request.reply(status, version_headers(request.bucket, version))

@@ -1,0 +1,151 @@
+"""PutObject, CopyObject, DeleteObject and DeleteObjects."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TypeVar
+from xml.etree.ElementTree import Element
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from plasmacloud.client import ClientError, Txn
+from plasmacloud.lightningstor.api import checksums, conditions
+from plasmacloud.lightningstor.api.authorization import authorize, may
+from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, payload, read_document
+from plasmacloud.lightningstor.api.object_headers import (
+    draft_of,
+    version_headers,
+    with_default_retention,
+    written_headers,
+)
+from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
+from plasmacloud.lightningstor.api.request import S3Request, check_key
+from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.metadata.object_change import ObjectChange, throw_away
+from plasmacloud.lightningstor.records import Blob, Trash, Version
+from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
+from plasmacloud.rpc.bulk import Bytes
+from plasmacloud.s3.documents import Xml, fields
+
+T = TypeVar("T")
+
+
+async def store_blob(
+    request: S3Request, data: AsyncIterator[Bytes], decide: Callable[[ObjectChange, Blob], Awaitable[T]]
+) -> T:
+    """Write the bytes, then commit what refers to them. If that has certainly failed, their space is given back."""
+    blob_id = request.backend.blobs.new_id()
+    try:
+        blob = await request.backend.blobs.write(blob_id, data)
+        return await request.catalog.change(request.bucket, request.key, lambda change: decide(change, blob))
+    except S3Error as error:
+        if error.code != "InternalError":
+            with contextlib.suppress(ClientError):
+                await request.catalog.client.txn(Txn().then(throw_away(Trash([blob_id], []))), timeout=0.5)
+        raise
+
+
+async def store_object(request: S3Request, draft: Version, digests: Digests, data: AsyncIterator[Bytes]) -> Version:
+    """As the newest version, if the request's conditions hold at that moment."""
+
+    async def decide(change: ObjectChange, blob: Blob) -> Version:
+        conditions.check_write(request.headers, change.head)
+        change.adopt(blob)
+        version = replace(draft, size=blob.size, blob=blob, etag=digests.md5.hexdigest())
+        version = replace(version, algorithm=digests.checksum.algorithm, checksum=digests.checksum.text())
+        return await change.add(with_default_retention(change.bucket, version))
+
+    conditions.check_write(request.headers, request.head)
+    return await store_blob(request, digests.of(data), decide)
+
+
+async def put_object(request: S3Request) -> web.Response:
+    """Or copy one."""
+    if "partNumber" in request.query or "versionId" in request.query:
+        raise S3Error("InvalidArgument", "a part needs its uploadId, and a version cannot be written")
+    if "x-amz-copy-source" in request.headers:
+        return await _copy_object(request)
+    if "content-length" not in request.headers and "transfer-encoding" not in request.headers:
+        raise S3Error("MissingContentLength", "a body needs its Content-Length")
+    digests = Digests(checksums.algorithm_of(request.headers), request.headers)
+    version = await store_object(request, draft_of(request), digests, payload(request))
+    headers = written_headers(request, version) | checksums.as_headers(version.algorithm, version.checksum)
+    return request.reply(headers=headers)
+
+
+async def _copy_object(request: S3Request) -> web.Response:
+    bucket, key, source = await copy_source(request)
+    draft, algorithm = draft_of(request), checksums.algorithm_of(request.headers)
+    metadata, tagging = (request.headers.get(f"x-amz-{name}-directive", "COPY") for name in ("metadata", "tagging"))
+    if {metadata, tagging} - {"COPY", "REPLACE"}:
+        raise S3Error("InvalidArgument", "a directive is COPY or REPLACE")
+    onto_itself = (bucket, key) == (request.bucket_name, request.key) and "?" not in request.headers[
+        "x-amz-copy-source"
+    ]
+    if onto_itself and metadata == "COPY" and not algorithm:
+        raise S3Error("InvalidRequest", "a copy onto itself must replace the metadata")
+    if source.size > MOST_BYTES:
+        raise S3Error("InvalidRequest", "more than 5 GiB are copied in parts")
+    draft = replace(
+        draft,
+        headers=(source if metadata == "COPY" else draft).headers,
+        tags=(source if tagging == "COPY" else draft).tags,
+    )
+    digests = Digests(algorithm or source.algorithm, {})
+    version = await store_object(request, draft, digests, await bytes_of(request, source, 0, source.size))
+    checksum = checksums.as_fields(version.algorithm, version.checksum)
+    result = fields(LastModified=iso_time(version.modified_ms), ETag=f'"{version.etag}"', **checksum)
+    return request.xml("CopyObjectResult", result, headers=written_headers(request, version))
+
+
+def bypasses_governance(request: S3Request, key: str) -> bool:
+    """Whether the caller asks to, and may."""
+    asked = request.headers.get("x-amz-bypass-governance-retention", "").lower() == "true"
+    return asked and may(request, "BypassGovernanceRetention", request.bucket, key)
+
+
+async def delete_object(request: S3Request) -> web.Response:
+    """What is not there counts as deleted."""
+    version = await _delete(request, request.key, request.query.get("versionId"), request.headers.get("if-match", "*"))
+    return request.reply(204, None if version is None else version_headers(request.bucket, version))
+
+
+async def delete_objects(request: S3Request) -> web.Response:
+    """Each by itself, with an answer of its own."""
+    if request.caller is None and "policy" not in request.bucket.settings:
+        authorize(request, "DeleteObject", request.bucket, "")
+    root = read_xml(await read_document(request, 2 << 20), "Delete")
+    wanted, quiet = root.findall("Object"), root.findtext("Quiet") == "true"
+    if not 0 < len(wanted) <= 1000 or not all(each.findtext("Key") for each in wanted):
+        raise malformed("it names 1 to 1000 keys")
+
+    async def one(element: Element) -> Xml:
+        key, version_id = element.findtext("Key", ""), element.findtext("VersionId") or None
+        try:
+            if unknown := {child.tag for child in element} - {"Key", "VersionId", "ETag"}:
+                raise not_implemented(f"{min(unknown)} as a condition")
+            authorize(request, "DeleteObjectVersion" if version_id else "DeleteObject", request.bucket, check_key(key))
+            version = await _delete(request, key, version_id, element.findtext("ETag", "*"))
+        except S3Error as error:
+            return fields(Error=fields(Key=key, VersionId=version_id, Code=error.code, Message=str(error)))
+        marker = {"DeleteMarker": True, "DeleteMarkerVersionId": version.id} if version and version.marker else {}
+        return fields(Deleted=None if quiet else fields(Key=key, VersionId=version_id, **marker))
+
+    return request.xml("DeleteResult", *await asyncio.gather(*map(one, wanted)))
+
+
+async def _delete(request: S3Request, key: str, version_id: str | None, etags: str) -> Version | None:
+    """The version that has gone, or the marker that has come."""
+
+    async def decide(change: ObjectChange) -> Version | None:
+        version = await change.find(version_id)
+        if version is not None and not conditions.matches(etags, version):
+            raise conditions.failed()
+        if version_id is None:
+            return await change.delete_current()
+        if version is not None:
+            await change.remove(version, bypass=bypasses_governance(request, key))
+        return version
+
+    return await request.catalog.change(request.bucket, key, decide)

@@ -1,0 +1,1 @@
+"""The bytes of objects: written, read, checked and healed."""

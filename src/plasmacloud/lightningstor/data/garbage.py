@@ -1,0 +1,50 @@
+"""Gives back the space of what was deleted, once those who were reading it have had their time."""
+
+import asyncio
+import contextlib
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client import Client, Txn, delete, mod_revision, put
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
+from plasmacloud.lightningstor.records import BLOBS, EPOCH, MANIFESTS, TRASH, BlobEpoch, ObjectDisk, Trash, now_ms
+
+_EPOCH_MS: Final = 12 * 3_600_000
+"""A body may take so long to arrive. A clock that jumps fails uploads, and loses nothing."""
+_PAGE: Final = 100
+
+
+async def empty_trash(client: Client, peers: DiskPeers, after_s: float) -> None:
+    """Can be cut off anywhere, and repeated by anybody. What a disk misses, the healer finds as orphans."""
+    end = TRASH + max(0, now_ms() - int(after_s * 1000)).to_bytes(8)
+    while found := (await client.get(TRASH, range_end=end, limit=_PAGE)).kvs:
+        trash = [msgspec.msgpack.decode(kv.value, type=Trash) for kv in found]
+        await _remove(client, peers, [blob for each in trash for blob in each.blobs])
+        for key in (MANIFESTS + name.encode() for each in trash for name in each.manifests):
+            for kv in await client.get(key):
+                await _remove(client, peers, [part.blob.id for part in records.decode_manifest(kv.value)])
+            await client.delete(key)
+        await client.txn(Txn().then(*(delete(kv.key) for kv in found)))
+
+
+async def advance_epoch(client: Client) -> None:
+    """If it is time."""
+    for kv in await client.get(EPOCH):
+        epoch = records.decode_epoch(kv.value)
+        if abs(now_ms() - epoch.since_ms) > _EPOCH_MS:
+            following = msgspec.json.encode(BlobEpoch(epoch.number + 1, now_ms()))
+            await client.txn(Txn().when(mod_revision(EPOCH) == kv.mod_revision).then(put(EPOCH, following)))
+
+
+async def _remove(client: Client, peers: DiskPeers, blobs: list[bytes]) -> None:
+    async def tell(disk: ObjectDisk, some: list[bytes]) -> None:
+        with contextlib.suppress(PlasmaError):
+            await peers.ask(disk, DiskCall.REMOVE, some, None)
+
+    for at in range(0, len(blobs), _PAGE):
+        some = blobs[at : at + _PAGE]
+        await client.txn(Txn().then(*(delete(BLOBS + blob) for blob in some)))
+        await asyncio.gather(*(tell(disk, some) for disk in peers.layout.disks.values()))

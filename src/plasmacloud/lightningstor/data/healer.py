@@ -1,0 +1,220 @@
+"""The leader goes over all blobs, a page at a time, and compares what should be there with what the disks have.
+
+It only gives orders: each disk fetches what it lacks. Before a surplus piece goes, the disks of a complete set vouch
+for theirs and from then on refuse earlier healers; so one that was frozen cannot remove what its successor relies on.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections import defaultdict
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, Leadership, Txn, delete, mod_revision, put
+from plasmacloud.client.errors import LeadershipLost
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
+from plasmacloud.lightningstor.data.repair_plan import Holding, RepairPlan, plan_repair, spread
+from plasmacloud.lightningstor.data.stripes import (
+    BLOB_ID_BYTES,
+    DATA_SHARDS,
+    SHARDS,
+    count_stripes,
+    epoch_of,
+    stripe_name,
+)
+from plasmacloud.lightningstor.layout import DiskLayout
+from plasmacloud.lightningstor.records import BLOBS, Blob, Healing, HealTally, now_ms
+
+_END: Final = b"\xff" * (BLOB_ID_BYTES + 1)
+_PAGE_BLOBS: Final = 500
+_PAGE_PIECES: Final = 20_000
+"""More than one blob can have on a disk."""
+_AT_ONCE: Final = 16
+_EVERY_S: Final = 6 * 3600.0
+_RETRY_S: Final = 30.0
+
+log = get_logger("s3")
+
+
+class Healer:
+    """For one leadership. ``grace_s``: how long a disk may be away before others take its place."""
+
+    def __init__(
+        self, client: Client, leadership: Leadership, peers: DiskPeers, *, copies: int, grace_s: float, bytes_per_s: int
+    ) -> None:
+        self._client = client
+        self._leadership = leadership
+        self._peers = peers
+        self._copies = copies
+        self._grace_s = grace_s
+        self._bytes_per_s = bytes_per_s
+        self._seen_s: dict[str, float] = {}
+        self._situation: object = None
+        self._rested_s = self._due_s = 0.0
+        self._last = peers.layout.healing.last
+        self._fence = 0
+        self._needed: set[str] = set()  # disks that this pass has not shown to be dispensable
+
+    async def step(self) -> None:
+        """A pass, if there is a reason for one. Raises `ClientError`."""
+        layout, began_s = self._peers.layout, time.monotonic()
+        has_room = {disk: free > 0 for disk, free in layout.free_bytes.items()}
+        situation = layout.disks, has_room, self._awaited(layout), layout.changed_at(records.HEAL_WANTED)
+        if began_s < (self._due_s if situation == self._situation else self._rested_s):
+            return
+        tally = HealTally(began_ms=now_ms(), revision=await self._publish(None))
+        self._needed.clear()
+        start = b""
+        while start != _END:
+            self._fence = await self._publish(tally)
+            start = await self._heal_page(start, tally)
+            tally.done, tally.at_ms = int.from_bytes(start[:4]) / 0xFFFFFFFF, now_ms()
+        troubles = tally.degraded + tally.unreadable + tally.misplaced
+        if not troubles:
+            await self._forget_leavers(layout)
+        self._last, self._situation = tally, situation
+        await self._publish(None)
+        self._rested_s = time.monotonic() + min(_RETRY_S, 2 * (time.monotonic() - began_s))
+        self._due_s = time.monotonic() + (_RETRY_S if troubles or self._needed else _EVERY_S)
+        if tally.copied_bytes or tally.unreadable:
+            log.info("healed", copied_bytes=tally.copied_bytes, degraded=tally.degraded, unreadable=tally.unreadable)
+
+    def _awaited(self, layout: DiskLayout) -> set[str]:
+        now_s = time.monotonic()
+        self._seen_s |= dict.fromkeys(layout.free_bytes, now_s)
+        away = layout.disks.keys() - layout.free_bytes.keys()
+        return {disk for disk in away if now_s - self._seen_s.setdefault(disk, now_s) < self._grace_s}
+
+    async def _publish(self, running: HealTally | None) -> int:
+        """Returns a revision that no other healer has, and that is above those of all before."""
+        record = msgspec.json.encode(Healing(copies=self._copies, running=running, last=self._last))
+        done = await self._client.txn(Txn().when(self._leadership.fence).then(put(records.HEALING, record)))
+        if not done.succeeded:
+            raise LeadershipLost("another server heals now")
+        return done.header.revision
+
+    async def _heal_page(self, start: bytes, tally: HealTally) -> bytes:
+        """Returns where the next one begins."""
+        layout = self._peers.layout  # before the blobs: what its epoch rules out cannot come behind them
+        page = await self._client.get(BLOBS + start, range_end=BLOBS + _END, limit=_PAGE_BLOBS)
+        blobs = [records.decode_blob(kv.value) for kv in page.kvs]
+        end, held, free_bytes = await self._inventory(layout, start, blobs[-1].id if page.more else _END)
+        awaited = self._awaited(layout) | (layout.free_bytes.keys() - free_bytes.keys())
+        stripes = ((blob, number) for blob in blobs if blob.id < end for number in range(count_stripes(blob)))
+
+        async def work() -> None:
+            for blob, number in stripes:
+                name = stripe_name(blob.id, number)
+                have = held.pop(name, [])
+                plan = plan_repair(self._shards(blob), have, layout.ranking(name), free_bytes, awaited)
+                await self._heal_stripe(blob, name, have, plan, tally)
+                await asyncio.sleep(0)
+
+        async with asyncio.TaskGroup() as workers:
+            for _ in range(_AT_ONCE):
+                workers.create_task(work())
+        await self._remove_orphans(layout, {name: have for name, have in held.items() if name < end})
+        return end
+
+    def _shards(self, blob: Blob) -> list[int]:
+        return list(range(SHARDS)) if blob.coded else [0] * self._copies
+
+    async def _inventory(
+        self, layout: DiskLayout, start: bytes, end: bytes
+    ) -> tuple[bytes, dict[bytes, list[Holding]], dict[str, int]]:
+        """How far it goes, who holds each stripe, and the free bytes of the disks that have answered."""
+        held: dict[bytes, list[Holding]] = defaultdict(list)
+        ends, answered = [end], {}
+
+        async def ask(disk: str) -> None:
+            with contextlib.suppress(PlasmaError):
+                names, _ = await self._peers.ask(layout.disks[disk], DiskCall.NAMES, start, end, _PAGE_PIECES)
+                answered[disk] = layout.free_bytes[disk]
+                if len(names) == _PAGE_PIECES:
+                    ends.append(names[-1][:BLOB_ID_BYTES])
+                for name in names:
+                    held[name[:-1]].append((layout.disks[disk], name[-1]))
+
+        await asyncio.gather(*map(ask, layout.free_bytes))
+        return min(ends), held, answered
+
+    async def _heal_stripe(
+        self, blob: Blob, name: bytes, have: list[Holding], plan: RepairPlan, tally: HealTally
+    ) -> None:
+        tally.stripes += 1
+        tally.widest = max(tally.widest, len(self._shards(blob)))
+        if len({shard for _, shard in have}) < (DATA_SHARDS if blob.coded else 1):
+            tally.unreadable += await self._exists(blob)
+            return
+        for disk, shard in plan.make:
+            with contextlib.suppress(PlasmaError):
+                length, _ = await self._peers.ask(disk, DiskCall.REBUILD, name + bytes([shard]), blob.coded)
+                have.append((disk, shard))
+                tally.copied_bytes += length
+                await asyncio.sleep(length * _AT_ONCE / self._bytes_per_s)
+        if plan.surplus:
+            with contextlib.suppress(PlasmaError):
+                await self._remove_surplus(name, have, plan)
+        shards = self._shards(blob)
+        if len(spread(shards, have)) < len(shards):
+            tally.degraded += 1
+        elif len(have) > len(shards) or any(disk.leaving for disk, _ in have):
+            tally.misplaced += 1
+
+    async def _exists(self, blob: Blob) -> bool:
+        """It may have been deleted since its page was read."""
+        with contextlib.suppress(PlasmaError):
+            return bool((await self._client.get(BLOBS + blob.id)).kvs)
+        return True
+
+    async def _remove_surplus(self, name: bytes, have: list[Holding], plan: RepairPlan) -> None:
+        for disk, shard in plan.keep + plan.make:
+            if not (await self._peers.ask(disk, DiskCall.VOUCH, name + bytes([shard]), self._fence))[0]:
+                return
+        for disk, shard in plan.surplus:
+            await self._peers.ask(disk, DiskCall.REMOVE, [name + bytes([shard])], self._fence)
+            have.remove((disk, shard))
+
+    async def _remove_orphans(self, layout: DiskLayout, orphans: dict[bytes, list[Holding]]) -> None:
+        """Stripes without a record, if they are too old to get one. Younger ones may be of an upload under way: those
+        on a disk that leaves get another home."""
+        oldest = records.decode_epoch(layout.view[records.EPOCH].value).number - 1
+        garbage = defaultdict(list)
+        for name, have in orphans.items():
+            for disk, shard in have:
+                if epoch_of(name) < oldest:
+                    garbage[disk].append(name)
+                elif disk.leaving and not await self._rescue(layout, name, (disk, shard), have):
+                    self._needed.add(disk.id)
+        for disk, names in garbage.items():
+            with contextlib.suppress(PlasmaError):
+                await self._peers.ask(disk, DiskCall.REMOVE, names, None)
+
+    async def _rescue(self, layout: DiskLayout, name: bytes, holding: Holding, have: list[Holding]) -> bool:
+        """Whether the piece is elsewhere now, or every server has one already."""
+        source, shard = holding
+        taken = {disk.server for disk, _ in have if not disk.leaving}
+        target = next((disk for disk in layout.writable(name) if disk.server not in taken), None)
+        if target is None:
+            return bool(taken)
+        with contextlib.suppress(PlasmaError):
+            heads, data = await self._peers.ask(source, DiskCall.GET, name + bytes([shard]))
+            for piece, checksum, _ in heads:
+                await self._peers.ask(target, DiskCall.PUT, piece, checksum, body=data)
+                have.append((target, shard))
+            return True
+        return False
+
+    async def _forget_leavers(self, layout: DiskLayout) -> None:
+        """Those that were leaving all through a pass which has found everything complete without them."""
+        for disk in layout.disks.values():
+            if disk.leaving and disk.id not in self._needed:
+                key = records.DISKS + disk.id
+                unchanged = mod_revision(key) == layout.changed_at(key)
+                await self._client.txn(Txn().when(self._leadership.fence, unchanged).then(delete(key)))
+                log.info("a disk can be taken out", server=disk.server, path=disk.path)

@@ -1,0 +1,125 @@
+"""One disk of this server, off the event loop: a slow one holds up nothing else, and one that fails is used no more."""
+
+import asyncio
+import contextlib
+import errno
+import sqlite3
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final, TypeVar
+
+from plasmacloud.base.batcher import Batcher
+from plasmacloud.base.errors import StorageError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, Piece, PieceFiles
+from plasmacloud.rpc.bulk import Bytes
+
+T = TypeVar("T")
+_PASSING: Final = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_UNWRITTEN_BYTES: Final = 256 << 20
+
+log = get_logger("s3")
+
+
+class LocalDisk:
+    """Everything raises `StorageError`. ``problem``: why it has failed. ``damaged``: pieces found so, and removed.
+
+    ``fence``: a healer that has looked at the store before this revision removes nothing here.
+    """
+
+    def __init__(self, files: PieceFiles, fence: int) -> None:
+        self.id, self.path = files.id, files.path
+        self.size_bytes, self.free_bytes = files.space()
+        self.problem = ""
+        self.damaged = 0
+        self._files = files
+        self._fence = fence
+        self._healing = asyncio.Lock()
+        self._unwritten_bytes = 0
+        self._writer, self._reader, self._others = (ThreadPoolExecutor(threads) for threads in (1, 1, 4))
+        self._rows = Batcher[Piece, None](self._write_rows, 256)
+        self._reads = Batcher[bytes, list[Piece]](self._read_all, 32)
+
+    async def put(self, name: bytes, checksum: int, data: Bytes) -> None:
+        """It is on the disk when this returns."""
+        if len(data) > self.free_bytes:
+            raise StorageError(f"{self.path} is full")
+        if self._unwritten_bytes > _UNWRITTEN_BYTES:
+            raise StorageError(f"{self.path} does not keep up")
+        self.free_bytes -= len(data)
+        self._unwritten_bytes += len(data)
+        try:
+            if large := len(data) > SMALL_BYTES:
+                await self._on(self._others, self._files.write_file, name, data)
+            await self._rows.submit(Piece(name, checksum, None if large else data))
+        finally:
+            self._unwritten_bytes -= len(data)
+
+    async def get(self, prefix: bytes) -> list[tuple[bytes, int, Bytes]]:
+        """Name, checksum and bytes of the whole pieces whose names begin so."""
+        found = await self._reads.submit(prefix)
+        if any(piece.data is None for piece in found):
+            async with self._healing:
+                await self._remove_damaged(prefix)
+        return [(name, checksum, data) for name, checksum, data in found if data is not None]
+
+    async def names(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """Of its pieces, in order."""
+        return await self._on(self._reader, self._files.names, start, end, limit)
+
+    async def vouch(self, name: bytes, fence: int) -> bool:
+        """Whether the piece is whole. If so, no earlier healer can remove it any more."""
+        async with self._healing:
+            self._fence = max(self._fence, fence)
+        return bool(await self.get(name))
+
+    async def remove(self, prefixes: list[bytes], fence: int | None) -> None:
+        """``fence`` None: they are garbage, which needs none."""
+        async with self._healing:
+            if fence is not None and fence < self._fence:
+                raise StorageError("a later healer has been here")
+            await self._on(self._writer, self._files.remove, prefixes)
+
+    async def remove_strays(self) -> None:
+        """What crashes have left."""
+        for first in range(256):
+            await self._on(self._reader, self._files.remove_strays, first)
+
+    async def measure(self) -> None:
+        """Look how much is free, and whether the directory is still there."""
+        with contextlib.suppress(StorageError):
+            self.size_bytes, self.free_bytes = await self._on(self._others, self._files.space)
+
+    def close(self) -> None:
+        """After what is at work."""
+        self.problem = self.problem or "it is closed"
+        for threads in (self._writer, self._reader, self._others):
+            threads.shutdown()
+        self._files.close()
+
+    async def _remove_damaged(self, prefix: bytes) -> None:
+        """Read again: it may have been removed, or healed, at that moment."""
+        for piece in await self._reads.submit(prefix):
+            if piece.data is None:
+                log.error("a piece is damaged; it will be healed", disk=str(self.path), piece=piece.name.hex())
+                await self._on(self._writer, self._files.remove, [piece.name])
+                self.damaged += 1
+
+    async def _write_rows(self, pieces: list[Piece]) -> list[None]:
+        await self._on(self._writer, self._files.write_rows, pieces)
+        return [None] * len(pieces)
+
+    async def _read_all(self, prefixes: list[bytes]) -> list[list[Piece]]:
+        return await self._on(self._reader, lambda: [self._files.read(prefix) for prefix in prefixes])
+
+    async def _on(self, threads: ThreadPoolExecutor, work: Callable[..., T], *arguments: Any) -> T:
+        if self.problem:
+            raise StorageError(f"{self.path} has failed: {self.problem}")
+        try:
+            return await asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
+        except (OSError, sqlite3.Error) as error:
+            full = getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+            if not full and getattr(error, "errno", 0) not in _PASSING:  # after a failed sync the cache lies
+                self.problem = str(error)
+                log.error("a disk has failed, and is used no more", disk=str(self.path), problem=self.problem)
+            raise StorageError(f"{self.path}: {error}") from error

@@ -1,0 +1,156 @@
+"""The pieces in one directory. Blocking; raises `OSError` and `sqlite3.Error`.
+
+::
+
+    disk.json      format, the disk's ID, and the installation that it belongs to
+    pieces.db      SQLite: name and checksum of every piece, and the bytes of small ones, which so share their syncs
+    large/XX/NAME  the bytes of the others, durable before their row is
+"""
+
+import contextlib
+import errno
+import fcntl
+import os
+import secrets
+import sqlite3
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.base.directories import contents
+from plasmacloud.base.durable_file import sync_directory, write_durably
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.lightningstor.data.stripes import piece_checksum
+from plasmacloud.rpc.bulk import Bytes
+
+FORMAT: Final = 1
+SMALL_BYTES: Final = 128 << 10
+_LABEL: Final = "disk.json"
+_STRAY_AFTER_S: Final = 86_400
+_BEHIND: Final = b"\xff" * 22
+
+
+class DiskLabel(msgspec.Struct, frozen=True):
+    """Who a directory is, wherever it is mounted."""
+
+    format: int
+    id: str
+    installation: str
+
+
+class Piece(NamedTuple):
+    """``data`` None: it is in a file."""
+
+    name: bytes
+    checksum: int
+    data: Bytes | None
+
+
+class PieceFiles:
+    """One thread may write rows while another reads; any may `write_file`. Opening raises `ConfigError`, too."""
+
+    def __init__(self, path: Path, installation: str) -> None:
+        self.path = path
+        with contextlib.ExitStack() as opened:
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+            opened.callback(os.close, lock)
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise ConfigError(f"another server uses {path}") from None
+            self.id = _label(path, installation).id
+            for first in range(256):
+                (path / "large" / f"{first:02x}").mkdir(mode=0o700, parents=True, exist_ok=True)
+            (path / "pieces.db").touch(mode=0o600)
+            self._writing, self._reading = (
+                opened.enter_context(contextlib.closing(sqlite3.connect(path / "pieces.db", check_same_thread=False)))
+                for _ in range(2)
+            )
+            self._writing.executescript("""
+                PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
+                PRAGMA secure_delete = OFF; PRAGMA journal_size_limit = 16777216;
+                CREATE TABLE IF NOT EXISTS pieces (name BLOB PRIMARY KEY, checksum INTEGER NOT NULL, data BLOB);
+            """)
+            for directory in (path / "large", path):
+                sync_directory(directory)
+            self.close = opened.pop_all().close
+
+    def write_file(self, name: bytes, data: Bytes) -> None:
+        """Of a large piece, which counts when it has its row."""
+        write_durably(self._file(name), data)
+
+    def write_rows(self, pieces: list[Piece]) -> None:
+        """With one sync."""
+        rows = ",".join(["(?,?,?)"] * len(pieces))
+        with self._writing:
+            self._writing.execute(f"REPLACE INTO pieces VALUES {rows}", [value for each in pieces for value in each])
+
+    def remove(self, prefixes: Iterable[bytes]) -> None:
+        """All pieces whose names begin so. Files first: that makes room on a full disk."""
+        where = "FROM pieces WHERE name BETWEEN ? AND ?"
+        with self._writing:
+            for prefix in prefixes:
+                span = prefix, prefix + _BEHIND
+                for (name,) in self._writing.execute(f"SELECT name {where} AND data IS NULL", span).fetchall():
+                    self._file(name).unlink(missing_ok=True)
+                self._writing.execute(f"DELETE {where}", span)
+
+    def read(self, prefix: bytes) -> list[Piece]:
+        """The pieces whose names begin so; one that is damaged has no data."""
+        query = "SELECT name, checksum, data FROM pieces WHERE name BETWEEN ? AND ?"
+        found = []
+        for name, checksum, data in self._reading.execute(query, (prefix, prefix + _BEHIND)).fetchall():
+            if data is None:
+                try:
+                    data = self._file(name).read_bytes()
+                except OSError as error:
+                    if error.errno not in (errno.ENOENT, errno.EIO):
+                        raise
+            whole = isinstance(data, bytes) and piece_checksum(name, data) == checksum
+            found.append(Piece(name, checksum, data if whole else None))
+        return found
+
+    def names(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """In order; without ``end``."""
+        query = "SELECT name FROM pieces WHERE name >= ? AND name < ? ORDER BY name LIMIT ?"
+        return [name for (name,) in self._reading.execute(query, (start, end, limit)).fetchall()]
+
+    def remove_strays(self, first: int) -> None:
+        """Files that a crash has left without a row, of those whose names begin with this byte."""
+        known = {name.hex() for name in self.names(bytes([first]), bytes([first]) + _BEHIND, -1)}
+        for file in (self.path / "large" / f"{first:02x}").iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                if file.name not in known and file.stat().st_mtime < time.time() - _STRAY_AFTER_S:
+                    file.unlink()
+
+    def space(self) -> tuple[int, int]:
+        """Size, and what may be used of it: a twentieth, 10 GiB at most, stays free for deleting and for others."""
+        found = os.statvfs(self.path / _LABEL)
+        size = found.f_blocks * found.f_frsize
+        return size, max(0, found.f_bavail * found.f_frsize - min(size // 20, 10 << 30))
+
+    def _file(self, name: bytes) -> Path:
+        return self.path / f"large/{name[0]:02x}/{name.hex()}"
+
+
+def _label(path: Path, installation: str) -> DiskLabel:
+    file = path / _LABEL
+    if not file.exists():
+        if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
+            raise ConfigError(f"{path} is not empty, and is no disk of LightningStor", hint="name an empty directory")
+        write_durably(file, msgspec.json.encode(DiskLabel(FORMAT, secrets.token_hex(6), installation)))
+        sync_directory(path.parent)
+    try:
+        label = msgspec.json.decode(file.read_bytes(), type=DiskLabel)
+    except msgspec.MsgspecError as error:
+        raise ConfigError(f"{file} cannot be read: {error}") from None
+    if label.format > FORMAT:
+        raise ConfigError(f"{path} was written by a newer release of plasmacloud")
+    if label.installation != installation:
+        hint = "are the --endpoints right? A store that was lost has to be restored from its backup"
+        raise ConfigError(f"{path} has objects that this store knows nothing of", hint=hint)
+    return label

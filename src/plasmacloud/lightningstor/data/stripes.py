@@ -1,0 +1,58 @@
+"""A blob is cut into stripes; a stripe is kept as pieces, which are copies of it or its six shards. Pure.
+
+::
+
+    name of a stripe = ID of the blob (16 bytes), number (4)
+    name of a piece  = name of the stripe, shard (1; 0 for a copy)
+"""
+
+import functools
+from collections.abc import Iterable
+from typing import Any, Final
+
+from plasmacloud.base.checksum import crc32
+from plasmacloud.lightningstor.records import Blob
+from plasmacloud.rpc.bulk import Bytes
+
+STRIPE_BYTES: Final = 2 << 20
+CODED_FROM_BYTES: Final = 1 << 20
+DATA_SHARDS: Final = 4
+SHARDS: Final = 6
+BLOB_ID_BYTES: Final = 16
+
+
+def stripe_name(blob_id: bytes, number: int) -> bytes:
+    """From 0 on."""
+    return blob_id + number.to_bytes(4)
+
+
+def count_stripes(blob: Blob) -> int:
+    """An empty blob has none."""
+    return -(-blob.size // STRIPE_BYTES)
+
+
+def epoch_of(name: bytes) -> int:
+    """Of a blob, a stripe or a piece."""
+    return int.from_bytes(name[12:BLOB_ID_BYTES])
+
+
+def piece_checksum(name: bytes, data: Bytes) -> int:
+    """With the name, so that the right bytes at the wrong place are damage too."""
+    return crc32(data, crc32(name))
+
+
+def encode(stripe: Bytes) -> list[bytes]:
+    """Its shards, of which any four will do."""
+    return list(_coder().encode(bytes(stripe)))
+
+
+def decode(shards: Iterable[Bytes]) -> bytes:
+    """The stripe."""
+    return bytes(_coder().decode([bytes(shard) for shard in shards]))
+
+
+@functools.cache
+def _coder() -> Any:
+    from pyeclib.ec_iface import ECDriver
+
+    return ECDriver(k=DATA_SHARDS, m=SHARDS - DATA_SHARDS, ec_type="isa_l_rs_cauchy")

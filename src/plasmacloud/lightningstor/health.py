@@ -1,0 +1,77 @@
+"""How the objects are, in one sentence, from what servers and the healer have written down. Pure."""
+
+from typing import NamedTuple
+
+from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.layout import DiskLayout
+from plasmacloud.lightningstor.records import ObjectDisk
+
+
+class ObjectHealth(NamedTuple):
+    """``safe``: any one machine may die. ``serving``: all can be read, and more be written."""
+
+    safe: bool
+    serving: bool
+    sentence: str
+
+
+def judge_objects(layout: DiskLayout) -> ObjectHealth:
+    """The worst that there is to say."""
+    last, copies = layout.healing.last, layout.healing.copies
+    machines, needed = len({disk.server for disk in layout.writable(b"")}), copies // 2 + 1
+    away = sorted({disk.server for disk in layout.disks.values() if disk.id not in layout.free_bytes})
+    if not layout.disks:
+        return ObjectHealth(False, False, "No machine serves objects")
+    if last is not None and last.unreadable:
+        return ObjectHealth(False, False, f"{last.unreadable} of {last.stripes} stripes of objects cannot be read")
+    if machines < needed:
+        return ObjectHealth(False, False, f"Objects cannot be written: {machines} of {needed} machines have room")
+    if away:
+        return ObjectHealth(False, True, f"Objects are served without disks of {', '.join(away)}")
+    if copies < 3 or machines == needed:
+        return ObjectHealth(False, True, "Objects are served, and no machine can be spared")
+    if last is not None and last.degraded:
+        return ObjectHealth(False, True, f"{last.degraded} of {last.stripes} stripes of objects lack a copy")
+    changes = [
+        layout.changed_at(key) for key in (records.HEAL_WANTED, *(records.DISKS + each for each in layout.disks))
+    ]
+    if last is None or last.revision < max(changes):
+        return ObjectHealth(False, True, "Objects are served, and their copies are being counted")
+    return ObjectHealth(True, True, "Every object has all its copies: any one machine may die")
+
+
+def describe_healing(layout: DiskLayout) -> str:
+    """Of the pass under way; empty: there is none."""
+    running = layout.healing.running
+    if running is None:
+        return ""
+    said = f"healing: {running.done:.0%} checked, {format_size(running.copied_bytes)} copied"
+    if not running.done:
+        return said
+    left_s = max(0, running.at_ms - running.began_ms) / 1000 * (1 - running.done) / running.done
+    return f"{said}, about {format_duration(left_s)} to go"
+
+
+def disk_rows(layout: DiskLayout) -> list[list[str]]:
+    """ID, machine, path, state, size and free space."""
+    return [
+        [
+            disk.id,
+            disk.server,
+            disk.path,
+            disk_state(layout, disk),
+            format_size(disk.size_bytes),
+            format_size(layout.free_bytes[disk.id]) if disk.id in layout.free_bytes else "",
+        ]
+        for disk in sorted(layout.disks.values(), key=lambda disk: (disk.server, disk.path))
+    ]
+
+
+def disk_state(layout: DiskLayout, disk: ObjectDisk) -> str:
+    """In a word."""
+    if disk.leaving:
+        return "leaving"
+    if disk.id not in layout.free_bytes:
+        return "failed" if disk.server in layout.servers else "away"
+    return "well" if layout.free_bytes[disk.id] else "full"

@@ -1,0 +1,1 @@
+"""Buckets, versions and uploads in the store. Every read is linearizable, every change one transaction."""

@@ -1,0 +1,121 @@
+"""The way to the metadata, for requests and for the operator."""
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
+
+from plasmacloud.base.batcher import Batcher
+from plasmacloud.client import Client, Txn, delete, get, missing, mod_revision, put
+from plasmacloud.client.types import RangeResult
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
+from plasmacloud.lightningstor.metadata.committer import MOST_CHANGES, Committer, Intent
+from plasmacloud.lightningstor.metadata.object_change import ObjectChange
+from plasmacloud.lightningstor.records import BUCKETS, Bucket, BucketUsage, Part, Version, decode_bucket
+
+T = TypeVar("T")
+Records = tuple[int, dict[bytes, bytes]]
+"""A revision, and values by their keys."""
+_NAME: Final = re.compile(r"(?!\d+\.\d+\.\d+\.\d+$)(?!.*(\.\.|\.-|-\.))[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
+_ATTEMPTS: Final = 20
+
+
+class Catalog:
+    """Raises `S3Error` and `ClientError`. ``server``: in whose name objects are changed."""
+
+    def __init__(self, client: Client, server: str) -> None:
+        self.client = client
+        self._server = server
+        self._reads = Batcher[tuple[bytes, ...], Records](self._read_all, 40)
+        self._committers: dict[str, Batcher[Intent, Any]] = {}
+
+    def read(self, *keys: bytes) -> Awaitable[Records]:
+        """Up to three records, of one moment after this call."""
+        return self._reads.submit(keys)
+
+    def change(self, bucket: Bucket, key: str, decide: Callable[[ObjectChange], Awaitable[T]]) -> Awaitable[T]:
+        """Atomically; see `Intent`."""
+        if bucket.name not in self._committers:
+            committer = Committer(self.client, bucket.name, self._server)
+            self._committers[bucket.name] = Batcher(committer.commit, MOST_CHANGES)
+        return self._committers[bucket.name].submit(Intent(bucket, key, decide))
+
+    async def parts_of(self, version: Version) -> list[Part]:
+        """One, if it was put as a whole."""
+        if version.blob is not None:
+            return [Part(1, version.blob, version.checksum)]
+        found = (await self.client.get(records.MANIFESTS + version.upload_id.encode())).first
+        if found is None:
+            raise S3Error("ServiceUnavailable", "the object was replaced at this moment: ask again")
+        return records.decode_manifest(found.value)
+
+    async def buckets(self) -> list[Bucket]:
+        """By name."""
+        return [decode_bucket(kv.value) async for kv in self.client.scan(BUCKETS, prefix=True, page=50)]
+
+    async def usage(self, bucket: str) -> BucketUsage:
+        """With all versions, and the parts of unfinished uploads."""
+        found = [records.decode_usage(kv.value) for kv in await self.client.get(records.usage_key(bucket), prefix=True)]
+        return BucketUsage(sum(each.size for each in found), sum(each.versions for each in found))
+
+    async def create_bucket(self, bucket: Bucket) -> None:
+        """If its name is free."""
+        if not _NAME.fullmatch(bucket.name):
+            raise S3Error("InvalidBucketName", "a bucket's name has 3 to 63 small letters, digits, dots and hyphens")
+        key = BUCKETS + bucket.name.encode()
+        if not (await self.client.txn(Txn().when(missing(key)).then(put(key, msgspec.json.encode(bucket))))).succeeded:
+            own = (await self._bucket(bucket.name))[0].owner == bucket.owner
+            raise S3Error("BucketAlreadyOwnedByYou" if own else "BucketAlreadyExists", f"{bucket.name} exists")
+
+    async def update_bucket(self, name: str, update: Callable[[Bucket], Bucket]) -> None:
+        """``update`` may be called more than once."""
+        key = BUCKETS + name.encode()
+        for _ in range(_ATTEMPTS):
+            bucket, revision = await self._bucket(name)
+            txn = Txn().when(mod_revision(key) == revision).then(put(key, msgspec.json.encode(update(bucket))))
+            if (await self.client.txn(txn)).succeeded:
+                return
+        raise S3Error("OperationAborted", f"too many change {name} at once")
+
+    async def delete_bucket(self, name: str) -> None:
+        """If it has no versions. Unfinished uploads go with it."""
+        (bucket, revision), heads, uploads = await self._bucket(name), records.head_key(name), records.upload_key(name)
+        not_empty = S3Error("BucketNotEmpty", f"{name} still has objects, or versions of them")
+        if (await self.client.get(heads, prefix=True, limit=1)).kvs:
+            raise not_empty
+        async for kv in self.client.scan(uploads, prefix=True, keys_only=True):
+            await self.abort_upload(bucket, *kv.key[len(uploads) :].decode().split("\0"))
+        key = BUCKETS + name.encode()
+        empty = [mod_revision(prefix, prefix=True) == 0 for prefix in (heads, uploads)]
+        rest = [delete(prefix, prefix=True) for prefix in (records.usage_key(name), records.outbox_key(name))]
+        txn = Txn().when(mod_revision(key) == revision, *empty).then(delete(key), *rest)
+        if not (await self.client.txn(txn)).succeeded:
+            raise not_empty
+        self._committers.pop(name, None)
+
+    async def abort_upload(self, bucket: Bucket, key: str, upload_id: str) -> bool:
+        """Whether there was one."""
+        upload, parts = records.upload_key(bucket.name, key, upload_id), records.part_key(upload_id)
+
+        async def decide(change: ObjectChange) -> bool:
+            if await change.read(upload) is None:
+                return False
+            for part in await change.read_all(parts):
+                change.discard(records.decode_part(part).blob)
+            change.ops += [delete(upload), delete(parts, prefix=True)]
+            return True
+
+        return await self.change(bucket, key, decide)
+
+    async def _bucket(self, name: str) -> tuple[Bucket, int]:
+        found = (await self.client.get(BUCKETS + name.encode())).first
+        if found is None:
+            raise no_such_bucket(name)
+        return decode_bucket(found.value), found.mod_revision
+
+    async def _read_all(self, wanted: list[tuple[bytes, ...]]) -> list[Records]:
+        answer = await self.client.txn(Txn().then(*map(get, {key for keys in wanted for key in keys})))
+        found = {kv.key: kv.value for each in cast(tuple[RangeResult, ...], answer.responses) for kv in each.kvs}
+        return [(answer.header.revision, found)] * len(wanted)

@@ -1,0 +1,147 @@
+"""Commits the changes of one bucket, many in one transaction: read, decide, and write if nothing has changed since.
+
+Each server counts what it adds to the bucket in a record of its own, in that same transaction. So servers get in each
+other's way only over a key or a quota, and the record tells what became of a transaction whose answer was lost.
+"""
+
+import asyncio
+import os
+import random
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple, cast
+
+from plasmacloud.client import Client, ClientError, KeyValue, OutcomeUnknown, Txn, get, mod_revision, put
+from plasmacloud.client.ops import Compare, Op, Put
+from plasmacloud.client.types import RangeResult
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.data.stripes import epoch_of
+from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
+from plasmacloud.lightningstor.metadata.object_change import ObjectChange, throw_away
+from plasmacloud.lightningstor.records import Bucket, BucketUsage, Trash, decode_usage, pack, usage_key
+
+MOST_CHANGES: Final = 48
+_MOST_OPS: Final = 110
+"""etcd takes 128, and 1.5 MiB."""
+_MOST_BYTES: Final = 256 << 10
+_DEADLINE_S: Final = 15.0
+
+
+class Intent(NamedTuple):
+    """``bucket``: as it was when the request was allowed. ``decide`` may be called more than once."""
+
+    bucket: Bucket
+    key: str
+    decide: Callable[[ObjectChange], Awaitable[Any]]
+
+
+class _Transaction:
+    """The changes that go together."""
+
+    def __init__(self) -> None:
+        self.compares: list[Compare] = []
+        self.ops: list[Op] = []
+        self.trash = Trash([], [])
+        self.size = self.versions = self._bytes = 0
+
+    @property
+    def full(self) -> bool:
+        return max(len(self.ops), len(self.compares)) > _MOST_OPS or self._bytes > _MOST_BYTES
+
+    def take(self, change: ObjectChange) -> None:
+        self.compares += change.compares
+        self.ops += change.ops
+        self.trash.blobs.extend(change.trash.blobs)
+        self.trash.manifests.extend(change.trash.manifests)
+        self.size += change.size
+        self.versions += change.versions
+        self._bytes += 20 * len(change.trash.blobs) + sum(len(op.value) for op in change.ops if isinstance(op, Put))
+
+
+class Committer:
+    """``server``: the name of this one."""
+
+    def __init__(self, client: Client, bucket: str, server: str) -> None:
+        self._client = client
+        self._bucket = bucket
+        self._bucket_key = records.BUCKETS + bucket.encode()
+        self._usage_key = usage_key(bucket, server)
+
+    async def commit(self, intents: list[Intent]) -> list[Any]:
+        """For each what its ``decide`` has returned, or an `S3Error`."""
+        results: dict[int, Any] = {}
+        deadline_s = time.monotonic() + _DEADLINE_S
+        refusal = S3Error("SlowDown", "too many change the same at once")
+        while len(results) < len(intents) and time.monotonic() < deadline_s:
+            first_of_key = {intents[at].key: at for at in reversed(range(len(intents))) if at not in results}
+            try:
+                decided = await self._round({at: intents[at] for at in sorted(first_of_key.values())})
+            except ClientError as error:
+                refusal = S3Error("ServiceUnavailable", f"the store of metadata: {error}")
+                break
+            results |= decided
+            if not decided:
+                await asyncio.sleep(random.uniform(0, 0.01))
+        return [results.get(at, refusal) for at in range(len(intents))]
+
+    async def _round(self, intents: dict[int, Intent]) -> dict[int, Any]:
+        """The results of those that are settled. With a `ClientError` nothing was written."""
+        reads = [get(self._bucket_key), get(records.EPOCH), get(usage_key(self._bucket), prefix=True)]
+        reads += [get(records.head_key(self._bucket, intent.key)) for intent in intents.values()]
+        answer = await self._client.txn(Txn().then(*reads))
+        stored, epoch, usages, *heads = cast(tuple[RangeResult, ...], answer.responses)
+        if stored.first is None:
+            return dict.fromkeys(intents, no_such_bucket(self._bucket))
+        bucket, revision = records.decode_bucket(stored.first.value), answer.header.revision
+        oldest_epoch = records.decode_epoch(epoch.kvs[0].value).number - 1
+        used = sum(decode_usage(kv.value).size for kv in usages.kvs)
+        together, results = _Transaction(), {}
+        for (at, intent), head in zip(intents.items(), heads, strict=True):
+            change = ObjectChange(self._client, revision, bucket, intent.key, head.first)
+            try:
+                if intent.bucket.created_ms != bucket.created_ms:
+                    raise no_such_bucket(self._bucket)
+                results[at] = await intent.decide(change)
+                _check(change, used + together.size, oldest_epoch)
+                together.take(change)
+            except S3Error as error:
+                results[at] = error
+            if together.full:
+                break
+        if not together.ops:
+            return results
+        together.compares += [mod_revision(kv.key) == kv.mod_revision for kv in (stored.first, epoch.kvs[0])]
+        if bucket.quota_bytes and together.size > 0:
+            together.compares.append(mod_revision(usage_key(self._bucket), prefix=True) < revision + 1)
+        written = await self._write(together, next((kv for kv in usages.kvs if kv.key == self._usage_key), None))
+        if written is None:
+            return dict.fromkeys(results, S3Error("InternalError", "it may or may not have been done: ask again"))
+        return results if written else {}
+
+    async def _write(self, together: _Transaction, own: KeyValue | None) -> bool | None:
+        """Whether it was executed; None: nobody can tell."""
+        before = BucketUsage() if own is None else decode_usage(own.value)
+        after = pack(BucketUsage(before.size + together.size, before.versions + together.versions, os.urandom(8)))
+        unchanged = mod_revision(self._usage_key) == (0 if own is None else own.mod_revision)
+        trash = [throw_away(together.trash)] if together.trash.blobs or together.trash.manifests else []
+        txn = Txn().when(unchanged, *together.compares).then(put(self._usage_key, after), *together.ops, *trash)
+        try:
+            return (await self._client.txn(txn)).succeeded
+        except OutcomeUnknown:
+            pass
+        fence = Txn().when(unchanged).then(put(self._usage_key, pack(before))).otherwise(get(self._usage_key))
+        try:
+            done = await self._client.txn(fence)
+        except ClientError:
+            return None
+        if done.succeeded:  # it has not been executed, and now never will be
+            return False
+        return True if [kv.value for kv in cast(RangeResult, done.responses[0]).kvs] == [after] else None
+
+
+def _check(change: ObjectChange, used: int, oldest_epoch: int) -> None:
+    quota = change.bucket.quota_bytes
+    if quota and change.size > 0 and used + change.size > quota:
+        raise S3Error("QuotaExceeded", f"{change.bucket.name} may hold {quota} bytes, and holds {used}")
+    if any(epoch_of(blob.id) < oldest_epoch for blob in change.adopted):
+        raise S3Error("RequestTimeout", "the body has taken more than twelve hours")

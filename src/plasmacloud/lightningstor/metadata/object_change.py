@@ -1,0 +1,160 @@
+"""One change of one key, decided on one revision of the store: the rules of versioning and of object lock."""
+
+import os
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.client import Client, KeyValue, delete, mod_revision, put
+from plasmacloud.client.ops import Compare, Op
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.records import (
+    NULL,
+    Blob,
+    Bucket,
+    Trash,
+    Version,
+    decode_version,
+    now_ms,
+    older_key,
+    pack,
+)
+
+_LAST_PLACE: Final = 2**63 - 1
+
+
+class ObjectChange:
+    """Collects comparisons and operations; nothing is written here. It adds, updates or removes one version at most.
+
+    ``size``, ``versions``: by how much the bucket grows.
+    """
+
+    def __init__(self, client: Client, revision: int, bucket: Bucket, key: str, head: KeyValue | None) -> None:
+        self.bucket, self.key, self.revision = bucket, key, revision
+        self.head = None if head is None else decode_version(head.value)
+        self.size = self.versions = 0
+        self.adopted: list[Blob] = []
+        self.trash = Trash([], [])
+        self.ops: list[Op] = []
+        self._head_key = records.head_key(bucket.name, key)
+        self.compares: list[Compare] = [mod_revision(self._head_key) == (0 if head is None else head.mod_revision)]
+        self._client = client
+
+    async def read(self, key: bytes) -> bytes | None:
+        """Another record; the change holds only if that stays as it is."""
+        found = (await self._client.get(key, revision=self.revision)).first
+        self.compares.append(mod_revision(key) == (0 if found is None else found.mod_revision))
+        return None if found is None else found.value
+
+    async def read_all(self, prefix: bytes) -> list[bytes]:
+        """The same for records that are never deleted one by one."""
+        self.compares.append(mod_revision(prefix, prefix=True) < self.revision + 1)
+        return [kv.value async for kv in self._client.scan(prefix, prefix=True, revision=self.revision)]
+
+    async def find(self, version_id: str | None) -> Version | None:
+        """None asks for the newest."""
+        return await find_version(self._client, self.revision, self.bucket.name, self.key, self.head, version_id)
+
+    async def newest_older(self) -> Version | None:
+        """The version before the head."""
+        found = (await self._client.get(self._older(""), prefix=True, limit=1, revision=self.revision)).first
+        return None if found is None else decode_version(found.value)
+
+    def adopt(self, blob: Blob) -> None:
+        """From now on it is healed, and no garbage."""
+        self.adopted.append(blob)
+        self.size += blob.size
+        self.ops.append(put(records.BLOBS + blob.id, pack(blob)))
+
+    def discard(self, blob: Blob) -> None:
+        """One that was adopted."""
+        self.size -= blob.size
+        self.trash.blobs.append(blob.id)
+
+    async def add(self, draft: Version) -> Version:
+        """A new newest version. Without versioning it takes the place of the null version."""
+        null, head, at_ms = self.bucket.versioning != "Enabled", self.head, now_ms()
+        null_place = "" if null or head is None else head.place if head.null else head.null_place
+        replaced = await self.find(NULL) if null else None
+        if replaced is not None:
+            self._release(replaced)
+            if replaced is not head:
+                self.ops.append(delete(self._older(replaced.place)))
+        if head is not None and head is not replaced:
+            self.ops.append(put(self._older(head.place), pack(replace(head, replaced_ms=at_ms))))
+        place = f"{_LAST_PLACE - self.revision:016x}"
+        version = replace(draft, place=place, null=null, null_place=null_place, modified_ms=at_ms)
+        self.versions += not version.marker
+        self._set_head(version)
+        return version
+
+    def update(self, version: Version) -> None:
+        """Other tags or locks for one that `find` has given."""
+        assert self.head is not None
+        if version.place == self.head.place:
+            self._set_head(version)
+        else:
+            self.ops.append(put(self._older(version.place), pack(version)))
+            self._set_head(self.head)
+
+    async def remove(self, version: Version, *, bypass: bool = False) -> None:
+        """For good. ``bypass``: of a retention in the mode GOVERNANCE. Raises `S3Error` if it is locked."""
+        assert self.head is not None
+        if version.legal_hold == "ON" or is_retained(version, bypass=bypass):
+            raise S3Error("AccessDenied", "this version is protected by object lock")
+        self._release(version)
+        null_place = "" if version.null else self.head.null_place
+        if version.place != self.head.place:
+            self.ops.append(delete(self._older(version.place)))
+            self._set_head(replace(self.head, null_place=null_place))
+        elif (older := await self.newest_older()) is None:
+            self._set_head(None)
+        else:
+            self.ops.append(delete(self._older(older.place)))
+            self._set_head(replace(older, null_place="" if older.null else null_place, replaced_ms=0))
+
+    async def delete_current(self) -> Version | None:
+        """As DELETE without a version does it. Returns the delete marker, where there is versioning."""
+        if self.bucket.versioning:
+            return await self.add(Version(marker=True))
+        if self.head is not None:
+            await self.remove(self.head)
+        return None
+
+    def _release(self, version: Version) -> None:
+        self.versions -= not version.marker
+        if version.blob is not None:
+            self.discard(version.blob)
+        elif version.upload_id:
+            self.size -= version.size
+            self.trash.manifests.append(version.upload_id)
+
+    def _set_head(self, version: Version | None) -> None:
+        self.ops.append(delete(self._head_key) if version is None else put(self._head_key, pack(version)))
+        if self.bucket.remote is not None and version != self.head:
+            self.ops.append(put(records.outbox_key(self.bucket.name, self.key)))
+
+    def _older(self, place: str) -> bytes:
+        return older_key(self.bucket.name, self.key, place)
+
+
+async def find_version(
+    client: Client, revision: int, bucket: str, key: str, head: Version | None, version_id: str | None
+) -> Version | None:
+    """``head``: as of this revision."""
+    if head is None or version_id in (None, head.id):
+        return head
+    place = head.null_place if version_id == NULL else version_id
+    found = (await client.get(older_key(bucket, key, place), revision=revision)).first if place else None
+    return None if found is None else decode_version(found.value)
+
+
+def is_retained(version: Version, *, bypass: bool) -> bool:
+    """By the clock of this server."""
+    return version.locked_until_ms > now_ms() and not (bypass and version.lock_mode == "GOVERNANCE")
+
+
+def throw_away(trash: Trash) -> Op:
+    """For the transaction that removes the last reference."""
+    return put(records.TRASH + now_ms().to_bytes(8) + os.urandom(8), pack(trash))

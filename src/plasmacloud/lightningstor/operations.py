@@ -1,0 +1,119 @@
+"""What an operator asks of the disks and of the keys. Whoever may write to the store may do it."""
+
+import asyncio
+import re
+import secrets
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.client import Client, Mirror, Txn, exists, missing, put
+from plasmacloud.identity.records import USERS, User, check_name
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.health import describe_healing
+from plasmacloud.lightningstor.layout import DiskLayout
+from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk
+
+
+async def read_layout(client: Client) -> DiskLayout:
+    """As it is now."""
+    return DiskLayout({kv.key.decode(): kv for kv in await client.get(records.CLUSTER, prefix=True)})
+
+
+async def heal_now(client: Client, tell: Callable[[str], None], *, scrub: bool, within_s: float) -> DiskLayout:
+    """Returns after a whole pass that began after this call. Raises `PlasmaError`."""
+
+    def is_healed(layout: DiskLayout) -> bool:
+        return layout.healing.last is not None and layout.healing.last.revision > order
+
+    deadline_s = time.monotonic() + within_s
+    async with client.mirror([records.CLUSTER]) as mirror:
+        if scrub:
+            tell("every disk reads all that it has")
+            order = (await client.put(records.SCRUB_WANTED)).header.revision
+            await _until(mirror, lambda now: all(s.scrubbed >= order for s in now.servers.values()), tell, deadline_s)
+        order = (await client.put(records.HEAL_WANTED)).header.revision
+        await _until(mirror, is_healed, tell, deadline_s)
+        order = DiskLayout(mirror.view).changed_at(records.HEAL_WANTED)  # servers ask, too, when they find damage
+        return await _until(mirror, is_healed, tell, deadline_s)
+
+
+async def _until(
+    mirror: Mirror, holds: Callable[[DiskLayout], bool], tell: Callable[[str], None], deadline_s: float
+) -> DiskLayout:
+    told_s = time.monotonic()
+    while not holds(layout := DiskLayout(mirror.view)):
+        if not layout.servers:
+            raise PlasmaError("no machine serves objects", hint="plasma s3 serve --help")
+        if time.monotonic() > deadline_s:
+            raise PlasmaError("it is not done yet, and goes on", hint="plasma s3 status")
+        if time.monotonic() - told_s > 5 and (progress := describe_healing(layout)):
+            tell(progress)
+            told_s = time.monotonic()
+        await asyncio.sleep(0.1)
+    return layout
+
+
+async def set_leaving(client: Client, name: str, *, leaving: bool) -> list[ObjectDisk]:
+    """Of the disk with this ID, or of all of a machine. Raises `ConfigError`."""
+    layout = await read_layout(client)
+    meant = [disk for disk in layout.disks.values() if name in (disk.id, disk.server)]
+    if not meant:
+        raise ConfigError(f"there is no disk and no machine {name}", hint="plasma s3 status")
+    left = {disk.server for disk in layout.disks.values() if disk not in meant and not disk.leaving}
+    needed = max(layout.healing.copies, layout.healing.last.widest if layout.healing.last else 0)
+    if leaving and len(left) < needed:
+        raise ConfigError(f"objects here need {needed} machines, and {len(left)} would be left", hint="add one first")
+    for disk in meant:
+        key, record = records.DISKS + disk.id, msgspec.json.encode(msgspec.structs.replace(disk, leaving=leaving))
+        await client.txn(Txn().when(exists(key)).then(put(key, record)))
+    return meant
+
+
+async def add_key(
+    client: Client, user: str, policies: dict[str, str], *, iam: bool = False, access_key: str = "", secret: str = ""
+) -> AccessKey:
+    """What is not given is random. Raises `PlasmaError`."""
+    since_s = None
+    if iam:
+        if (found := (await client.get(USERS + user)).first) is None:
+            raise ConfigError(f"IAM has no user {user}", hint="plasma iam user list")
+        since_s = msgspec.json.decode(found.value, type=User).created_s
+    key = AccessKey(
+        id=access_key or f"PL{secrets.token_hex(9).upper()}",
+        secret=secret or secrets.token_hex(20),
+        user=check_name(user, "user"),
+        policies=policies,
+        iam_since_s=since_s,
+    )
+    if not re.fullmatch(r"[\w.@+-]{3,128}", key.id, re.ASCII) or len(key.secret) < 8:
+        raise ConfigError(
+            "an access key has 3 to 128 letters, digits and . _ @ + -, and its secret 8 characters or more"
+        )
+    name = ACCESS_KEYS + key.id.encode()
+    if not (await client.txn(Txn().when(missing(name)).then(put(name, msgspec.json.encode(key))))).succeeded:
+        raise ConfigError(f"there is an access key {key.id} already")
+    return key
+
+
+async def list_keys(client: Client) -> list[AccessKey]:
+    """By their users."""
+    found = [records.decode_access_key(kv.value) async for kv in client.scan(ACCESS_KEYS, prefix=True, page=50)]
+    return sorted(found, key=lambda key: key.user)
+
+
+async def set_policies(client: Client, name: str, policies: dict[str, str] | None) -> list[AccessKey]:
+    """Of the key with this ID, or of all of a user; None removes the keys. Raises `ConfigError`."""
+    meant = [key for key in await list_keys(client) if name in (key.id, key.user)]
+    if not meant:
+        raise ConfigError(f"there is no user and no access key {name}", hint="plasma s3 user list")
+    for key in meant:
+        at = ACCESS_KEYS + key.id.encode()
+        if policies is None:
+            await client.delete(at)
+        else:
+            record = msgspec.json.encode(msgspec.structs.replace(key, policies=policies))
+            await client.txn(Txn().when(exists(at)).then(put(at, record)))
+    return meant

@@ -1,0 +1,90 @@
+"""Keeps a bucket of any other S3 up to date, without ever holding up a write.
+
+A change puts its key into the outbox, in its own transaction. The leader sends the object as it is by then, and takes
+the key out unless it was put in again. So an outage of any length costs one record for each key, and repeating does no
+harm.
+"""
+
+import asyncio
+from typing import Final
+from urllib.parse import quote, urlencode
+
+from msgspec.structs import replace
+
+from plasmacloud.base.keys import prefix_end
+from plasmacloud.client import KeyValue, Txn, delete, mod_revision, put
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.data.blobs import Blobs
+from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.listing import scan_slowly
+from plasmacloud.lightningstor.records import Bucket, RemoteBucket, outbox_key
+from plasmacloud.s3.accounts import S3Path
+from plasmacloud.s3.client import S3Client
+
+_AT_ONCE: Final = 8
+_PAGES_A_TURN: Final = 200
+
+
+class BucketReplicator:
+    """For one leadership."""
+
+    def __init__(self, catalog: Catalog, blobs: Blobs) -> None:
+        self._catalog = catalog
+        self._client = catalog.client
+        self._blobs = blobs
+        self._next: dict[str, bytes] = {}  # where each bucket's turn has ended: a refused key holds up no other
+
+    async def step(self) -> None:
+        """A turn for each bucket. Raises the first error when all have had theirs."""
+        problems: list[BaseException] = []
+        for bucket in await self._catalog.buckets():
+            if bucket.remote is not None:
+                if not bucket.remote.seeded:
+                    await self._seed(bucket.name, bucket.remote)
+                problems += await self._turn(bucket.name, bucket.remote)
+        if problems:
+            raise problems[0]
+
+    async def _seed(self, name: str, remote: RemoteBucket) -> None:
+        puts = []
+        async for key, _ in scan_slowly(self._client, records.head_key(name)):
+            puts.append(put(outbox_key(name, key)))
+            if len(puts) == 100:
+                await self._client.txn(Txn().then(*puts))
+                puts.clear()
+        await self._client.txn(Txn().then(*puts))
+
+        def seeded(bucket: Bucket) -> Bucket:
+            return replace(bucket, remote=replace(remote, seeded=True)) if bucket.remote == remote else bucket
+
+        await self._catalog.update_bucket(name, seeded)
+
+    async def _turn(self, name: str, remote: RemoteBucket) -> list[BaseException]:
+        outbox, problems = outbox_key(name), list[BaseException]()
+        async with S3Client(remote.account, attempts=1) as other:
+            for _ in range(_PAGES_A_TURN):
+                page = await self._client.get(
+                    self._next.pop(name, outbox), range_end=prefix_end(outbox), limit=_AT_ONCE
+                )
+                sent = await asyncio.gather(
+                    *(self._send(other, name, remote, kv) for kv in page), return_exceptions=True
+                )
+                problems += [each for each in sent if each is not None]
+                if page.more:
+                    self._next[name] = page.kvs[-1].key + b"\0"
+                if not page.more or None not in sent:
+                    break
+        return problems
+
+    async def _send(self, other: S3Client, name: str, remote: RemoteBucket, entry: KeyValue) -> None:
+        key = entry.key.removeprefix(outbox_key(name)).decode()
+        found = (await self._client.get(records.head_key(name, key))).first
+        head = None if found is None else records.decode_version(found.value)
+        path = S3Path(remote.bucket, remote.prefix).below(key)
+        if head is not None and not head.marker:
+            blobs = [part.blob for part in await self._catalog.parts_of(head)]
+            tags = {"x-amz-tagging": urlencode(head.tags, quote_via=quote)} if head.tags else {}
+            await other.upload(path, self._blobs.read(blobs, 0, head.size), head.size, head.headers | tags)
+        elif remote.deletes:
+            await other.ask("DELETE", path)
+        await self._client.txn(Txn().when(mod_revision(entry.key) == entry.mod_revision).then(delete(entry.key)))

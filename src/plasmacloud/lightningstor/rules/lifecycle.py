@@ -1,0 +1,92 @@
+"""When versions and unfinished uploads expire. As in S3, days are counted up to the next midnight of UTC."""
+
+import functools
+from typing import NamedTuple
+from xml.etree.ElementTree import Element
+
+from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.records import Bucket, Version
+from plasmacloud.lightningstor.rules.values import DAY_MS, integer, malformed, read_time, read_xml, tags_in
+
+_FILTERS = {"Filter", "And", "Prefix", "Tag", "Key", "Value", "ObjectSizeGreaterThan", "ObjectSizeLessThan"}
+_KNOWN = {
+    *_FILTERS,
+    *("Rule", "ID", "Status", "Expiration", "Days", "Date", "ExpiredObjectDeleteMarker"),
+    *("NoncurrentVersionExpiration", "NoncurrentDays", "NewerNoncurrentVersions"),
+    *("AbortIncompleteMultipartUpload", "DaysAfterInitiation"),
+}
+
+
+class ExpiryRule(NamedTuple):
+    """0: the rule says nothing of that."""
+
+    id: str
+    prefix: str
+    tags: dict[str, str]
+    sizes: range
+    days: int
+    date_ms: int
+    lone_markers: bool
+    older_days: int
+    older_kept: int
+    upload_days: int
+
+    def covers(self, key: str, version: Version) -> bool:
+        """By its filter."""
+        return key.startswith(self.prefix) and version.size in self.sizes and self.tags.items() <= version.tags.items()
+
+
+def due_ms(since_ms: int, days: int) -> int:
+    """The first midnight after so many days."""
+    return (-(-since_ms // DAY_MS) + days) * DAY_MS
+
+
+def rules_of(bucket: Bucket) -> list[ExpiryRule]:
+    """Those that are enabled."""
+    return read_lifecycle(bucket.settings["lifecycle"]) if "lifecycle" in bucket.settings else []
+
+
+def expiry(bucket: Bucket, key: str, head: Version) -> tuple[int, str] | None:
+    """When the newest version expires, and by which rule."""
+    rules = [rule for rule in rules_of(bucket) if (rule.days or rule.date_ms) and rule.covers(key, head)]
+    return min(((rule.date_ms or due_ms(head.modified_ms, rule.days), rule.id) for rule in rules), default=None)
+
+
+@functools.lru_cache(maxsize=256)
+def read_lifecycle(text: str) -> list[ExpiryRule]:
+    """The enabled rules of a document."""
+    elements = read_xml(text, "LifecycleConfiguration").findall("Rule")
+    rules = [_rule(element) for element in elements]
+    names = [rule.id for rule in rules if rule.id]
+    if not rules or any(element.findtext("Status") not in ("Enabled", "Disabled") for element in elements):
+        raise malformed("it has rules, each with the Status Enabled or Disabled")
+    if len(set(names)) < len(names) or any(len(name) > 255 for name in names):
+        raise S3Error("InvalidArgument", "rules have different IDs of up to 255 characters")
+    return [rule for rule, element in zip(rules, elements, strict=True) if element.findtext("Status") == "Enabled"]
+
+
+def _rule(element: Element) -> ExpiryRule:
+    def number(path: str, least: int = 1, most: int = 1_000_000, missing: int = 0) -> int:
+        text = element.findtext(path)
+        return missing if text is None else integer(text, path.removeprefix(".//"), least, most)
+
+    if unknown := {each.tag for each in element.iter()} - _KNOWN:  # a filter that is overlooked deletes too much
+        raise not_implemented(f"{' and '.join(sorted(unknown))} in rules of a lifecycle")
+    prefixes = {each.text for each in element.iter("Prefix") if each.text}
+    date = element.findtext("Expiration/Date")
+    date_ms = 0 if date is None else read_time(date, "Date")
+    if date_ms % DAY_MS or len(prefixes) > 1:
+        raise S3Error("InvalidArgument", "a rule has one Prefix, and its Date is a midnight of UTC")
+    larger = number(".//ObjectSizeGreaterThan", 0, 2**62, missing=-1)
+    return ExpiryRule(
+        id=element.findtext("ID", ""),
+        prefix="".join(prefixes),
+        tags=tags_in(element),
+        sizes=range(larger + 1, number(".//ObjectSizeLessThan", 1, 2**62, missing=2**62)),
+        days=number("Expiration/Days"),
+        date_ms=date_ms,
+        lone_markers=element.findtext("Expiration/ExpiredObjectDeleteMarker") == "true",
+        older_days=number("NoncurrentVersionExpiration/NoncurrentDays"),
+        older_kept=number("NoncurrentVersionExpiration/NewerNoncurrentVersions", 0),
+        upload_days=number("AbortIncompleteMultipartUpload/DaysAfterInitiation"),
+    )

@@ -1,0 +1,35 @@
+"""For how long a bucket keeps new versions from being deleted."""
+
+import functools
+from typing import Final
+
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.records import Bucket
+from plasmacloud.lightningstor.rules.values import DAY_MS, integer, malformed, read_xml
+from plasmacloud.s3.documents import document, fields
+
+MODES: Final = ("GOVERNANCE", "COMPLIANCE")
+SETTING: Final = "object-lock"
+WITHOUT_DEFAULT: Final = document("ObjectLockConfiguration", fields(ObjectLockEnabled="Enabled")).decode()
+
+
+@functools.lru_cache(maxsize=256)
+def read_default_retention(text: str) -> tuple[str, int]:
+    """Mode and milliseconds; empty and 0: there is none."""
+    root = read_xml(text, "ObjectLockConfiguration")
+    if root.findtext("ObjectLockEnabled") != "Enabled":
+        raise malformed("ObjectLockEnabled must be Enabled")
+    default = root.find("Rule/DefaultRetention")
+    if default is None:
+        return "", 0
+    mode, days, years = default.findtext("Mode", ""), default.findtext("Days"), default.findtext("Years")
+    if mode not in MODES or (days is None) == (years is None):
+        raise malformed("a retention has a Mode, and either Days or Years")
+    unit = 365 if days is None else 1
+    return mode, integer(days or years or "", "the period", 1, 36_500 // unit, "InvalidRetentionPeriod") * unit * DAY_MS
+
+
+def require_lock(bucket: Bucket) -> None:
+    """For requests about retention and legal holds."""
+    if SETTING not in bucket.settings:
+        raise S3Error("InvalidRequest", "Bucket is missing Object Lock Configuration")  # clients look for these words

@@ -1,0 +1,189 @@
+"""Policies in AWS's language, which MinIO's files are in as well. A deny wins; without an allow the answer is no.
+
+A policy with a condition that could not be judged here is refused when it is put.
+"""
+
+import functools
+import ipaddress
+import operator
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, Literal
+
+import msgspec
+
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.rules.values import is_like, read_time
+
+ARN: Final = "arn:aws:s3:::"
+_MOST_CHARS: Final = 20 << 10
+Names = str | list[str] | None
+Scalar = str | bool | int | float
+
+
+def _allow(*actions: str, **more: object) -> str:
+    statement = {"Effect": "Allow", "Action": actions, "Resource": f"{ARN}*", **more}
+    return msgspec.json.encode({"Statement": [statement]}).decode()
+
+
+CANNED: Final = {
+    "own": _allow("s3:*", Condition={"StringEquals": {"s3:ResourceAccount": "${aws:username}"}}),
+    "readonly": _allow("s3:GetBucketLocation", "s3:GetObject"),
+    "writeonly": _allow("s3:PutObject"),
+    "readwrite": _allow("s3:*"),
+}
+"""``own``: may make buckets, and do everything with them. The others are as MinIO has them."""
+HEADER_KEYS: Final = (
+    "x-amz-acl",
+    "x-amz-content-sha256",
+    "x-amz-copy-source",
+    "x-amz-metadata-directive",
+    "x-amz-server-side-encryption",
+    "x-amz-storage-class",
+    "if-match",
+    "if-none-match",
+)
+QUERY_KEYS: Final = ("prefix", "delimiter", "max-keys", "versionId")
+_KEYS: Final = {
+    *(f"s3:{name.lower()}" for name in (*HEADER_KEYS, *QUERY_KEYS, "resourceaccount")),
+    *(f"aws:{name}" for name in ("username", "sourceip", "securetransport", "referer", "useragent", "currenttime")),
+}
+_ORDER: Final = {
+    "Equals": operator.eq,
+    "LessThan": operator.lt,
+    "LessThanEquals": operator.le,
+    "GreaterThan": operator.gt,
+    "GreaterThanEquals": operator.ge,
+}
+
+
+def _ordered(read: Callable[[str], float], compare: Callable[[float, float], bool]) -> Callable[[str, str], bool]:
+    return lambda found, wanted: compare(read(found), read(wanted))
+
+
+_TESTS: Final[Mapping[str, Callable[[str, str], bool]]] = {
+    "StringEquals": operator.eq,
+    "StringEqualsIgnoreCase": lambda found, wanted: found.lower() == wanted.lower(),
+    "StringLike": is_like,
+    "Bool": lambda found, wanted: found == wanted.lower(),
+    "IpAddress": lambda found, wanted: ipaddress.ip_address(found) in ipaddress.ip_network(wanted, strict=False),
+    **{f"Numeric{name}": _ordered(float, test) for name, test in _ORDER.items()},
+    **{f"Date{name}": _ordered(lambda text: read_time(text, "a date"), test) for name, test in _ORDER.items()},
+}
+
+
+class PolicyStatement(msgspec.Struct, frozen=True, rename="pascal", forbid_unknown_fields=True):
+    """As it is written."""
+
+    effect: Literal["Allow", "Deny"]
+    sid: str = ""
+    principal: Literal["*"] | dict[Literal["AWS"], str | list[str]] | None = None
+    action: Names = None
+    not_action: Names = None
+    resource: Names = None
+    not_resource: Names = None
+    condition: dict[str, dict[str, Scalar | list[Scalar]]] = {}
+
+
+class _Document(msgspec.Struct, rename="pascal"):
+    statement: PolicyStatement | list[PolicyStatement]
+
+
+@functools.lru_cache(maxsize=256)
+def _statements(text: str) -> list[PolicyStatement]:
+    found = msgspec.json.decode(text, type=_Document).statement
+    return found if isinstance(found, list) else [found]
+
+
+def check_policy(text: str, *, of_bucket: bool) -> None:
+    """That of a bucket says whom it is about; that of a key does not."""
+    try:
+        if len(text) > _MOST_CHARS:
+            raise ValueError("it is longer than 20 KiB")
+        if unknown := set(re.findall(r"\$\{([^}]*)\}", text)) - {"aws:username"}:
+            raise ValueError(f"the only variable is aws:username, not {min(unknown)}")
+        for statement in _statements(text):
+            _check_statement(statement, of_bucket=of_bucket)
+    except (ValueError, msgspec.MsgspecError, S3Error, RecursionError) as error:
+        raise S3Error("MalformedPolicy", f"the policy cannot be used: {error}") from None
+
+
+def _check_statement(statement: PolicyStatement, *, of_bucket: bool) -> None:
+    if (statement.principal is None) == of_bucket:
+        raise ValueError("a statement has a Principal in the policy of a bucket, and only there")
+    if (statement.action is None) == (statement.not_action is None):
+        raise ValueError("a statement has either Action or NotAction")
+    resources = _all(statement.resource) + _all(statement.not_resource)
+    of_others = statement.action and all(each.startswith(("admin:", "kms:")) for each in _all(statement.action))
+    if not (resources or of_others) or not all(each == "*" or each.startswith(ARN) for each in resources):
+        raise ValueError(f"a statement has a Resource that begins with {ARN}")
+    for name, tests in statement.condition.items():
+        if name != "Null" and _plain(name) not in _TESTS:
+            raise ValueError(f"there is no operator {name}")
+        for key, wanted in tests.items():
+            if key.lower() not in _KEYS:
+                raise ValueError(f"there is no condition key {key}")
+            for value in _all(wanted) if name != "Null" else ():
+                _TESTS[_plain(name)](value.partition("/")[0], value)
+
+
+def judge(texts: Iterable[str], user: str, action: str, resource: str, facts: Callable[[], Mapping[str, str]]) -> str:
+    """``Deny``, ``Allow`` or nothing. ``user`` empty: anonymous. ``facts``: by condition keys in lower case."""
+    effect, action = "", f"s3:{action.lower()}"
+    for statement in (each for text in texts for each in _statements(text)):
+        if (
+            _is_about(statement, user)
+            and _covers(statement.action, statement.not_action, lambda each: is_like(action, each.lower()))
+            and _covers(statement.resource, statement.not_resource, lambda each: is_like(resource, _filled(each, user)))
+            and all(_holds(name, tests, facts(), user) for name, tests in statement.condition.items())
+        ):
+            if statement.effect == "Deny":
+                return "Deny"
+            effect = "Allow"
+    return effect
+
+
+def is_public(text: str) -> bool:
+    """Whether it allows something to whoever comes."""
+    return any(each.effect == "Allow" and _is_about(each, "") for each in _statements(text))
+
+
+def _is_about(statement: PolicyStatement, user: str) -> bool:
+    if not isinstance(statement.principal, dict):
+        return True
+    names = [each.rpartition(":user/")[2] for each in _all(statement.principal.get("AWS"))]
+    return "*" in names or (bool(user) and user in names)
+
+
+def _covers(these: Names, all_but: Names, fits: Callable[[str], bool]) -> bool:
+    return any(map(fits, _all(these))) if all_but is None else not any(map(fits, _all(all_but)))
+
+
+def _holds(name: str, tests: Mapping[str, object], facts: Mapping[str, str], user: str) -> bool:
+    for key, wanted in tests.items():
+        found, values = facts.get(key.lower()), [_filled(each, user) for each in _all(wanted)]
+        if name == "Null":
+            holds = str(found is None).lower() in map(str.lower, values)
+        elif found is None:
+            holds = "Not" in name or name.endswith("IfExists")
+        else:
+            try:
+                holds = any(_TESTS[_plain(name)](found, value) for value in values) != ("Not" in name)
+            except ValueError:
+                raise S3Error("InvalidArgument", f"{key} cannot be judged by {name}") from None
+        if not holds:
+            return False
+    return True
+
+
+def _plain(name: str) -> str:
+    return name.removesuffix("IfExists").replace("Not", "", 1)
+
+
+def _filled(text: str, user: str) -> str:
+    """Nothing matches the name of somebody who has none: no key has a NUL."""
+    return text.replace("${aws:username}", user or "\0")
+
+
+def _all(given: object) -> list[str]:
+    return [] if given is None else [str(each) for each in (given if isinstance(given, list) else [given])]

@@ -1,0 +1,61 @@
+"""LightningStor, and boto3 to speak to it."""
+
+import contextlib
+import sqlite3
+
+import boto3
+import pytest
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from served_cluster import ServedCluster
+
+ROOT = "root-key", "a secret of the tests"
+MIB = 1 << 20
+
+
+class S3Cluster(ServedCluster):
+    def __init__(self, directory, *flags):
+        super().__init__("s3", directory, *flags, env={"MINIO_ROOT_USER": ROOT[0], "MINIO_ROOT_PASSWORD": ROOT[1]})
+        self._clients = []
+
+    def __exit__(self, *failure):
+        for client in self._clients:
+            client.close()
+        super().__exit__(*failure)
+
+    def client(self, name="n1", key=ROOT, ca=None, **config):
+        url = self.url(name).replace("http", "https") if ca else self.url(name)
+        config = Config(**{"signature_version": "s3v4", "retries": {"total_max_attempts": 1}, **config})
+        keys = {"aws_access_key_id": key[0], "aws_secret_access_key": key[1]}
+        self._clients.append(boto3.client("s3", "us-east-1", endpoint_url=url, config=config, verify=ca, **keys))
+        return self._clients[-1]
+
+    def user(self, name, *flags):
+        made = self.ask("user", "add", name, *flags)
+        return self.client(key=(made["access_key_id"], made["secret_access_key"]))
+
+    def variables(self):
+        return {"AWS_ENDPOINT_URL": self.url(), "AWS_ACCESS_KEY_ID": ROOT[0], "AWS_SECRET_ACCESS_KEY": ROOT[1]}
+
+    def sql(self, name, statement):
+        with contextlib.closing(sqlite3.connect(self.directory / name / "pieces.db", timeout=30)) as disk, disk:
+            return disk.execute(statement).fetchall()
+
+    def pieces(self, name):
+        return {piece for (piece,) in self.sql(name, "SELECT name FROM pieces")}
+
+
+@contextlib.contextmanager
+def refused(code):
+    with pytest.raises(ClientError) as caught:
+        yield
+    assert caught.value.response["Error"]["Code"] == code, caught.value
+
+
+def read(s3, bucket, key, **more):
+    return s3.get_object(Bucket=bucket, Key=key, **more)["Body"].read()
+
+
+def keys(s3, bucket):
+    return [each["Key"] for each in s3.list_objects_v2(Bucket=bucket).get("Contents", [])]

@@ -1,0 +1,115 @@
+"""Machines die, disks rot, come and go: every object stays what it was."""
+
+import random
+import shutil
+import signal
+
+import pytest
+from s3_cluster import MIB, S3Cluster, keys, read, refused
+
+from served_cluster import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+def fill(s3, mark, sizes=(0, 100, 100, 100, 5000, 300_000, 3 * MIB)):
+    written = {f"{mark}{number}": random.randbytes(size) for number, size in enumerate(sizes)}
+    for key, body in written.items():
+        s3.put_object(Bucket="data", Key=key, Body=body)
+    return written
+
+
+def everything(s3):
+    return {key: read(s3, "data", key) for key in keys(s3, "data")}
+
+
+def begin(cluster, *names):
+    cluster.start(*names)
+    eventually("all are there", lambda: len(cluster.status()["servers"]) == len(names))
+    cluster.run("s3", "bucket", "create", "data")
+    return cluster.client()
+
+
+def test_three_machines_through_bad_days(tmp_path):
+    with S3Cluster(tmp_path, "--heal-after", "1s", "--trash-for", "100ms") as cluster:
+        s3 = begin(cluster, "n1", "n2", "n3")
+        written = fill(s3, "a")
+        assert "add one first" in cluster.run("s3", "remove", "n3", code=6).output
+
+        cluster.servers["n3"].signal(signal.SIGSTOP)
+        written |= fill(s3, "b")
+        cluster.servers["n3"].kill()
+        cluster.servers["n2"].kill()
+        with refused("ServiceUnavailable"):
+            s3.put_object(Bucket="data", Key="alone", Body=b"x")
+        assert everything(s3) == written
+
+        shutil.rmtree(tmp_path / "n2")
+        cluster.start("n2", "n3")
+        eventually("the old disk is forgotten", lambda: len(cluster.status()["disks"]) == 3)
+        cluster.wait_safe()
+        rotten, lost, *_ = (tmp_path / "n2/large").glob("*/*")
+        rotten.write_bytes(rotten.read_bytes()[::-1])
+        lost.unlink()
+        cluster.sql("n2", "UPDATE pieces SET data = zeroblob(100) WHERE length(data) = 100")
+        cluster.run("s3", "heal", "--scrub", "--within", "2m", code=None)
+        cluster.wait_safe()
+        assert cluster.log("n2").count("a piece is damaged") == 8
+        assert [cluster.servers[name].stop(30) for name in ("n1", "n3")] == [0, 0]
+        s3 = cluster.client("n2")
+        assert everything(s3) == written
+
+        cluster.sql("n2", "UPDATE pieces SET data = zeroblob(100) WHERE length(data) = 100")
+        with refused("ServiceUnavailable"):
+            read(s3, "data", "a1")
+        s3.delete_objects(Bucket="data", Delete={"Objects": [{"Key": key} for key in written]})
+        eventually("the space is back", lambda: not cluster.pieces("n2") and not list(tmp_path.glob("n2/large/*/*")))
+
+        cluster.start("n1")  # it has missed the deletions
+        cluster.run("s3", "heal", "--within", "2m", code=1)
+        assert cluster.pieces("n1"), "they could be of uploads under way"
+        written = fill(cluster.client(), "c", [100])
+        cluster.run("kv", "put", "/plasmacloud/s3/v1/epoch", '{"number": 9, "since_ms": 0}')
+        cluster.run("s3", "heal", "--within", "2m", code=1)
+        assert (len(cluster.pieces("n1")), everything(s3)) == (1, written)
+
+
+def test_seven_machines_keep_shards_and_one_leaves(tmp_path):
+    names = [f"n{number}" for number in range(1, 8)]
+    with S3Cluster(tmp_path, "--heal-after", "1s") as cluster:
+        s3 = begin(cluster, *names)
+        cluster.wait_safe()
+        written = fill(s3, "a", [100] * 20 + [MIB, 2 * MIB + 1, 5 * MIB])
+        cluster.run("s3", "remove", "n7")
+        written |= fill(s3, "b")
+        eventually("it has left", lambda: len(cluster.status()["disks"]) == 6)
+        cluster.wait_safe()
+        assert not cluster.pieces("n7")
+        stored = sum(file.stat().st_size for file in tmp_path.glob("n*/large/*/*"))
+        assert 1.5 < stored / sum(map(len, written.values())) < 1.6
+        assert "need 6 machines" in cluster.run("s3", "remove", "n6", code=6).output
+        for name in ("n5", "n6", "n7"):
+            cluster.servers[name].kill()
+        assert everything(s3) == written
+
+
+def test_a_second_site_catches_up_and_disks_are_not_mixed_up(tmp_path):
+    with S3Cluster(tmp_path / "a", "--copies", "1") as here, S3Cluster(tmp_path / "b", "--copies", "1") as there:
+        s3 = begin(here, "n1")
+        begin(there, "n1")
+        written = fill(s3, "before ", [0, 100, 17 * MIB])
+        replicate = "s3", "bucket", "replicate", "data", "s3://data", "--deletes"
+        assert "this very bucket" in here.run(*replicate, env=here.variables(), code=6).output
+        here.run(*replicate, env=there.variables())
+        eventually("all is sent", lambda: here.ask("bucket", "list")[0]["behind"] == 0)
+        there.servers["n1"].kill()
+        written |= fill(s3, "während+", [5, 5])
+        s3.delete_object(Bucket="data", Key="before 1")
+        del written["before 1"]
+        assert here.ask("bucket", "list")[0]["behind"] == 3
+
+        assert here.launch("n2", "--data-dir", str(tmp_path / "b/n1")).wait(60) == 6
+        assert "knows nothing of" in here.log("n2")
+        there.start("n1")
+        eventually("all is sent", lambda: here.ask("bucket", "list")[0]["behind"] == 0)
+        assert everything(there.client()) == written
