@@ -70,6 +70,8 @@ class PlasmaGroup(LazyGroup):
         "host": Lazy(
             "plasmacloud.cli.host:host", "Run this machine as a host of virtual machines; list and empty hosts."
         ),
+        "s3": Lazy("plasmacloud.cli.s3:s3", "Serve objects with the API of S3: keys, buckets, disks."),
+        "flaredb": Lazy("plasmacloud.cli.flaredb:flaredb", "Keep metrics with the API of Prometheus."),
         "task": Lazy("plasmacloud.cli.task:task", "List, watch and cancel long work on VMs and hosts."),
         "pool": Lazy("plasmacloud.cli.pool:pool", "Serve the disks of virtual machines."),
         "image": Lazy("plasmacloud.cli.image:image", "Bring images of virtual machines into pools."),

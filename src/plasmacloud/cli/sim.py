@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli import errors
 from plasmacloud.cli.lazy import LazyGroup, examples
 from plasmacloud.cli.param_type import ParamType
@@ -183,3 +183,22 @@ def _shrink(case: "Case", outcome: "SimulationOutcome") -> None:
     for fault in shrunk.case.faults:
         click.echo(f"  {fault.describe()}")
     click.echo(f"again:   plasma sim run --case {shlex.quote(str(path))}")
+
+
+@sim.command(epilog=examples("plasma sim regions --seeds 1..1000"))
+@click.option("--seeds", type=SeedRange(), default="1..100", show_default=True, help="These runs.")
+def regions(seeds: range) -> None:
+    """Run FlareDB's Raft groups through crashes, cuts and moves. Exit code 1: a rule is broken."""
+    from collections import Counter
+
+    from plasmacloud.sim.regions import RegionSimulation
+
+    counts = Counter[str]()
+    for seed in seeds:
+        simulation = RegionSimulation(seed)
+        try:
+            simulation.run()
+        except Exception as error:  # an assertion of the code is a rule, too
+            raise PlasmaError(f"seed {seed}: {error!r}", hint=f"plasma sim regions --seeds {seed}..{seed}") from error
+        counts += simulation.counts
+    click.echo(f"all rules hold in {len(seeds)} runs: {', '.join(f'{n} {what}' for what, n in counts.most_common())}")

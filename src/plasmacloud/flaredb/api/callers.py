@@ -1,0 +1,61 @@
+"""Who may call: whoever has the token or a certificate, those whom IAM allows, or without any of these everybody but
+pages in a browser."""
+
+import contextlib
+import hmac
+from base64 import b64decode
+
+from aiohttp import web
+
+from plasmacloud.api.access import Access
+from plasmacloud.base.address import is_loopback
+from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
+from plasmacloud.identity.access_tokens import TokenRefused
+from plasmacloud.identity.verifier import Stale, Verifier
+
+
+class UnknownCaller(MetricsError):
+    """Nothing proves who he is."""
+
+    status, kind = 401, "unauthorized"
+
+
+class ForbiddenCaller(MetricsError):
+    """He may not."""
+
+    status, kind = 403, "forbidden"
+
+
+def admit(http: web.BaseRequest, access: Access, verifier: Verifier | None, action: str, tenant: str) -> None:
+    """A tenant counts as the project of its name. Raises `MetricsError`."""
+    token = _token(http.headers.get("Authorization", ""))
+    if access.token and hmac.compare_digest(token.encode(errors="replace"), access.token.encode()):
+        return
+    if verifier is not None and token:
+        tls = http.get_extra_info("ssl_object")
+        certificate = (tls.getpeercert(binary_form=True) or b"") if access.certificates and tls else None
+        try:
+            decision = verifier.decide(verifier.identify(token, certificate), action, tenant)
+        except TokenRefused as refused:
+            raise UnknownCaller(str(refused)) from None
+        except Stale as stale:
+            raise RegionUnavailable(str(stale)) from None
+        if not decision.allowed:
+            raise ForbiddenCaller(decision.why)
+        return
+    is_open = not (access.token or access.certificates or verifier)
+    if not is_open and not http.get_extra_info("peercert"):
+        raise UnknownCaller("nothing proves who calls: send a token as Bearer or as a password, or show a certificate")
+    host = http.headers.get("Host", "").rpartition(":")[0].strip("[]") or http.headers.get("Host", "")
+    if "Origin" in http.headers or (is_open and is_loopback(access.listen.host) and not is_loopback(host)):
+        raise ForbiddenCaller("a web page, or whoever calls this machine's loopback by another name, needs a token")
+
+
+def _token(authorization: str) -> str:
+    """As Prometheus, Grafana and Telegraf send it."""
+    scheme, _, token = authorization.partition(" ")
+    if scheme.lower() != "basic":
+        return token.strip()
+    with contextlib.suppress(ValueError):
+        return b64decode(token).decode().partition(":")[2]
+    return ""

@@ -1,0 +1,122 @@
+"""Which path is what, and the way of every request."""
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from aiohttp import web
+
+from plasmacloud import __version__
+from plasmacloud.api.access import Access
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.metrics import CONTENT_TYPE
+from plasmacloud.client import ClientError
+from plasmacloud.flaredb.api import queries, tabular, writes
+from plasmacloud.flaredb.api.callers import admit
+from plasmacloud.flaredb.api.request import MetricsBackend, MetricsRequest
+from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
+from plasmacloud.flaredb.health import judge_metrics
+from plasmacloud.identity.verifier import Verifier
+
+Handler = Callable[[MetricsRequest], Awaitable[web.StreamResponse]]
+_READ, _WRITE = "metrics.read", "metrics.write"
+_MOST_REQUESTS: Final = 512
+_LABEL: Final = re.compile("(?<=^/api/v1/label/)[^/]+")
+
+log = get_logger("flaredb")
+
+
+def _always(data: object) -> Handler:
+    async def answer(request: MetricsRequest) -> web.Response:
+        return request.success(data)
+
+    return answer
+
+
+_ROUTES: Final[dict[str, tuple[str, Handler]]] = {
+    "/api/v1/write": (_WRITE, writes.remote_write),
+    "/write": (_WRITE, writes.write_lines),
+    "/api/v2/write": (_WRITE, writes.write_lines),
+    "/v1/metrics": (_WRITE, writes.write_otlp),
+    "/api/v1/otlp/v1/metrics": (_WRITE, writes.write_otlp),
+    "/api/v1/admin/tsdb/delete_series": ("metrics.delete", writes.delete_series),
+    "/api/v1/query": (_READ, queries.query),
+    "/api/v1/query_range": (_READ, queries.query_range),
+    "/api/v1/series": (_READ, queries.series),
+    "/api/v1/labels": (_READ, queries.label_names),
+    "/api/v1/label/NAME/values": (_READ, queries.label_values),
+    "/api/v1/read": (_READ, queries.remote_read),
+    "/api/v1/format_query": (_READ, queries.format_query),
+    "/api/v1/rules": (_READ, queries.rules),
+    "/api/v1/alerts": (_READ, queries.rules),
+    "/api/v1/metadata": (_READ, _always({})),
+    "/api/v1/query_exemplars": (_READ, _always([])),
+    # Grafana chooses its requests by the version: it is that of Prometheus' API.
+    "/api/v1/status/buildinfo": (_READ, _always({"version": "3.0.0", "application": f"FlareDB {__version__}"})),
+    "/api/v1/sql": ("metrics.sql", tabular.sql),
+    "/api/v1/export": (_READ, tabular.export),
+}
+
+
+class MetricsGateway:
+    """``verifier``: callers have identities."""
+
+    def __init__(
+        self, backend: MetricsBackend, access: Access, verifier: Verifier | None, metrics: Callable[[], bytes]
+    ) -> None:
+        self._backend = backend
+        self._access = access
+        self._verifier = verifier
+        self._metrics = metrics
+        self._at_work = 0
+
+    async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
+        """Whatever goes wrong is said in Prometheus' envelope."""
+        self._at_work += 1
+        try:
+            return await self._answer(http)
+        except MetricsError as error:
+            return _refusal(error.status, error.kind, str(error))
+        except ClientError as error:
+            return _refusal(503, "unavailable", f"ChainFire: {error}")
+        except Exception:
+            log.error("a request has failed", path=http.path, exc_info=True)
+            return _refusal(500, "internal", "the server's log has the cause")
+        finally:
+            self._at_work -= 1
+
+    async def _answer(self, http: web.BaseRequest) -> web.StreamResponse:
+        route = _ROUTES.get(http.path) or _ROUTES.get(_LABEL.sub("NAME", http.path))
+        if route is None:
+            return self._about_itself(http.path)
+        (action, answer), request = route, MetricsRequest(http, self._backend)
+        reads = action in (_READ, "metrics.sql")
+        if http.method not in ("POST", "GET" if reads else "PUT"):
+            return _refusal(405, "bad_data", "this takes POST")
+        admit(http, self._access, self._verifier, action, request.tenant)
+        if self._at_work > _MOST_REQUESTS:
+            raise RegionUnavailable(f"this store has {_MOST_REQUESTS} requests at work")
+        router = self._backend.router
+        if (reads or request.tenant not in router.links.map.tenants) and not await router.refresh(request.tenant):
+            request.warnings.append("ChainFire does not answer: regions that were made since then are not asked")
+        if reads:
+            await request.read_form()
+        return await answer(request)
+
+    def _about_itself(self, path: str) -> web.Response:
+        links = self._backend.router.links
+        match path:
+            case "/metrics":
+                return web.Response(body=self._metrics(), headers={"Content-Type": CONTENT_TYPE})
+            case "/livez" | "/-/healthy" | "/ping":
+                return web.Response(status=204) if path == "/ping" else web.Response(text="ok\n")
+            case "/readyz" | "/-/ready":
+                ready = judge_metrics(links.map).serving and links.own in links.map.stores
+                return web.Response(
+                    status=200 if ready else 503, text="ok\n" if ready else "see plasma flaredb status\n"
+                )
+        return _refusal(404, "not_found", "this is FlareDB, which has the API of Prometheus under /api/v1")
+
+
+def _refusal(status: int, kind: str, why: str) -> web.Response:
+    return web.json_response({"status": "error", "errorType": kind, "error": why}, status=status)

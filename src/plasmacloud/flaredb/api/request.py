@@ -1,0 +1,120 @@
+"""One request, with all that its handler needs."""
+
+import asyncio
+import contextlib
+import gzip
+import io
+import time
+import zlib
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+from urllib.parse import parse_qs
+
+import msgspec
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from plasmacloud.client import Client
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.formats.protobuf import MOST_BYTES
+from plasmacloud.flaredb.node.querier import Querier
+from plasmacloud.flaredb.node.router import RegionRouter
+from plasmacloud.flaredb.node.sample_writer import SampleWriter
+from plasmacloud.flaredb.promql.syntax import matchers_of, parse, read_duration
+from plasmacloud.flaredb.records import DEFAULT_TENANT
+from plasmacloud.flaredb.storage.commands import Selection
+
+LAST_MS: Final = 2**48
+_BODY_S: Final = 60.0
+_FORM_BYTES: Final = 1 << 20
+
+
+class MetricsBackend(NamedTuple):
+    """What answers."""
+
+    client: Client
+    router: RegionRouter
+    writer: SampleWriter
+    querier: Querier
+
+
+class MetricsRequest:
+    """Everything raises `BadData`."""
+
+    def __init__(self, http: web.BaseRequest, backend: MetricsBackend) -> None:
+        self.http, self.backend = http, backend
+        self.tenant = http.headers.get("X-Scope-OrgID", DEFAULT_TENANT)[:100].encode(errors="replace").decode()
+        self.now_ms = time.time_ns() // 1_000_000
+        self.warnings: list[str] = []
+        self.parameters = parse_qs(http.rel_url.raw_query_string.encode(errors="replace").decode())
+
+    async def body(self, most_bytes: int = MOST_BYTES) -> bytes:
+        """Without gzip."""
+        http, data = self.http, bytearray()
+        too_large = BadData(f"this body may have {most_bytes} bytes, also when it is unpacked")
+        if (http.content_length or 0) > most_bytes:
+            raise too_large
+        if http.headers.get("Expect", "").lower() == "100-continue" and http.transport is not None:
+            http.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        try:
+            async with asyncio.timeout(_BODY_S):
+                while len(data) <= most_bytes and not http.content.at_eof():
+                    data += await http.content.readany()
+            if http.headers.get("Content-Encoding") == "gzip" and len(data) <= most_bytes:
+                data = bytearray(await asyncio.to_thread(gzip.GzipFile(fileobj=io.BytesIO(data)).read, most_bytes + 1))
+        except (OSError, EOFError, zlib.error, HttpProcessingError, web.RequestPayloadError) as error:
+            raise BadData(f"the body cannot be read: {str(error) or 'it takes too long'}") from None
+        if len(data) > most_bytes:
+            raise too_large
+        return bytes(data)
+
+    async def read_form(self) -> None:
+        """Its fields count as parameters."""
+        if self.http.content_type == "application/x-www-form-urlencoded":
+            for name, values in parse_qs((await self.body(_FORM_BYTES)).decode(errors="replace")).items():
+                self.parameters[name] = values + self.parameters.get(name, [])
+
+    def text(self, name: str, default: str | None = None) -> str:
+        """A parameter; without a default it is needed."""
+        if name in self.parameters:
+            return self.parameters[name][0]
+        if default is None:
+            raise BadData(f'the parameter "{name}" is missing')
+        return default
+
+    def time_ms(self, name: str, default: int | None = None) -> int:
+        """From seconds since 1970, or RFC 3339."""
+        if default is not None and name not in self.parameters:
+            return default
+        text = self.text(name)
+        if text.startswith(("-292273086-", "292277025-")):  # what Go's clients send for no limit
+            return 0 if text[0] == "-" else LAST_MS
+        with contextlib.suppress(ValueError, OverflowError):
+            return max(-LAST_MS, min(LAST_MS, round(float(text) * 1000)))
+        with contextlib.suppress(ValueError, OverflowError):
+            moment = datetime.fromisoformat(text)
+            return round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000)
+        raise BadData(f'invalid parameter "{name}": {text[:50]!r} is no time')
+
+    def duration_ms(self, name: str, default: str | None = None) -> int:
+        """From seconds, or as PromQL writes it."""
+        if not (found := read_duration(self.text(name, default), name)):
+            raise BadData(f'invalid parameter "{name}": it must be a millisecond at least')
+        return found
+
+    def limit(self) -> int | None:
+        """Of series or names in the answer."""
+        text = self.text("limit", "0")
+        if not text.isdecimal() or len(text) > 18:
+            raise BadData('invalid parameter "limit": it is a whole number')
+        return int(text) or None
+
+    def selection(self, most: int, *, keys_only: bool = False) -> Selection:
+        """By ``match[]``, ``start`` and ``end``; everything without them."""
+        selectors = [matchers_of(parse(each)) for each in self.parameters.get("match[]", ())] or [[]]
+        return Selection(selectors, self.time_ms("start", 0), self.time_ms("end", LAST_MS), most, keys_only)
+
+    def success(self, data: object) -> web.Response:
+        """In Prometheus' envelope."""
+        said = {"status": "success", "data": data} | ({"warnings": self.warnings} if self.warnings else {})
+        return web.Response(body=msgspec.json.encode(said), content_type="application/json")

@@ -1,0 +1,88 @@
+"""Samples as a table: asked in SQL, or taken out as Arrow."""
+
+import asyncio
+import threading
+from typing import Any, Final
+
+import msgspec
+import pyarrow as pa
+from aiohttp import web
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.flaredb.api.request import MetricsRequest
+from plasmacloud.flaredb.errors import BadData, RegionUnavailable
+from plasmacloud.flaredb.formats.tables import to_table
+from plasmacloud.flaredb.node.querier import QUERY_S
+from plasmacloud.flaredb.node.router import PAGE_SAMPLES
+from plasmacloud.flaredb.promql.vectors import MOST_SAMPLES
+from plasmacloud.flaredb.storage.samples import SeriesSet
+
+_MOST_ROWS: Final = 100_000
+_SANDBOX: Final = {
+    "autoinstall_known_extensions": False,
+    "autoload_known_extensions": False,
+    "python_enable_replacements": False,
+    "memory_limit": "1GB",
+    "threads": 1,
+}
+
+
+async def sql(request: MetricsRequest) -> web.Response:
+    """One SELECT over ``samples``, which has what ``match[]``, ``start`` and ``end`` choose."""
+    text, selection = request.text("query"), request.selection(MOST_SAMPLES)
+    return request.success(
+        await request.backend.querier.run(request.tenant, lambda select: _ask(text, select(selection)))
+    )
+
+
+def _ask(text: str, found: SeriesSet) -> msgspec.Raw:
+    import duckdb
+
+    with duckdb.connect(config=dict[str, Any](_SANDBOX)) as database:
+        database.register("samples", to_table(found.without_stale()))
+        database.execute("SET temp_directory = ''; SET enable_external_access = false; SET lock_configuration = true")
+        timer = threading.Timer(QUERY_S, database.interrupt)
+        timer.daemon = True
+        timer.start()
+        try:
+            if [each.type for each in database.extract_statements(text)] != [duckdb.StatementType.SELECT]:
+                raise BadData("a query is one SELECT")
+            table = database.sql(text).limit(_MOST_ROWS + 1).to_arrow_table()
+            if len(table) > _MOST_ROWS:
+                raise BadData(f"an answer may have {_MOST_ROWS} rows: for more, export the samples")
+            rows = list(zip(*(column.to_pylist() for column in table), strict=True))
+        except (duckdb.Error, ValueError, OverflowError) as error:
+            raise BadData(str(error)) from None
+        finally:
+            timer.cancel()
+    return msgspec.Raw(msgspec.json.encode({"columns": table.column_names, "rows": rows}, enc_hook=str))
+
+
+async def export(request: MetricsRequest) -> web.StreamResponse:
+    """Pages, each its length in four bytes and a stream of Arrow; then a length of 0, without which it is not all."""
+    selection, answer = request.selection(PAGE_SAMPLES), web.StreamResponse()
+    if request.warnings:
+        raise RegionUnavailable(request.warnings[0])
+    try:
+        async for page in request.backend.router.scan(request.tenant, selection):
+            await _send(request, answer, await asyncio.to_thread(_encode, page))
+        await _send(request, answer, b"")
+    except (PlasmaError, OSError):
+        if not answer.prepared:
+            raise
+        if request.http.transport is not None:
+            request.http.transport.abort()
+    return answer
+
+
+async def _send(request: MetricsRequest, answer: web.StreamResponse, page: bytes) -> None:
+    await answer.prepare(request.http)
+    async with asyncio.timeout(QUERY_S):
+        await answer.write(len(page).to_bytes(4) + page)
+
+
+def _encode(page: SeriesSet) -> bytes:
+    table, sink = to_table(page), pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions(compression="lz4")) as stream:
+        stream.write(table)
+    return bytes(sink.getvalue())

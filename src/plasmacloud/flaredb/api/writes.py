@@ -1,0 +1,81 @@
+"""The ways in. A body that cannot be read writes nothing; of one that can, all is written that is right."""
+
+import asyncio
+from collections.abc import Iterator
+
+from aiohttp import web
+
+from plasmacloud.flaredb.api.request import MetricsRequest
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.formats.line_protocol import read_lines
+from plasmacloud.flaredb.formats.otlp import OtlpExport
+from plasmacloud.flaredb.formats.protobuf import unsnap
+from plasmacloud.flaredb.formats.remote_write import read_remote_write
+from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch
+
+_VERSIONS = {"": False, "proto=prometheus.WriteRequest": False, "proto=io.prometheus.write.v2.Request": True}
+_MOST_BYTES = 256 << 20
+
+
+async def remote_write(request: MetricsRequest) -> web.Response:
+    """Version 1 or 2, by its Content-Type. Exemplars and metadata are not kept."""
+    headers = request.http.headers
+    kind, _, message = headers.get("Content-Type", "application/x-protobuf").replace(" ", "").partition(";")
+    if (
+        kind != "application/x-protobuf"
+        or message not in _VERSIONS
+        or headers.get("Content-Encoding", "snappy") != "snappy"
+    ):
+        return web.Response(status=415, text="remote write is application/x-protobuf, of version 1 or 2, in snappy\n")
+    batch, histograms = read_remote_write(unsnap(await request.body()), second=_VERSIONS[message])
+    written, refusal = await request.backend.writer.write(request.tenant, batch)
+    refusal = refusal or ("native histograms are not supported" if histograms else "")
+    counts = {"Samples": written, "Histograms": 0, "Exemplars": 0}
+    told = {f"X-Prometheus-Remote-Write-{name}-Written": str(count) for name, count in counts.items()}
+    return (
+        web.Response(status=400, text=f"{refusal}\n", headers=told)
+        if refusal
+        else web.Response(status=204, headers=told)
+    )
+
+
+async def write_lines(request: MetricsRequest) -> web.Response:
+    """InfluxDB 1 and 2. The tenant is that of the header, whatever database or bucket is named."""
+    try:
+        text = (await request.body()).decode("utf-8-sig").replace("\r\n", "\n")
+    except UnicodeDecodeError:
+        raise BadData("the body is not UTF-8") from None
+    batch = await _collect(read_lines(text, request.text("precision", "ns"), request.now_ms))
+    if refusal := (await request.backend.writer.write(request.tenant, batch)).refusal:
+        raise BadData(f"partial write: {refusal}")
+    return web.Response(status=204)
+
+
+async def write_otlp(request: MetricsRequest) -> web.Response:
+    """OTLP over HTTP, as protobuf or JSON."""
+    as_json = request.http.content_type == "application/json"
+    export = await asyncio.to_thread(OtlpExport, await request.body(), as_json=as_json)
+    batch = await _collect(export.samples())
+    written, refusal = await request.backend.writer.write(request.tenant, batch)
+    kind = "application/json" if as_json else "application/x-protobuf"
+    return web.Response(body=export.answer(len(batch.keys) - written, refusal), content_type=kind)
+
+
+async def delete_series(request: MetricsRequest) -> web.Response:
+    """Gone for queries at once, and from the disks with the next checkpoints."""
+    await request.read_form()
+    request.text("match[]")
+    meant = request.selection(0)
+    await request.backend.router.delete(request.tenant, meant.selectors, meant.start, meant.end)
+    return web.Response(status=204)
+
+
+async def _collect(samples: Iterator[tuple[bytes, int, float]]) -> SampleBatch:
+    def bounded() -> Iterator[tuple[bytes, int, float]]:
+        left = _MOST_BYTES
+        for sample in samples:
+            if (left := left - len(sample[0]) - 128) < 0:
+                raise BadData("the request has too many samples: send it in parts")
+            yield sample
+
+    return await asyncio.to_thread(make_batch, bounded())

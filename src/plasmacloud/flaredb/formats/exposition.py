@@ -1,0 +1,26 @@
+"""The text of a ``/metrics`` page, with times in milliseconds; or OpenMetrics, with seconds."""
+
+from collections.abc import Iterator, Mapping
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.labels import NAME, make_key
+
+
+def read_exposition(
+    text: str, now_ms: int, labels: Mapping[str, str], *, seconds: bool = False, first_line: int = 1
+) -> Iterator[tuple[bytes, int, float]]:
+    """Key, time and value. ``labels``: every series gets them; its own of such a name become ``exported_NAME``."""
+    for number, line in enumerate(text.split("\n"), first_line):
+        if not line.strip() or line.lstrip().startswith("#"):
+            continue
+        try:
+            (sample,) = next(
+                iter(text_string_to_metric_families(line.partition(" # {")[0] if seconds else line))
+            ).samples
+            at_ms = now_ms if sample.timestamp is None else round(float(sample.timestamp) * (1e6 if seconds else 1e3))
+            own = {f"exported_{name}" if name in labels else name: value for name, value in sample.labels.items()}
+            yield make_key({**own, **labels, NAME: sample.name}), at_ms, float(sample.value)
+        except (ValueError, IndexError, OverflowError):
+            raise BadData(f'line {number}: this is not NAME{{LABEL="TEXT"}} NUMBER TIME') from None

@@ -1,0 +1,149 @@
+"""OpenTelemetry's metrics, named as Prometheus names them: underscores, the unit, and ``_total`` for counters."""
+
+import re
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from typing import Any, Final
+
+import numpy as np
+from google.protobuf import json_format, message
+from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as service
+from opentelemetry.proto.metrics.v1 import metrics_pb2
+
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.labels import NAME, make_key
+from plasmacloud.flaredb.storage.samples import STALE
+
+_UNITS: Final = {
+    "d": "days",
+    "h": "hours",
+    "min": "minutes",
+    "s": "seconds",
+    "ms": "milliseconds",
+    "us": "microseconds",
+    "ns": "nanoseconds",
+    "By": "bytes",
+    "KiBy": "kibibytes",
+    "MiBy": "mebibytes",
+    "GiBy": "gibibytes",
+    "1": "",
+    "KBy": "kilobytes",
+    "MBy": "megabytes",
+    "GBy": "gigabytes",
+    "m": "meters",
+    "V": "volts",
+    "A": "amperes",
+    "J": "joules",
+    "W": "watts",
+    "g": "grams",
+    "Cel": "celsius",
+    "Hz": "hertz",
+    "%": "percent",
+}
+_PER: Final = {"s": "second", "m": "minute", "h": "hour", "d": "day", "w": "week", "mo": "month", "y": "year"}
+Sample = tuple[bytes, int, float]
+
+
+class OtlpExport:
+    """One request. ``refused``: its points that are deltas or exponential histograms, once `samples` has ended."""
+
+    def __init__(self, body: bytes, *, as_json: bool) -> None:
+        self.refused = 0
+        self._as_json = as_json
+        self._request = service.ExportMetricsServiceRequest()
+        try:
+            if as_json:
+                json_format.Parse(body, self._request, ignore_unknown_fields=True)
+            else:
+                self._request.ParseFromString(body)
+        except (json_format.Error, message.Error, ValueError, RecursionError) as error:
+            raise BadData(f"the body is not OTLP: {error}") from None
+
+    def samples(self) -> Iterator[Sample]:
+        """What a resource says beside its service is in ``target_info``."""
+        for resource in self._request.resource_metrics:
+            about, newest = _labels(resource.resource.attributes), 0
+            job = "/".join(filter(None, (about.pop("service_namespace", ""), about.pop("service_name", ""))))
+            target = {
+                name: value
+                for name, value in (("job", job), ("instance", about.pop("service_instance_id", "")))
+                if value
+            }
+            for metric in (metric for scope in resource.scope_metrics for metric in scope.metrics):
+                for sample in self._of_metric(metric, target):
+                    newest = max(newest, sample[1])
+                    yield sample
+            if about and target and newest:
+                yield make_key({**about, **target, NAME: "target_info"}), newest, 1.0
+
+    def answer(self, refused: int, why: str) -> bytes:
+        """In the form of the request."""
+        answer = service.ExportMetricsServiceResponse()
+        if refused or self.refused:
+            answer.partial_success.rejected_data_points = refused + self.refused
+            answer.partial_success.error_message = why or "deltas and exponential histograms are not supported"
+        return json_format.MessageToJson(answer).encode() if self._as_json else answer.SerializeToString()
+
+    def _of_metric(self, metric: Any, target: dict[str, str]) -> Iterator[Sample]:
+        kind = metric.WhichOneof("data") or "gauge"
+        data, name, cumulative = (
+            getattr(metric, kind),
+            _name(metric, kind),
+            metrics_pb2.AGGREGATION_TEMPORALITY_CUMULATIVE,
+        )
+        if kind == "exponential_histogram" or getattr(data, "aggregation_temporality", cumulative) != cumulative:
+            self.refused += len(data.data_points)
+            return
+        for point in data.data_points:
+            labels, ended = (
+                _labels(point.attributes) | target,
+                point.flags & metrics_pb2.DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK,
+            )
+            for suffix, more, value in _values(kind, point):
+                yield (
+                    make_key({**labels, **more, NAME: name + suffix}),
+                    point.time_unix_nano // 10**6,
+                    STALE if ended else value,
+                )
+
+
+def _values(kind: str, point: Any) -> Iterator[tuple[str, dict[str, str], float]]:
+    if kind in ("gauge", "sum"):
+        yield "", {}, point.as_int if point.HasField("as_int") else point.as_double
+        return
+    yield "_count", {}, point.count
+    if kind == "summary" or point.HasField("sum"):
+        yield "_sum", {}, point.sum
+    if kind == "summary":
+        yield from (("", {"quantile": _decimal(each.quantile)}, each.value) for each in point.quantile_values)
+    else:
+        buckets = zip(point.explicit_bounds, accumulate(point.bucket_counts), strict=False)
+        yield from (("_bucket", {"le": _decimal(bound)}, count) for bound, count in buckets)
+        yield "_bucket", {"le": "+Inf"}, point.count
+
+
+def _name(metric: Any, kind: str) -> str:
+    counter = kind == "sum" and metric.sum.is_monotonic
+    words = [word for word in re.findall("[A-Za-z0-9:]+", metric.name) if not (counter and word == "total")]
+    unit, _, per = re.sub(r"\{[^{}]*\}", "", metric.unit).partition("/")
+    ratio = "ratio" if kind == "gauge" and metric.unit == "1" else ""
+    endings = _UNITS.get(unit, unit), per and f"per_{_PER.get(per, per)}", "total" if counter else ratio
+    return "_".join(words + [re.sub(r"\W", "_", each) for each in endings if each and each not in words])
+
+
+def _labels(attributes: Iterable[Any]) -> dict[str, str]:
+    labels: dict[str, str] = {}
+    for each in sorted(attributes, key=lambda each: each.key):
+        value, name = (
+            getattr(each.value, each.value.WhichOneof("value") or "string_value"),
+            re.sub(r"\W", "_", each.key),
+        )
+        if isinstance(value, message.Message):
+            value = json_format.MessageToJson(value, indent=None)
+        text = str(value).lower() if isinstance(value, bool) else str(value)
+        labels[name] = f"{labels[name]};{text}" if name in labels else text
+    return labels
+
+
+def _decimal(number: float) -> str:
+    return np.format_float_positional(number, trim="-")

@@ -1,0 +1,94 @@
+"""Prometheus' remote write and remote read in plain Python: for what is seldom, and as the twin of `remote_write`."""
+
+import struct
+from collections.abc import Iterator
+from typing import Any, Final
+
+import cramjam
+
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.labels import LabelMatcher
+from plasmacloud.flaredb.storage.samples import SeriesSet
+
+MOST_BYTES: Final = 32 << 20
+_OPS: Final = ("=", "!=", "=~", "!~")
+
+
+def unsnap(body: bytes) -> bytes:
+    """Snappy's block format, which says first how long it will be."""
+    try:
+        if cramjam.snappy.decompress_raw_len(body) > MOST_BYTES:
+            raise BadData(f"a request may have {MOST_BYTES} bytes when it is unpacked")
+        return bytes(cramjam.snappy.decompress_raw(body))
+    except cramjam.DecompressionError as error:
+        raise BadData(f"the body is not snappy: {error}") from None
+
+
+def snap(data: bytes) -> bytes:
+    """The other way."""
+    return bytes(cramjam.snappy.compress_raw(data))
+
+
+def read_fields(data: bytes) -> Iterator[tuple[int, Any]]:
+    """Tag (number and wire type) and value: an int64, or bytes."""
+    at = 0
+    while at < len(data):
+        tag, at = _read_varint(data, at)
+        if tag < 8 or tag & 7 not in (0, 1, 2, 5):
+            raise BadData("the body is not the protobuf that it should be")
+        value, at = _read_varint(data, at) if tag & 7 in (0, 2) else (8 if tag & 7 == 1 else 4, at)
+        if tag & 7 == 0:
+            yield tag, value
+        elif 0 <= value <= len(data) - at:
+            yield tag, data[at : (at := at + value)]
+        else:
+            raise BadData("the protobuf ends too early")
+
+
+def read_queries(data: bytes) -> Iterator[tuple[list[LabelMatcher], int, int]]:
+    """Matchers, start and end of each query of a ReadRequest."""
+    for query in (value for tag, value in read_fields(data) if tag == 0x0A):
+        given = [dict(read_fields(value)) for tag, value in read_fields(query) if tag == 0x1A]
+        try:
+            matchers = [
+                LabelMatcher(m.get(0x12, b"").decode(), _OPS[m.get(8, 0)], m.get(0x1A, b"").decode()) for m in given
+            ]
+        except (ValueError, IndexError):
+            raise BadData("a matcher cannot be read") from None
+        times = dict(read_fields(query))
+        yield matchers, times.get(8, 0), times.get(0x10, 0)
+
+
+def write_series(found: SeriesSet) -> bytes:
+    """A WriteRequest, which is also a QueryResult."""
+    pieces = []
+    for key, times, values in found.each():
+        pairs = (pair.partition(b"\xff") for pair in key.split(b"\xfd")[1:])
+        labels = [nested(1, nested(1, name) + nested(2, value)) for name, _, value in pairs]
+        samples = zip(times.tolist(), values.view("i8").tolist(), strict=True)
+        encoded = [nested(2, struct.pack("<BqB", 9, bits, 0x10) + _varint(at_ms)) for at_ms, bits in samples]
+        pieces.append(nested(1, b"".join(labels + encoded)))
+    return b"".join(pieces)
+
+
+def nested(number: int, data: bytes) -> bytes:
+    """A field of bytes, or with a message."""
+    return b"%c%b%b" % (number << 3 | 2, _varint(len(data)), data)
+
+
+def _varint(number: int) -> bytes:
+    data = bytearray()
+    while number > 0x7F:
+        data.append(number & 0x7F | 0x80)
+        number >>= 7
+    data.append(number)
+    return bytes(data)
+
+
+def _read_varint(data: bytes, at: int) -> tuple[int, int]:
+    value = 0
+    for count, byte in enumerate(data[at : at + 10]):
+        value |= (byte & 0x7F) << 7 * count
+        if byte < 0x80:
+            return (value + 2**63) % 2**64 - 2**63, at + count + 1
+    raise BadData("the protobuf ends too early")

@@ -1,0 +1,173 @@
+"""Prometheus' remote write, versions 1 and 2, read by a compiled scan of the wire.
+
+Every length is compared with the end of what encloses it, and every output with its room: the kernels check no bounds.
+"""
+
+from typing import Final
+
+import numpy as np
+
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.storage.kernels import Array, helper, kernel
+from plasmacloud.flaredb.storage.samples import SampleBatch, SampleRun
+
+MOST_SAMPLES: Final = 1_000_000
+_MOST_KEY_BYTES: Final = 64 << 20
+_BROKEN, _NO_TEXT, _NO_ROOM = -1, -2, -3
+_PROBLEMS: Final = {
+    _BROKEN: "the body is not the protobuf that it should be",
+    _NO_TEXT: "a label is not UTF-8",
+    _NO_ROOM: f"a request may have {MOST_SAMPLES} samples, and {_MOST_KEY_BYTES} bytes of labels",
+}
+
+
+def read_remote_write(data: bytes, *, second: bool) -> tuple[SampleBatch, int]:
+    """Its samples, and how many native histograms it has beside them. ``second``: of version 2."""
+    wire, room = np.frombuffer(data, np.uint8), min(MOST_SAMPLES, len(data) // 2)
+    text, tally = np.empty(_MOST_KEY_BYTES if second else len(data), np.uint8), np.zeros(2, np.int64)
+    ids, times, values = np.empty(room, np.int32), np.empty(room, np.int64), np.empty(room)
+    symbols = np.empty(len(data) if second else 0, np.int32)
+    known = _scan_symbols(wire, symbols) if second else 0
+    used = _scan(wire, second, symbols[:known], text, ids, times, values.view(np.uint8), tally)
+    if used < 0:
+        raise BadData(_PROBLEMS[used])
+    run = SampleRun(ids, times, values).take(slice(tally[0]))
+    return SampleBatch(text[:used].tobytes().split(b"\xfe")[:-1], run), int(tally[1])
+
+
+@helper
+def _varint(wire: Array, at: int, end: int) -> tuple[int, int]:
+    """Its value and what follows it; beyond ``end`` if it is broken."""
+    value = shift = 0
+    while at < end and shift < 64:
+        byte = np.int64(wire[at])
+        value |= (byte & 0x7F) << shift  # type: ignore[assignment]
+        at, shift = at + 1, shift + 7
+        if byte < 0x80:
+            return value, at
+    return 0, end + 1
+
+
+@helper
+def _field(wire: Array, at: int, end: int) -> tuple[int, int, int]:
+    """Tag, the number or where the bytes begin, and what follows. The tag is `_BROKEN` if the field is."""
+    tag, at = _varint(wire, at, end)
+    kind = tag & 7
+    length = 8 if kind == 1 else 4 if kind == 5 else -1
+    value = at
+    if kind == 0:
+        (value, at), length = _varint(wire, at, end), 0
+    elif kind == 2:
+        length, at = _varint(wire, at, end)
+        value = at
+    if tag < 8 or length < 0 or length > end - at:
+        return _BROKEN, 0, end
+    return tag, value, at + length
+
+
+@helper
+def _copy(wire: Array, first: int, end: int, mark: int, text: Array, used: int) -> int:
+    """A name or a value behind its mark. Returns how much of ``text`` is used, or a problem; hands one on."""
+    if used < 0:
+        return used
+    if used + end - first >= len(text):
+        return _NO_ROOM
+    text[used] = mark
+    for at in range(first, end):
+        used += 1
+        byte = wire[np.uint64(at)]
+        if byte >= 0xFD:
+            return _NO_TEXT
+        text[np.uint64(used)] = byte
+    return used + 1
+
+
+@helper
+def _label(wire: Array, at: int, end: int, text: Array, used: int) -> int:
+    name = name_end = value = value_end = 0
+    while at < end:
+        tag, first, at = _field(wire, at, end)
+        if tag == _BROKEN:
+            return _BROKEN
+        if tag == 0x0A:
+            name, name_end = first, at
+        elif tag == 0x12:
+            value, value_end = first, at
+    return _copy(wire, value, value_end, 0xFF, text, _copy(wire, name, name_end, 0xFD, text, used))
+
+
+@helper
+def _symbol(wire: Array, symbols: Array, number: int, count: int, text: Array, used: int) -> int:
+    if not 0 <= number < len(symbols) // 2:
+        return _BROKEN
+    return _copy(wire, symbols[2 * number], symbols[2 * number + 1], 0xFF if count % 2 else 0xFD, text, used)
+
+
+@helper
+def _sample(wire: Array, at: int, end: int, place: int, times: Array, values: Array) -> bool:
+    times[place], value = 0, -1
+    while at < end:
+        tag, found, at = _field(wire, at, end)
+        if tag == _BROKEN:
+            return False
+        if tag == 0x09:
+            value = found
+        elif tag == 0x10:
+            times[place] = found
+    for byte in range(8):
+        values[8 * place + byte] = 0 if value < 0 else wire[value + byte]
+    return True
+
+
+@kernel("uint8[]", "int32[]!")
+def _scan_symbols(wire: Array, symbols: Array) -> int:
+    """Start and end of each; a symbol takes two bytes at least."""
+    at = used = 0
+    while at < len(wire):
+        tag, first, at = _field(wire, at, len(wire))
+        if tag == 0x22:
+            symbols[used], symbols[used + 1] = first, at
+            used += 2
+    return used
+
+
+@kernel("uint8[]", "boolean", "int32[]", "uint8[]!", "int32[]!", "int64[]!", "uint8[]!", "int64[]!")
+def _scan(
+    wire: Array, second: bool, symbols: Array, text: Array, ids: Array, times: Array, values: Array, tally: Array
+) -> int:
+    """``text`` gets the labels of each series, and FE. ``tally``: samples and histograms."""
+    end = used = series = samples = 0
+    while end < len(wire) and used >= 0:
+        tag, at, end = _field(wire, end, len(wire))
+        if tag == _BROKEN or tag == (0x0A if second else 0x2A):  # a series of the other version
+            return _BROKEN
+        if tag != (0x2A if second else 0x0A):
+            continue
+        references = 0
+        while at < end:
+            tag, first, at = _field(wire, at, end)
+            if tag == 0x0A and not second:
+                used = _label(wire, first, at, text, used)
+            elif tag == 0x12:
+                if samples == len(ids):
+                    return _NO_ROOM
+                if not _sample(wire, first, at, samples, times, values):
+                    return _BROKEN
+                ids[samples] = series
+                samples += 1
+            elif tag == 0x0A:
+                while first < at:
+                    number, first = _varint(wire, first, at)
+                    used = _symbol(wire, symbols, number if first <= at else -1, references, text, used)
+                    references += 1
+            elif tag == 0x08 and second:
+                used = _symbol(wire, symbols, first, references, text, used)
+                references += 1
+            elif tag == (0x1A if second else 0x22):
+                tally[1] += 1
+            elif tag == _BROKEN:
+                return _BROKEN
+        series += 1
+        used = _BROKEN if references % 2 else _NO_ROOM if series > MOST_SAMPLES else _copy(wire, 0, 0, 0xFE, text, used)
+    tally[0] = samples
+    return used

@@ -1,0 +1,42 @@
+"""Samples as one table, for Parquet and SQL: ``name``, ``labels`` (a JSON object), ``time`` and ``value``."""
+
+from typing import Final
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.labels import NAME, make_key, read_key
+from plasmacloud.flaredb.storage.samples import SampleBatch, SampleRun, SeriesSet, rows_of
+
+_TEXT: Final = pa.dictionary(pa.int32(), pa.string())
+SCHEMA: Final = pa.schema({"name": _TEXT, "labels": _TEXT, "time": pa.timestamp("ms"), "value": pa.float64()})
+
+
+def to_table(found: SeriesSet) -> pa.Table:
+    """Times are in UTC."""
+    labels, rows = [read_key(key) for key in found.keys], rows_of(found.offsets)
+    texts = [each.pop(NAME, "") for each in labels], [msgspec.json.encode(each) for each in labels]
+    columns = [pa.array(each, pa.string()).dictionary_encode().take(rows) for each in texts]
+    return pa.table([*columns, pa.array(found.times, pa.timestamp("ms")), found.values], schema=SCHEMA)
+
+
+def from_table(table: pa.RecordBatch) -> SampleBatch:
+    """Also one that another tool has written."""
+    try:
+        if any(table[name].null_count for name in SCHEMA.names):
+            raise ValueError("a cell is empty")
+        names, labels = (table[name].dictionary_encode() for name in ("name", "labels"))
+        both = names.indices.to_numpy().astype(np.int64) << 32 | labels.indices.to_numpy()
+        pairs, ids = np.unique(both, return_inverse=True)
+        texts = zip(
+            names.dictionary.take(pairs >> 32).to_pylist(),
+            labels.dictionary.take(pairs & 0xFFFFFFFF).to_pylist(),
+            strict=True,
+        )
+        keys = [make_key(msgspec.json.decode(text, type=dict[str, str]) | {NAME: str(name)}) for name, text in texts]
+        times = table["time"].cast(pa.timestamp("ms"), safe=False).cast(pa.int64()).to_numpy()
+        return SampleBatch(keys, SampleRun(ids.astype(np.int32), times, table["value"].cast(pa.float64()).to_numpy()))
+    except (KeyError, ValueError, TypeError, pa.ArrowException, msgspec.MsgspecError) as error:
+        raise BadData(f"a table has the columns name, labels (JSON), time and value: {error}") from None

@@ -1,0 +1,124 @@
+"""Sends a tenant's samples to any endpoint of remote write: another FlareDB, Mimir, Thanos, VictoriaMetrics.
+
+The leader of each region sends what its log has behind a cursor, which is kept in ChainFire. Where the log does not
+reach back so far, it sends everything from the oldest sample that was written since. So an outage of any length costs
+no space.
+"""
+
+import asyncio
+import functools
+import time
+from collections.abc import AsyncIterator
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import Client
+from plasmacloud.control.duties import repeat
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
+from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
+from plasmacloud.flaredb.records import CURSORS, REMOTES, Region, RemoteAccount
+from plasmacloud.flaredb.remote import MetricsRemote, in_requests
+from plasmacloud.flaredb.storage.commands import AppendSamples, Selection, decode_command
+from plasmacloud.flaredb.storage.samples import FOR_EVER, SampleBatch, SeriesSet, union, unpack_run
+from plasmacloud.storage.entry import Entry, EntryKind
+
+_LOG_BYTES: Final = 1 << 20
+_EVERY_S: Final = 0.5
+
+log = get_logger("flaredb")
+
+
+class ForwardCursor(msgspec.Struct, frozen=True):
+    """``target``: the revision of its account. All up to ``index`` has been sent, and all that came before ``at_s``."""
+
+    target: int
+    index: int
+    at_s: float
+
+
+class SampleForwarder:
+    """``refused``: requests of which the other side has said that it will never take all."""
+
+    def __init__(self, client: Client, store: RegionStore, router: RegionRouter) -> None:
+        self.refused = 0
+        self._client = client
+        self._store = store
+        self._router = router
+        self._behind_since: dict[int, float] = {}
+
+    def lag_s(self, member: int) -> float:
+        """Of a region that is led here."""
+        return max(0.0, time.time() - self._behind_since.get(member, float("inf")))
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        tasks: dict[int, asyncio.Task[None]] = {}
+        try:
+            while True:
+                led = {
+                    member: functools.partial(self._step, tenant.name, region, member)
+                    for tenant, region in self._router.links.map.regions()
+                    for member in region.members
+                    if tenant.forward and member in self._store.replicas and self._store.replicas[member].group.leads
+                }
+                for member in tasks.keys() - led.keys():
+                    await cancel_all(tasks.pop(member))
+                    self._behind_since.pop(member, None)
+                for member in led.keys() - tasks.keys():
+                    tasks[member] = asyncio.create_task(repeat("forwarding", led[member], _EVERY_S))
+                await asyncio.sleep(_EVERY_S)
+        finally:
+            await cancel_all(*tasks.values())
+
+    async def _step(self, name: str, region: Region, member: int) -> None:
+        key = f"{CURSORS}{name}/forward/{region.id}"
+        account, stored = [(await self._client.get(each)).first for each in (REMOTES + name, key)]
+        if account is None or (replica := self._store.replicas.get(member)) is None:
+            return
+        cursor = None if stored is None else msgspec.json.decode(stored.value, type=ForwardCursor)
+        if cursor is None or cursor.target != account.mod_revision:
+            cursor = ForwardCursor(account.mod_revision, 0, time.time())
+        applied, began_s = replica.group.raft.applied, time.time()
+        if cursor.index < applied:
+            self._behind_since.setdefault(member, cursor.at_s)
+            async with MetricsRemote(msgspec.json.decode(account.value, type=RemoteAccount)) as other:
+                async for page in self._unsent(name, region, replica, cursor.index, applied):
+                    for request in in_requests(page):
+                        await self._send(other, request)
+            await self._client.put(key, msgspec.json.encode(ForwardCursor(cursor.target, applied, began_s)))
+        self._behind_since[member] = began_s
+
+    async def _send(self, other: MetricsRemote, request: SeriesSet) -> None:
+        try:
+            await other.write(request)
+        except BadData as error:
+            self.refused += 1
+            log.warning("the other side refuses samples for good", problem=str(error))
+
+    async def _unsent(
+        self, name: str, region: Region, replica: HostedReplica, sent: int, applied: int
+    ) -> AsyncIterator[SeriesSet]:
+        while replica.group.log.first_index() <= sent + 1 <= applied:
+            entries = replica.group.log.entries(sent + 1, applied + 1, _LOG_BYTES)
+            yield await asyncio.to_thread(_samples, entries, replica.data.series.keys)
+            sent = entries[-1].index
+        if sent < applied and (start := replica.data.view().oldest_since(sent)) is not None:
+            async for page in self._router.scan(name, Selection([[]], start, FOR_EVER, PAGE_SAMPLES), region):
+                yield page
+
+
+def _samples(entries: list[Entry], keys: list[bytes]) -> SeriesSet:
+    batches = []
+    for entry in entries:
+        if entry.kind is EntryKind.COMMANDS and isinstance(command := decode_command(entry.data), AppendSamples):
+            run = unpack_run(command.run)
+            run = run.take(np.array([bool(keys[each]) for each in run.ids.tolist()]))
+            batches.append(
+                SampleBatch([keys[each] for each in run.ids.tolist()], run._replace(ids=np.arange(len(run.ids))))
+            )
+    return union(batches)

@@ -1,0 +1,28 @@
+"""Empties a region that has lost its slots into the others, and then lets it go."""
+
+import functools
+
+from msgspec.structs import replace
+
+from plasmacloud.client import Client
+from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
+from plasmacloud.flaredb.node.sample_writer import SampleWriter
+from plasmacloud.flaredb.operations import update_tenant
+from plasmacloud.flaredb.records import CURSORS, Tenant
+from plasmacloud.flaredb.storage.commands import FreezeRegion, Selection
+from plasmacloud.flaredb.storage.samples import FOR_EVER
+
+
+async def merge_regions(client: Client, router: RegionRouter, writer: SampleWriter) -> None:
+    """Frozen first: a store that has not heard of the merge cannot add anything behind the copy."""
+    for tenant, region in router.links.map.regions():
+        if region.first == region.end:
+            await router.propose(tenant.name, region, FreezeRegion())
+            async for page in router.scan(tenant.name, Selection([[]], 0, FOR_EVER, PAGE_SAMPLES), region):
+                await writer.write(tenant.name, page.as_batch(), limited=False)
+            await update_tenant(client, tenant.name, functools.partial(_without, region.id))
+            await client.delete(f"{CURSORS}{tenant.name}/forward/{region.id}")
+
+
+def _without(number: int, tenant: Tenant) -> Tenant:
+    return replace(tenant, regions=tuple(each for each in tenant.regions if each.id != number))

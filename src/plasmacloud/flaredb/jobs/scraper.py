@@ -1,0 +1,53 @@
+"""Reads the ``/metrics`` of the platform's own machines into the default tenant."""
+
+import asyncio
+import ssl
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from plasmacloud.api.http_client import fetch, parse_url
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.formats.exposition import read_exposition
+from plasmacloud.flaredb.labels import NAME, make_key
+from plasmacloud.flaredb.node.sample_writer import SampleWriter
+from plasmacloud.flaredb.records import DEFAULT_TENANT
+from plasmacloud.flaredb.storage.samples import STALE, make_batch
+
+_JOB: Final = "plasma"
+
+
+class SeriesFeed:
+    """Writes what a source has now, and ends the series that it no longer has."""
+
+    def __init__(self, writer: SampleWriter) -> None:
+        self._writer = writer
+        self._last: dict[tuple[str, str], list[bytes]] = {}
+
+    async def write(self, tenant: str, source: str, values: dict[bytes, float], at_ms: int) -> None:
+        """Raises `MetricsError`."""
+        both = dict.fromkeys(self._last.get((tenant, source), ()), STALE) | values
+        _, refusal = await self._writer.write(tenant, make_batch((key, at_ms, value) for key, value in both.items()))
+        self._last[tenant, source] = [*values]
+        if refusal:
+            raise BadData(refusal)
+
+
+async def scrape(feed: SeriesFeed, targets: Mapping[str, str], tls: ssl.SSLContext | None) -> None:
+    """Once. ``targets``: the URL of each instance; empty for one that should be there and is not."""
+
+    async def one(instance: str, url: str) -> None:
+        labels, at_ms = {"job": _JOB, "instance": instance}, time.time_ns() // 1_000_000
+        up = make_key(labels | {NAME: "up"})
+        try:
+            answer = await fetch("GET", parse_url(url).below("/metrics"), timeout_s=10, tls=tls)
+            samples = read_exposition(
+                answer.body.decode(errors="replace") if answer.status == 200 else "", at_ms, labels
+            )
+            values = await asyncio.to_thread(lambda: {key: value for key, _, value in samples})
+        except PlasmaError:
+            values = {}
+        await feed.write(DEFAULT_TENANT, instance, values | {up: float(bool(values))}, at_ms)
+
+    await asyncio.gather(*(one(*each) for each in targets.items()))

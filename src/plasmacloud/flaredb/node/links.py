@@ -1,0 +1,86 @@
+"""The other stores, asked alike with this one."""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Callable
+from enum import IntEnum
+from typing import Final
+
+from plasmacloud.base.address import parse_address
+from plasmacloud.base.tls import ClientTls
+from plasmacloud.client import Mirror
+from plasmacloud.flaredb.records import RegionMap
+from plasmacloud.rpc.bulk import BulkChannel, BulkFailed, BulkHandler, Bytes, Message
+
+_PING_S: Final = 1.5
+
+
+class StoreCall(IntEnum):
+    """Heads are arrays in MessagePack; from PROPOSE on they begin with the member that is meant."""
+
+    PING = 1
+    RAFT = 2  # encoded messages; no answer
+    PROPOSE = 3  # the body is a command -> the body is its result
+    SELECT = 4  # a `Selection` -> keys, or nothing if it is too much; the body has offsets, times and values
+    CHECKPOINT = 5  # -> its last one
+    FILE = 6  # name, offset -> the body is the next part
+
+
+class StoreLinks:
+    """An address stays known when its lease is gone: regions need ChainFire to change, not to work."""
+
+    answer: BulkHandler
+    on_lost: Callable[[int], None]
+
+    def __init__(self, own: int, mirror: Mirror, secret: bytes, tls: ClientTls | None) -> None:
+        self.own = own
+        self.mirror = mirror
+        self._secret = secret
+        self._tls = tls
+        self._map = RegionMap(mirror.view)
+        self._channels: dict[int, BulkChannel] = {}
+        self._pings: dict[int, asyncio.Task[None]] = {}
+
+    @property
+    def map(self) -> RegionMap:
+        """As last heard of."""
+        if self._map.view is not self.mirror.view:
+            self._map = RegionMap(self.mirror.view)
+        return self._map
+
+    async def call(self, store: int, method: StoreCall, head: Bytes, body: Bytes = b"", *, timeout_s: float) -> Message:
+        """Raises `PlasmaError`."""
+        if store == self.own:
+            return await self.answer(method, head, body)
+        if store not in self._channels:
+            raise BulkFailed("a store is away")
+        return await self._channels[store].call(method, head, body, timeout_s=timeout_s)
+
+    def post(self, store: int, head: bytes) -> None:
+        """Messages of Raft, which may be lost."""
+        if store in self._channels:
+            self._channels[store].post(StoreCall.RAFT, head)
+
+    async def keep_connected(self) -> None:
+        """One heartbeat to each store, however many groups there are."""
+        for store in self.map.stores.values():
+            known, address = self._channels.get(store.id), parse_address(store.peer)
+            if store.id != self.own and (known is None or known.address != address):
+                if known is not None:
+                    known.close()
+                self._channels[store.id] = BulkChannel(address, self._secret, self._tls)
+                self._channels[store.id].on_lost = functools.partial(self.on_lost, store.id)
+        for number, channel in self._channels.items():
+            if number not in self._pings or self._pings[number].done():
+                self._pings[number] = asyncio.create_task(_ping(channel))
+
+    def close(self) -> None:
+        """All connections."""
+        for channel in self._channels.values():
+            channel.close()
+
+
+async def _ping(channel: BulkChannel) -> None:
+    with contextlib.suppress(BulkFailed):
+        await channel.call(StoreCall.PING, b"", timeout_s=_PING_S)

@@ -1,0 +1,165 @@
+"""From a tenant to its regions, wherever their replicas are."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Final, TypeVar
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client import Client, ClientError
+from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable, TooMuch
+from plasmacloud.flaredb.labels import LabelMatcher
+from plasmacloud.flaredb.node.links import StoreCall
+from plasmacloud.flaredb.node.region_store import COMMIT_S, RegionStore
+from plasmacloud.flaredb.records import TENANTS, Region, Tenant, store_of
+from plasmacloud.flaredb.storage.commands import OUTDATED, DeleteSamples, RegionCommand, Selection, encode
+from plasmacloud.flaredb.storage.samples import FOR_EVER, SeriesSet, union
+
+T = TypeVar("T")
+PAGE_SAMPLES: Final = 1_000_000
+KEYS_A_COMMAND: Final = 2000
+DEADLINE_S: Final = 8.0
+_SELECT_S: Final = 60.0
+_HOUR_MS: Final = 3_600_000
+
+
+class RegionMerged(RegionUnavailable):
+    """Its samples are in the others by now: look at the tenant again."""
+
+
+class RegionRouter:
+    """Everything raises `MetricsError`. There are no partial answers."""
+
+    def __init__(self, client: Client, store: RegionStore) -> None:
+        self.links = store.links
+        self._client = client
+        self._store = store
+        self._leaders: dict[int, int] = {}
+
+    def tenant(self, name: str) -> Tenant:
+        """As last heard of, which is enough for writing."""
+        tenant = self.links.map.tenants.get(name)
+        if tenant is None:
+            raise NoSuchTenant(name)
+        if not tenant.regions:
+            raise RegionUnavailable(f"{name} waits for {tenant.copies} stores")
+        return tenant
+
+    async def refresh(self, name: str) -> bool:
+        """Before reading. False: ChainFire does not answer, and a region may have come that is not known here."""
+        try:
+            found = (await self._client.get(TENANTS + name, keys_only=True, timeout=1.0)).first
+        except ClientError:
+            return False
+        return found is None or await self.links.mirror.reached(found.mod_revision, 1.0)
+
+    async def propose(self, name: str, region: Region, command: RegionCommand) -> bytes:
+        """Through any failover."""
+        data = encode(command)
+
+        async def ask(member: int) -> bytes:
+            _, result = await self.links.call(
+                store_of(member), StoreCall.PROPOSE, encode([member]), data, timeout_s=COMMIT_S
+            )
+            self._leaders[region.id] = member
+            return bytes(result)
+
+        try:
+            return await self._persist(name, region.id, ask, lambda member: member == self._leaders.get(region.id))
+        except RegionMerged:
+            return OUTDATED
+
+    async def select(self, name: str, selection: Selection, only: Region | None = None) -> SeriesSet:
+        """Of all its regions, one after the other: the limit is for all together."""
+        found, left = [], selection.most
+        try:
+            for region in self.tenant(name).regions if only is None else [only]:
+                found.append(await self._select(name, region, replace(selection, most=left)))
+                left -= len(found[-1].times)
+        except TooMuch:
+            raise TooMuch(selection.most) from None
+        except RegionMerged:
+            if only is not None:
+                raise
+            return await self.select(name, selection)
+        return (
+            found[0] if len(found) == 1 else await asyncio.to_thread(lambda: union([each.as_batch() for each in found]))
+        )
+
+    async def scan(
+        self, name: str, selection: Selection, only: Region | None = None, *, unit_ms: int = _HOUR_MS
+    ) -> AsyncIterator[SeriesSet]:
+        """Any amount, in pages of ``selection.most`` samples; each series in rising time. What is too much is halved:
+        by time down to ``unit_ms``, then by slots."""
+        pending = [selection]
+        while pending:
+            part = pending.pop()
+            try:
+                page = await self.select(name, part, only)
+            except TooMuch:
+                pending += reversed(_halves(part, unit_ms))
+            else:
+                if page.keys:
+                    yield page
+
+    async def delete(self, name: str, selectors: list[list[LabelMatcher]], start: int, end: int) -> None:
+        """Not while a merge copies samples: they would come back."""
+        regions = await self._steady_regions(name)
+        for region in regions:
+            keys = (await self._select(name, region, Selection(selectors, start, end, FOR_EVER, keys_only=True))).keys
+            for at in range(0, len(keys), KEYS_A_COMMAND):
+                await self.propose(name, region, DeleteSamples(keys[at : at + KEYS_A_COMMAND], start, end))
+        if [each.id for each in await self._steady_regions(name)] != [each.id for each in regions]:
+            raise RegionUnavailable("the regions have changed meanwhile: ask again")
+
+    async def _steady_regions(self, name: str) -> Sequence[Region]:
+        if not await self.refresh(name) or any(each.first == each.end for each in self.tenant(name).regions):
+            raise RegionUnavailable("regions are being merged, or ChainFire does not answer: ask again later")
+        return self.tenant(name).regions
+
+    async def _select(self, name: str, region: Region, selection: Selection) -> SeriesSet:
+        async def ask(member: int) -> SeriesSet:
+            if store_of(member) == self.links.own:
+                return await self._store.select(member, selection)
+            head, body = await self.links.call(
+                store_of(member), StoreCall.SELECT, encode([member, selection]), timeout_s=_SELECT_S
+            )
+            if not head:
+                raise TooMuch(selection.most)
+            keys, numbers = msgspec.msgpack.decode(head), np.frombuffer(body, np.int64).copy()
+            times, values = np.split(numbers[len(keys) + 1 :], 2)
+            return SeriesSet(keys, numbers[: len(keys) + 1], times, values.view(np.float64))
+
+        return await self._persist(name, region.id, ask, lambda member: store_of(member) == self.links.own)
+
+    async def _persist(
+        self, name: str, number: int, ask: Callable[[int], Awaitable[T]], first: Callable[[int], bool]
+    ) -> T:
+        deadline_s, problem = time.monotonic() + DEADLINE_S, ""
+        while time.monotonic() < deadline_s:
+            region = next((each for each in self.tenant(name).regions if each.id == number), None)
+            if region is None:
+                raise RegionMerged(f"region {number} is gone")
+            for member in sorted((*region.members, *region.leaving), key=first, reverse=True):
+                try:
+                    return await ask(member)
+                except TooMuch:
+                    raise
+                except PlasmaError as error:
+                    problem = str(error)
+            await asyncio.sleep(0.025)
+        raise RegionUnavailable(f"region {number} of {name} does not answer: {problem}")
+
+
+def _halves(part: Selection, unit_ms: int) -> list[Selection]:
+    first, end = part.slots
+    if part.start // unit_ms < part.end // unit_ms:
+        middle = (part.start // unit_ms + part.end // unit_ms + 1) // 2 * unit_ms
+        return [replace(part, end=middle - 1), replace(part, start=middle)]
+    if end - first > 1:
+        return [replace(part, slots=(first, (first + end) // 2)), replace(part, slots=((first + end) // 2, end))]
+    return [replace(part, most=2 * part.most)]

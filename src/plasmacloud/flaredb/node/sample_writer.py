@@ -1,0 +1,146 @@
+"""Writes samples. Labels are checked and sent once, when a series is first seen here; after that it is a number."""
+
+import asyncio
+import bisect
+import time
+from collections import Counter, defaultdict
+from itertools import repeat
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from plasmacloud.flaredb.errors import BadData, RegionUnavailable
+from plasmacloud.flaredb.labels import NAME, SLOTS, checked_key, label_value, slot_of
+from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_A_COMMAND, RegionRouter
+from plasmacloud.flaredb.records import Tenant
+from plasmacloud.flaredb.storage.commands import OUTDATED, AppendSamples, RegisterSeries
+from plasmacloud.flaredb.storage.kernels import Array
+from plasmacloud.flaredb.storage.samples import FOR_EVER, SampleBatch, SampleRun, pack_run
+
+AHEAD_MS: Final = 86_400_000
+_SAMPLES_A_COMMAND: Final = 100_000
+
+
+class WriteOutcome(NamedTuple):
+    """``refusal``: why some samples are not among those ``written``."""
+
+    written: int
+    refusal: str
+
+
+class _Outdated(Exception):
+    pass
+
+
+class _Routes:
+    """``known``: by labels as they are sent, the place of the region in the upper half and the ID in the lower."""
+
+    def __init__(self, tenant: Tenant) -> None:
+        self.regions = [region for region in tenant.regions if region.first < region.end]
+        self.shape = [(region.id, region.first) for region in self.regions]
+        self.known: dict[bytes, int] = {}
+
+
+class SampleWriter:
+    """``written``, ``refused``: samples so far."""
+
+    def __init__(self, router: RegionRouter) -> None:
+        self.written = self.refused = 0
+        self._router = router
+        self._routes: dict[str, _Routes] = {}
+
+    async def write(self, name: str, batch: SampleBatch, *, limited: bool = True) -> WriteOutcome:
+        """All that is right in it, on a majority of disks. Without ``limited``: also what limits would refuse by now.
+
+        Raises `MetricsError`; some of it may be written then.
+        """
+        deadline_s = time.monotonic() + DEADLINE_S
+        while True:
+            tenant = self._router.tenant(name)
+            routes, fresh = self._routes.get(name), _Routes(tenant)
+            if routes is None or routes.shape != fresh.shape or len(routes.known) > 2 * tenant.max_series:
+                routes = self._routes[name] = fresh
+            try:
+                outcome = await self._write(tenant, routes, batch, limited)
+            except _Outdated:
+                if self._routes.get(name) is routes:
+                    del self._routes[name]
+                if time.monotonic() > deadline_s:
+                    raise RegionUnavailable(f"the regions of {name} are changing") from None
+                await asyncio.sleep(0.02)
+            else:
+                self.written += outcome.written
+                self.refused += len(batch.run.ids) - outcome.written
+                return outcome
+
+    async def _write(self, tenant: Tenant, routes: _Routes, batch: SampleBatch, limited: bool) -> WriteOutcome:
+        (keys, run), refusals, now_ms = batch, list[str](), time.time_ns() // 1_000_000
+        oldest = max(0, now_ms - tenant.retention_ms) if tenant.retention_ms else 0
+        if limited and not (timely := (run.times >= oldest) & (run.times <= now_ms + AHEAD_MS)).all():
+            at = int(timely.argmin())
+            why = "is older than what is kept" if run.times[at] < oldest else "is more than a day ahead of this clock"
+            refusals.append(f"a sample of {_metric(keys[run.ids[at]])} at {run.times[at]} ms {why}")
+            run = run.take(timely)
+        found = _look_up(routes, batch.keys)[run.ids]
+        if len(found) and found.min() < 0:
+            new = list(dict.fromkeys(keys[each] for each in np.unique(run.ids[found < 0]).tolist()))
+            most, at_ms = tenant.max_series if limited else FOR_EVER // SLOTS, int(run.times.max())
+            for at in range(0, len(new), KEYS_A_COMMAND):
+                refusals += await self._register(tenant, routes, new[at : at + KEYS_A_COMMAND], most, at_ms)
+            found = _look_up(routes, keys)[run.ids]
+            run, found = run.take(found >= 0), found[found >= 0]
+        run = run._replace(ids=found.astype(np.int32))
+        if len(routes.regions) == 1:
+            written = await self._append(tenant, routes, 0, run)
+        else:
+            places = range(len(routes.regions))
+            written = sum(
+                await asyncio.gather(*(self._append(tenant, routes, at, run.take(found >> 32 == at)) for at in places))
+            )
+        if written < len(found):
+            refusals.append("samples are older than what has expired already")
+        return WriteOutcome(written, refusals[0] if refusals else "")
+
+    async def _append(self, tenant: Tenant, routes: _Routes, place: int, run: SampleRun) -> int:
+        """Returns how many of them are kept."""
+        floor_ms = 0
+        for at in range(0, len(run.ids), _SAMPLES_A_COMMAND):
+            command = AppendSamples(pack_run(run.take(slice(at, at + _SAMPLES_A_COMMAND))))
+            if (result := await self._router.propose(tenant.name, routes.regions[place], command)) == OUTDATED:
+                raise _Outdated
+            floor_ms = int.from_bytes(result)
+        return int(np.count_nonzero(run.times >= floor_ms))
+
+    async def _register(self, tenant: Tenant, routes: _Routes, sent: list[bytes], most: int, at_ms: int) -> list[str]:
+        """Returns why some were refused."""
+        refusals, beyond, firsts = [], Counter[str](), [region.first for region in routes.regions]
+        by_place: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
+        for each in sent:
+            try:
+                key = checked_key(each)
+                by_place[bisect.bisect(firsts, slot_of(key)) - 1][each] = key
+            except BadData as error:
+                refusals.append(str(error))
+        for place, keys in by_place.items():
+            region = routes.regions[place]
+            share = -(-most * (region.end - region.first) // SLOTS)
+            command = RegisterSeries([*keys.values()], at_ms, (region.first, region.end), share)
+            if (result := await self._router.propose(tenant.name, region, command)) == OUTDATED:
+                raise _Outdated
+            for each, number in zip(keys, np.frombuffer(result, np.int32).tolist(), strict=True):
+                if number < 0:
+                    beyond[_metric(each)] += 1
+                else:
+                    routes.known[each] = place << 32 | number
+        for metric, count in beyond.most_common(1):
+            refusals.append(f"{tenant.name} may have {most} series: {count} new ones of {metric} are refused")
+        await asyncio.sleep(0)
+        return refusals[-1:]
+
+
+def _look_up(routes: _Routes, keys: list[bytes]) -> Array:
+    return np.fromiter(map(routes.known.get, keys, repeat(-1)), np.int64, len(keys))
+
+
+def _metric(key: bytes) -> str:
+    return label_value(key, NAME)[:200].decode(errors="replace")

@@ -1,0 +1,58 @@
+"""What an operator asks of tenants. Whoever may write to ChainFire may do it."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
+from plasmacloud.flaredb import records
+from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable
+from plasmacloud.flaredb.placement import write_tenant
+from plasmacloud.flaredb.records import TENANTS, RegionMap, Tenant
+from plasmacloud.identity.records import check_name
+
+
+async def read_map(client: Client) -> RegionMap:
+    """As it is now."""
+    return RegionMap({kv.key.decode(): kv for kv in await client.get(records.PREFIX, prefix=True)})
+
+
+async def create_tenant(client: Client, tenant: Tenant) -> bool:
+    """False: there is one of this name."""
+    key = TENANTS + check_name(tenant.name, "tenant")
+    return (await client.txn(Txn().when(missing(key)).then(put(key, msgspec.json.encode(tenant))))).succeeded
+
+
+async def update_tenant(client: Client, name: str, update: Callable[[Tenant], Tenant]) -> None:
+    """``update`` may be called more than once. Raises `PlasmaError`."""
+    for _ in range(20):
+        now = await read_map(client)
+        if name not in now.tenants:
+            raise NoSuchTenant(name)
+        after = update(now.tenants[name])
+        _check_rollups(now.tenants | {name: after})
+        if (await client.txn(write_tenant(now, now.tenants[name], after))).succeeded:
+            return
+    raise RegionUnavailable(f"too many change {name} at once")
+
+
+async def delete_tenant(client: Client, name: str) -> None:
+    """With all its samples. Raises `PlasmaError`."""
+    now, key = await read_map(client), TENANTS + name
+    if name not in now.tenants:
+        raise NoSuchTenant(name)
+    regions = now.tenants.pop(name).regions
+    _check_rollups(now.tenants)
+    retired = [put(f"{records.RETIRED}{member}") for each in regions for member in (*each.members, *each.leaving)]
+    gone = [delete(prefix + name) for prefix in (TENANTS, records.REMOTES, records.RULES, records.RULE_STATES)]
+    txn = Txn().when(mod_revision(key) == now.view[key].mod_revision)
+    if not (await client.txn(txn.then(*gone, *retired, delete(f"{records.CURSORS}{name}/", prefix=True)))).succeeded:
+        raise RegionUnavailable(f"{name} has changed at this moment: ask again")
+
+
+def _check_rollups(tenants: dict[str, Tenant]) -> None:
+    targets = [rollup.into for tenant in tenants.values() for rollup in tenant.rollups]
+    for name in targets:
+        if name not in tenants or tenants[name].rollups or targets.count(name) > 1:
+            raise ConfigError(f"a rollup goes into {name}: that must be a tenant for it alone, without rollups")

@@ -1,0 +1,130 @@
+"""The placement driver: which stores have which region, and which region takes which slots. Pure.
+
+It only writes down what should be. Each group changes itself through its own log, and says when it has.
+"""
+
+import random
+from collections import Counter
+from itertools import pairwise
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.control.reconciler import Decision, View, Write
+from plasmacloud.flaredb.labels import SLOTS
+from plasmacloud.flaredb.records import RETIRED, STORE_BITS, TENANTS, Region, RegionMap, Tenant, store_of
+
+SPLIT_SERIES: Final = 500_000
+MOST_REGIONS: Final = 32
+Proposal = tuple[Tenant, str]
+
+
+def write_tenant(now: RegionMap, before: Tenant, after: Tenant) -> Txn:
+    """If nobody has changed it. Members that it no longer names are retired."""
+    key = TENANTS + before.name
+    old, new = ({m for region in each.regions for m in (*region.members, *region.leaving)} for each in (before, after))
+    retired = [put(f"{RETIRED}{member}") for member in sorted(old - new)]
+    return (
+        Txn().when(mod_revision(key) == now.view[key].mod_revision).then(put(key, msgspec.json.encode(after)), *retired)
+    )
+
+
+class RegionPlacement:
+    """A `Reconciler`. ``grace_s``: how long a store may be away before others get its regions."""
+
+    def __init__(self, grace_s: float, rng: random.Random) -> None:
+        self._grace_s = grace_s
+        self._rng = rng
+        self._away_since: dict[int, float] = {}
+        self._asked_s = 0.0
+
+    def decide(self, view: View, now_s: float) -> Decision:
+        """One change at a time."""
+        now = RegionMap(view)
+        load = Counter(store_of(member) for _, region in now.regions() for member in region.members)
+        known = self._away_since if now_s - self._asked_s < 10 else {}  # else of an earlier leadership
+        self._away_since = {store: known.get(store, now_s) for store in load if store not in now.stores}
+        self._asked_s = now_s
+        usable = {
+            store.name: store.id for store in now.stores.values() if not store.full and store.name not in now.drained
+        }
+        free = {store: load[store] for store in sorted(usable.values(), key=lambda store: (load[store], store))}
+        for step in (self._repair, self._resize, self._balance):
+            for tenant in now.tenants.values():
+                if (proposal := step(now, tenant, free)) is not None:
+                    return Decision((Write(write_tenant(now, tenant, proposal[0]), f"{tenant.name}: {proposal[1]}"),))
+        return Decision(again_in_s=0.5)
+
+    def _repair(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
+        for region in tenant.regions:
+            if region.leaving and now.is_settled(region):
+                return _with(tenant, replace(region, leaving=())), f"region {region.id} has moved"
+            if now.leader(region) is None:
+                continue  # nothing can change until a majority of those is back who have it
+            for member in region.members:
+                others = {store_of(other) for other in region.members if other != member}
+                target = next((store for store in free if store not in others), None)
+                if target is not None and (why := self._unfit(now, member)):
+                    return self._moved(now, tenant, region, member, target, why)
+        return None
+
+    def _unfit(self, now: RegionMap, member: int) -> str:
+        store = now.stores.get(store_of(member))
+        if store is None:
+            return "a store is lost" if self._asked_s - self._away_since[store_of(member)] >= self._grace_s else ""
+        if member in store.replicas and store.replicas[member].damaged:
+            return f"it is damaged on {store.name}"
+        return (
+            f"{store.name} is drained" if store.name in now.drained else f"{store.name} is full" if store.full else ""
+        )
+
+    def _resize(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
+        if len(free) < tenant.copies or not all(
+            now.is_settled(each) and each.first < each.end for each in tenant.regions
+        ):
+            return None
+        if not tenant.regions:
+            return _with(tenant, self._founded(tenant, free, 0, SLOTS)), "its first region"
+        series = sum(leader.series for leader in map(now.leader, tenant.regions) if leader is not None)
+        needed = min(MOST_REGIONS, -(-series // SPLIT_SERIES))
+        if needed > tenant.region_count:
+            return replace(tenant, region_count=needed), f"{series} series need {needed} regions"
+        if len(tenant.regions) < tenant.region_count:
+            widest = max(tenant.regions, key=lambda each: each.end - each.first)
+            middle = (widest.first + widest.end) // 2
+            halves = replace(widest, end=middle), self._founded(tenant, free, middle, widest.end)
+            return _with(tenant, *halves), f"region {widest.id} is split"
+        if len(tenant.regions) > tenant.region_count:
+            left, right = min(pairwise(tenant.regions), key=lambda pair: pair[1].end - pair[0].first)
+            merged = replace(left, end=right.end), replace(right, first=right.end)
+            return _with(tenant, *merged), f"region {right.id} is merged into {left.id}"
+        return None
+
+    def _balance(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
+        if not free or self._away_since or not all(now.is_settled(region) for _, region in now.regions()):
+            return None
+        emptiest = next(iter(free))
+        for region in tenant.regions:
+            member = max(region.members, key=lambda each: free.get(store_of(each), 0))
+            if emptiest not in map(store_of, region.members) and free.get(store_of(member), 0) > free[emptiest] + 1:
+                return self._moved(now, tenant, region, member, emptiest, "that has the fewest")
+        return None
+
+    def _moved(self, now: RegionMap, tenant: Tenant, region: Region, member: int, target: int, why: str) -> Proposal:
+        members = tuple(self._member(target) if each == member else each for each in region.members)
+        moved = replace(region, members=members, leaving=(*region.leaving, member), version=region.version + 1)
+        return _with(tenant, moved), f"region {region.id} goes to {now.stores[target].name}: {why}"
+
+    def _founded(self, tenant: Tenant, free: dict[int, int], first: int, end: int) -> Region:
+        members = tuple(map(self._member, list(free)[: tenant.copies]))
+        return Region(id=self._rng.randrange(10**8, 10**9), first=first, end=end, founders=members, members=members)
+
+    def _member(self, store: int) -> int:
+        return self._rng.getrandbits(STORE_BITS) << STORE_BITS | store
+
+
+def _with(tenant: Tenant, *changed: Region) -> Tenant:
+    regions = {region.id: region for region in (*tenant.regions, *changed)}
+    return replace(tenant, regions=tuple(sorted(regions.values(), key=lambda region: (region.first, region.end))))

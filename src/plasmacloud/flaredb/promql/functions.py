@@ -1,0 +1,105 @@
+"""Functions of instant vectors, which need nothing but their arguments."""
+
+import re
+from collections.abc import Callable
+from typing import Any, Final
+
+import numpy as np
+import re2
+
+from plasmacloud.flaredb.errors import MetricsError
+from plasmacloud.flaredb.labels import MOST_KEY_BYTES, NAME, make_key, read_key
+from plasmacloud.flaredb.promql.histograms import histogram_fraction, histogram_quantile
+from plasmacloud.flaredb.promql.vectors import Vector, single
+from plasmacloud.flaredb.storage.kernels import Array
+
+_REFERENCE: Final = re.compile(r"\$(?:\$|\{(\w+)\}|(\w+))")
+
+
+def _in(unit: str, seconds: Array) -> Array:
+    return seconds.astype(np.int64).astype("M8[s]").astype(f"M8[{unit}]")
+
+
+def _since(unit: str, larger: str, first: int) -> Callable[[Array], Array]:
+    return lambda seconds: (_in(unit, seconds) - _in(larger, seconds)).astype(float) + first
+
+
+DATES: Final[dict[str, Callable[[Array], Array]]] = {
+    "minute": _since("m", "h", 0),
+    "hour": _since("h", "D", 0),
+    "day_of_month": _since("D", "M", 1),
+    "day_of_year": _since("D", "Y", 1),
+    "month": _since("M", "Y", 1),
+    "year": lambda seconds: _in("Y", seconds).astype(float) + 1970,
+    "day_of_week": lambda seconds: (_in("D", seconds).astype(float) + 4) % 7,
+    "days_in_month": lambda at: ((_in("M", at) + np.timedelta64(1, "M")).astype("M8[D]") - _in("M", at)).astype(float),
+}
+_SAME: Final = "abs ceil floor exp sqrt log2 log10 sin cos tan sinh cosh tanh asin acos atan asinh acosh atanh"
+OF_VALUES: Final[dict[str, Callable[..., Array]]] = {
+    **DATES,
+    **{name: getattr(np, name) for name in _SAME.split()},
+    "ln": np.log,
+    "sgn": np.sign,
+    "deg": np.degrees,
+    "rad": np.radians,
+    "clamp_min": np.maximum,
+    "clamp_max": np.minimum,
+    "round": lambda values, nearest=1.0: np.floor(values * (1 / nearest) + 0.5) / (1 / nearest),
+}
+
+
+def _label_replace(vector: Vector, target: str, template: str, source: str, pattern: str) -> Vector:
+    options = re2.Options()
+    options.log_errors, options.dot_nl = False, True
+    try:
+        compiled = re2.compile(pattern, options)
+    except re2.error:
+        raise MetricsError(f"invalid regular expression in label_replace(): {pattern}") from None
+
+    def replaced(labels: dict[str, str]) -> str:
+        if (found := compiled.fullmatch(labels.get(source, ""))) is None:
+            return labels.get(target, "")
+        groups = {
+            None: "$",
+            **{str(at): text for at, text in enumerate((found[0], *found.groups()))},
+            **found.groupdict(),
+        }
+        return _REFERENCE.sub(lambda reference: groups.get(reference[1] or reference[2]) or "", template)
+
+    return _with_label(vector, target, replaced)
+
+
+def _label_join(vector: Vector, target: str, between: str, *sources: str) -> Vector:
+    return _with_label(vector, target, lambda labels: between.join(labels.get(each, "") for each in sources))
+
+
+def _with_label(vector: Vector, name: str, value: Callable[[dict[str, str]], str]) -> Vector:
+    if not name:
+        raise MetricsError("a label needs a name")
+    keys = []
+    for labels in map(read_key, vector.keys):
+        keys.append(make_key(labels | {name: value(labels)}))
+        if len(keys[-1]) > 2 * MOST_KEY_BYTES:
+            raise MetricsError(f"the label {name} becomes too long")
+    return vector._replace(nameless=vector.nameless & (name != NAME)).relabelled(keys)
+
+
+def _sorted(vector: Vector, sign: int) -> Vector:
+    return vector.take((sign * vector.values[:, 0]).argsort(kind="stable")) if vector.values.shape[1] == 1 else vector
+
+
+def _scalar(vector: Vector) -> Array:
+    return np.where(vector.present.sum(axis=0) == 1, vector.values.sum(axis=0, where=vector.present), np.nan)
+
+
+OF_VECTORS: Final[dict[str, Callable[..., Any]]] = {
+    "clamp": lambda vector, least, most: vector.computed(vector.values.clip(least, most)).only(~(most < least)),
+    "histogram_fraction": histogram_fraction,
+    "histogram_quantile": histogram_quantile,
+    "label_join": _label_join,
+    "label_replace": _label_replace,
+    "scalar": _scalar,
+    "sort": lambda vector: _sorted(vector, 1),
+    "sort_desc": lambda vector: _sorted(vector, -1),
+    "vector": single,
+}

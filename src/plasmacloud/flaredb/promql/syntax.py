@@ -1,0 +1,70 @@
+"""From text to the parser's tree, and from its selectors to matchers."""
+
+import contextlib
+import re
+from typing import Any, Final
+
+import promql_parser
+
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.labels import NAME, LabelMatcher
+from plasmacloud.flaredb.storage.series_table import matching
+
+_MOST_CHARS: Final = 64 << 10
+_MOST_NODES: Final = 200
+"""The parser recurses, and a stack that overflows there ends the process."""
+_NODE: Final = re.compile(
+    r""""(?:[^"\\]++|\\.)*+"?|'(?:[^'\\]++|\\.)*+'?|`[^`]*+`?|#[^\r\n]*+|!=(?=\s*+["'`])"""
+    r"|([-+*/%^<>(\[]|[=!]=|(?<![a-z_])(?:or|and|unless|atan2)\b)",
+    re.IGNORECASE | re.DOTALL,
+)
+_DURATION: Final = re.compile("([0-9]{1,15})(ms|[smhdwy])")
+_UNITS_MS: Final = {
+    "ms": 1,
+    "s": 1000,
+    "m": 60_000,
+    "h": 3_600_000,
+    "d": 86_400_000,
+    "w": 604_800_000,
+    "y": 31_536_000_000,
+}
+_OPS: Final = {"MatchOp.Equal": "=", "MatchOp.NotEqual": "!=", "MatchOp.Re": "=~", "MatchOp.NotRe": "!~"}
+
+
+def parse(text: str) -> Any:
+    """Raises `BadData`."""
+    if len(text) > _MOST_CHARS or sum(map(bool, _NODE.findall(text))) > _MOST_NODES:
+        raise BadData(f"a query may have {_MOST_CHARS} characters, and {_MOST_NODES} operators and brackets")
+    try:
+        return promql_parser.parse(text)
+    except (KeyboardInterrupt, SystemExit):
+        raise
+    except BaseException as error:  # noqa: BLE001 - a panic in Rust is no Exception
+        raise BadData(f"parse error: {error}") from None
+
+
+def matchers_of(selector: Any) -> list[LabelMatcher]:
+    """With that of its name."""
+    if not isinstance(selector, promql_parser.VectorSelector) or selector.matchers.or_matchers:
+        raise BadData('a selector is NAME{LABEL="TEXT", ...}')
+    found = [LabelMatcher(each.name, _OPS[str(each.op)], each.value) for each in selector.matchers.matchers]
+    return checked([LabelMatcher(NAME, "=", selector.name), *found] if selector.name else found)
+
+
+def checked(matchers: list[LabelMatcher]) -> list[LabelMatcher]:
+    """Before any region is asked."""
+    for each in matchers:
+        if "~" in each.op:
+            matching(each.value, [b""])
+    return matchers
+
+
+def read_duration(text: str, what: str) -> int:
+    """Milliseconds, from seconds or from words such as ``1h30m``."""
+    with contextlib.suppress(ValueError, OverflowError):
+        words = _DURATION.findall(text)
+        whole = words and "".join(map("".join, words)) == text
+        found = sum(int(number) * _UNITS_MS[unit] for number, unit in words) if whole else round(float(text) * 1000)
+        if 0 <= found < 2**48:
+            return found
+    raise BadData(f"{what}: {text[:50]!r} is no duration")

@@ -1,0 +1,175 @@
+"""Functions over a range of samples, compiled. A window has its end and not its start."""
+
+import math
+from typing import Final
+
+import numpy as np
+
+from plasmacloud.flaredb.storage.kernels import Array, helper, kernel
+
+LAST, FIRST, TIME, COUNT, PRESENT, SUM, AVG, MIN, MAX, STDVAR, STDDEV, CHANGES, RESETS = range(13)
+RATE, INCREASE, DELTA, IRATE, IDELTA, DERIV, PREDICT = range(13, 20)  # these need two samples
+OVER_TIME: Final = {
+    "last": LAST,
+    "first": FIRST,
+    "count": COUNT,
+    "present": PRESENT,
+    "sum": SUM,
+    "avg": AVG,
+    "min": MIN,
+    "max": MAX,
+    "stdvar": STDVAR,
+    "stddev": STDDEV,
+}
+FUNCTIONS: Final = {
+    **{f"{name}_over_time": code for name, code in OVER_TIME.items()},
+    "changes": CHANGES,
+    "resets": RESETS,
+    "rate": RATE,
+    "increase": INCREASE,
+    "delta": DELTA,
+    "irate": IRATE,
+    "idelta": IDELTA,
+    "deriv": DERIV,
+    "predict_linear": PREDICT,
+}
+
+
+@helper
+def _total(values: Array, lo: int, hi: int, scale: float) -> float:
+    """Neumaier's compensated sum."""
+    total = lost = 0.0
+    for at in range(lo, hi):
+        value = values[at] * scale
+        after = total + value
+        lost += (total - after) + value if abs(total) >= abs(value) else (value - after) + total
+        total = after
+    return total + lost if math.isfinite(total) else total
+
+
+@helper
+def _statistic(code: int, values: Array, lo: int, hi: int) -> float:
+    result: float = values[lo]
+    if MIN <= code <= MAX:
+        for at in range(lo, hi):
+            if math.isnan(result) or (values[at] < result if code == MIN else values[at] > result):
+                result = values[at]
+    elif code == SUM:
+        result = _total(values, lo, hi, 1.0)
+    elif code == AVG:
+        result = _total(values, lo, hi, 1.0) / (hi - lo)
+        if not math.isfinite(result):  # the sum may overflow where the mean does not
+            result = _total(values, lo, hi, 1.0 / (hi - lo))
+    elif code >= CHANGES:
+        result = 0.0
+        for at in range(lo + 1, hi):
+            old, new = values[at - 1], values[at]
+            result += new < old if code == RESETS else new != old and not (math.isnan(old) and math.isnan(new))
+    else:
+        mean = squares = 0.0
+        for at in range(lo, hi):
+            off = values[at] - mean
+            mean += off / (at - lo + 1)
+            squares += off * (values[at] - mean)
+        result = squares / (hi - lo) if code == STDVAR else math.sqrt(squares / (hi - lo))
+    return result
+
+
+@helper
+def _extrapolated(code: int, times: Array, values: Array, lo: int, hi: int, end: int, width: int) -> float:
+    """The rise, stretched to the edges of the window; by half an interval only where the series begins or ends in it,
+    and never to where a counter would have been negative."""
+    rise: float = values[hi - 1] - values[lo]
+    if code != DELTA:
+        before = values[lo]
+        for at in range(np.uint64(lo + 1), np.uint64(hi)):
+            rise += before if values[at] < before else 0.0
+            before = values[at]
+    covered = float(times[hi - 1] - times[lo])
+    interval = covered / (hi - lo - 1)
+    left, right = float(times[lo] - end + width), float(end - times[hi - 1])
+    left = left if left < 1.1 * interval else interval / 2
+    right = right if right < 1.1 * interval else interval / 2
+    if code != DELTA and rise > 0 and values[lo] >= 0:
+        left = min(left, covered * (values[lo] / rise))
+    stretch = (covered + left + right) / covered
+    return rise * (stretch / (width / 1000) if code == RATE else stretch)
+
+
+@helper
+def _line(code: int, times: Array, values: Array, lo: int, hi: int, at_ms: float) -> float:
+    """Least squares: the slope in a second, or the value at a time."""
+    mean_x = mean_y = xx = xy = 0.0
+    for at in range(lo, hi):
+        mean_x += (times[at] - times[lo]) / 1000
+        mean_y += values[at] - values[lo]
+    mean_x, mean_y = mean_x / (hi - lo), mean_y / (hi - lo)
+    for at in range(lo, hi):
+        x = (times[at] - times[lo]) / 1000 - mean_x
+        xx += x * x
+        xy += x * (values[at] - values[lo] - mean_y)
+    return xy / xx if code == DERIV else float(values[lo] + mean_y + xy / xx * ((at_ms - times[lo]) / 1000 - mean_x))
+
+
+@kernel("int64", "int64[]", "int64[]", "float64[]", "int64[]", "int64", "float64[]", "float64[]!", "boolean[]!")
+def slide(
+    code: int,
+    offsets: Array,
+    times: Array,
+    values: Array,
+    ends: Array,
+    width: int,
+    at_ms: Array,
+    results: Array,
+    present: Array,
+) -> None:
+    """For every series and every end, which do not fall. ``at_ms``: for each end, what time is predicted."""
+    for row in range(len(offsets) - 1):
+        lo = hi = offsets[row]
+        last = offsets[row + 1]
+        for step in range(len(ends)):
+            end, place = ends[step], row * len(ends) + step
+            while hi < last and times[np.uint64(hi)] <= end:
+                hi += 1
+            while lo < hi and times[np.uint64(lo)] <= end - width:
+                lo += 1
+            if hi - lo < (2 if code >= RATE else 1):
+                continue
+            present[place] = True
+            if code <= FIRST:
+                results[place] = values[hi - 1 if code == LAST else lo]
+            elif code <= PRESENT:
+                results[place] = times[hi - 1] / 1000 if code == TIME else hi - lo if code == COUNT else 1
+            elif code < RATE:
+                results[place] = _statistic(code, values, lo, hi)
+            elif code <= DELTA:
+                results[place] = _extrapolated(code, times, values, lo, hi, end, width)
+            elif code <= IDELTA:
+                rise = values[hi - 1] - (0.0 if code == IRATE and values[hi - 1] < values[hi - 2] else values[hi - 2])
+                results[place] = rise / ((times[hi - 1] - times[hi - 2]) / 1000) if code == IRATE else rise
+            else:
+                results[place] = _line(code, times, values, lo, hi, at_ms[step])
+
+
+@kernel("int64", "int64[]", "int64[]", "float64[]", "boolean[]", "int64", "float64[]!", "float64[]!", "boolean[]!")
+def across(
+    code: int,
+    offsets: Array,
+    rows: Array,
+    values: Array,
+    there: Array,
+    steps: int,
+    scratch: Array,
+    results: Array,
+    present: Array,
+) -> None:
+    """COUNT to STDDEV across the series of each group, at every step. ``offsets``: of the groups in ``rows``."""
+    for group in range(len(offsets) - 1):
+        for step in range(steps):
+            size, place = 0, group * steps + step
+            for at in range(offsets[group], offsets[group + 1]):
+                scratch[size] = values[rows[at] * steps + step]
+                size += there[rows[at] * steps + step]
+            if size:
+                present[place] = True
+                results[place] = size if code == COUNT else 1 if code == PRESENT else _statistic(code, scratch, 0, size)

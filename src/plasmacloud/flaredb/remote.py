@@ -1,0 +1,113 @@
+"""A FlareDB, or any endpoint of remote write, from outside."""
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, Self
+
+import aiohttp
+import msgspec
+import pyarrow as pa
+
+from plasmacloud.api.token_file import read_token
+from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.flaredb.errors import BadData, MetricsError, RegionUnavailable
+from plasmacloud.flaredb.formats.protobuf import snap, write_series
+from plasmacloud.flaredb.operations import read_map
+from plasmacloud.flaredb.records import RemoteAccount
+from plasmacloud.flaredb.storage.samples import SeriesSet
+
+WRITE: Final = "/api/v1/write"
+Parameters = Sequence[tuple[str, str]]
+_SAMPLES: Final = 20_000
+_SERIES: Final = 2000
+_PAUSES_S: Final = (0.25, 0.5, 1, 2, 4)
+_PROTOCOL: Final = {
+    "Content-Type": "application/x-protobuf",
+    "Content-Encoding": "snappy",
+    "X-Prometheus-Remote-Write-Version": "0.1.0",
+}
+
+
+class MetricsRemote:
+    """For ``async with``. Raises `MetricsError`; `BadData` for what the other side will never take."""
+
+    def __init__(self, account: RemoteAccount, tls: ssl.SSLContext | None = None) -> None:
+        self._url = account.url
+        headers = {"X-Scope-OrgID": account.tenant} | (
+            {"Authorization": account.authorization} if account.authorization else {}
+        )
+        trust = tls or (ssl.create_default_context(cadata=account.ca) if account.ca else True)
+        timeout = aiohttp.ClientTimeout(sock_connect=10, sock_read=300)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=trust), headers=headers, timeout=timeout
+        )
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._session.close()
+
+    async def write(self, samples: SeriesSet) -> None:
+        """One request, repeated for some seconds."""
+        body = await asyncio.to_thread(lambda: snap(write_series(samples)))
+        for pause_s in (*_PAUSES_S, 0):
+            try:
+                async with self._post(self._url, data=body, headers=_PROTOCOL, timeout=aiohttp.ClientTimeout(30)):
+                    return
+            except RegionUnavailable:
+                if not pause_s:
+                    raise
+            await asyncio.sleep(pause_s)
+
+    async def ask(self, what: str, parameters: Parameters) -> Any:
+        """The answer of ``/api/v1/WHAT``."""
+        async with self._post(self._url.replace(WRITE, f"/api/v1/{what}"), data=parameters) as answer:
+            return msgspec.json.decode(await answer.read() or b"null")
+
+    async def export(self, parameters: Parameters) -> AsyncIterator[pa.Table]:
+        """It does not end without an error unless that was all."""
+        async with self._post(self._url.replace(WRITE, "/api/v1/export"), data=parameters) as answer:
+            while length := int.from_bytes(await answer.content.readexactly(4)):
+                yield pa.ipc.open_stream(await answer.content.readexactly(length)).read_all()
+
+    @contextlib.asynccontextmanager
+    async def _post(self, url: str, **options: Any) -> AsyncIterator[aiohttp.ClientResponse]:
+        try:
+            async with self._session.post(url, allow_redirects=False, **options) as answer:
+                if (status := answer.status) >= 300:
+                    said = (await answer.content.read(4000)).decode(errors="replace").strip()
+                    with contextlib.suppress(msgspec.MsgspecError, KeyError, TypeError):
+                        said = msgspec.json.decode(said)["error"]
+                    kind = BadData if status in (400, 409) else RegionUnavailable if status >= 429 else MetricsError
+                    raise kind(said or f"{url} answers {status}")
+                yield answer
+        except (aiohttp.ClientError, TimeoutError, EOFError, msgspec.MsgspecError) as error:
+            raise RegionUnavailable(f"{url}: {str(error) or 'no answer in time'}") from error
+
+
+async def own_store(
+    client: Client, tenant: str, files: TlsFiles | None, token_file: Path | None = None, url: str | None = None
+) -> MetricsRemote:
+    """The one at this URL, or one that ChainFire knows. ``files``: who asks."""
+    url = url or next((store.url for store in (await read_map(client)).stores.values()), None)
+    if url is None:
+        raise RegionUnavailable("no machine keeps metrics", hint="plasma flaredb serve --help")
+    account = RemoteAccount(url.rstrip("/") + WRITE, tenant, f"Bearer {read_token(token_file)}" if token_file else "")
+    return MetricsRemote(account, None if files is None else ClientTls(files, protocols=("http/1.1",)).context)
+
+
+def in_requests(page: SeriesSet) -> Iterator[SeriesSet]:
+    """Parts that every receiver takes."""
+    keys, offsets, times, values = page
+    start = 0
+    while start < len(times):
+        first = int(offsets.searchsorted(start, "right")) - 1
+        bounds = offsets[first : first + _SERIES + 1].clip(start, start + _SAMPLES)
+        end = int(bounds[-1])
+        yield SeriesSet(keys[first : first + _SERIES], bounds - start, times[start:end], values[start:end])
+        start = end

@@ -1,0 +1,85 @@
+"""Samples in files, as people have them: Parquet, line protocol, or Prometheus' text; the last two also in gzip."""
+
+import gzip
+import io
+import time
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.formats.exposition import read_exposition
+from plasmacloud.flaredb.formats.line_protocol import read_lines
+from plasmacloud.flaredb.formats.tables import SCHEMA, from_table
+from plasmacloud.flaredb.remote import MetricsRemote, Parameters, in_requests
+from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch, union
+
+_TEXT_CHARS: Final = 4 << 20
+
+
+class UnreadableSamples(PlasmaError):
+    """A file is not what it should be."""
+
+    exit_code = ExitCode.UNREADABLE
+
+
+async def export_file(remote: MetricsRemote, parameters: Parameters, file: BinaryIO) -> int:
+    """As Parquet. Returns the number of samples."""
+    count = 0
+    options = {"use_dictionary": ["name", "labels"], "column_encoding": {"time": "DELTA_BINARY_PACKED"}}
+    with pq.ParquetWriter(file, SCHEMA, compression="zstd", write_page_checksum=True, **options) as writer:
+        async for table in remote.export(parameters):
+            writer.write(table)
+            count += len(table)
+    return count
+
+
+async def import_batches(
+    remote: MetricsRemote, batches: Iterator[SampleBatch], tell: Callable[[int], None]
+) -> tuple[int, str]:
+    """The number of samples that were sent, and why the first was refused that was. ``tell``: of those so far."""
+    count, refusal = 0, ""
+    for batch in batches:
+        if (batch.run.times < 0).any():
+            refusal = refusal or "there are samples of before 1970"
+        for request in in_requests(union([batch])):
+            try:
+                await remote.write(request)
+            except BadData as error:
+                refusal = refusal or str(error)
+            tell(count := count + len(request.times))
+    return count, refusal
+
+
+def read_file(path: Path, kind: str = "lines", precision: str = "ns") -> Iterator[SampleBatch]:
+    """``kind``: of a text: lines, prometheus or openmetrics. Raises `UnreadableSamples`."""
+    try:
+        with path.open("rb") as file:
+            if file.peek(4).startswith(b"PAR1"):
+                yield from map(from_table, pq.ParquetFile(file, page_checksum_verification=True).iter_batches(500_000))
+                return
+            plain = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+            with io.TextIOWrapper(
+                plain, "utf-16" if plain.peek(2)[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+            ) as text:
+                yield from _read_text(text, kind, precision)
+    except UnicodeError:
+        raise UnreadableSamples(f"{path} is neither Parquet, nor text in UTF-8 or UTF-16") from None
+    except (OSError, EOFError, zlib.error, pa.ArrowException, BadData) as error:
+        hint = "--format says what kind of text it is; importing again writes nothing twice"
+        raise UnreadableSamples(f"{path}: {getattr(error, 'strerror', None) or error}", hint=hint) from None
+
+
+def _read_text(file: io.TextIOBase, kind: str, precision: str) -> Iterator[SampleBatch]:
+    line, now_ms = 1, time.time_ns() // 1_000_000
+    while text := file.read(_TEXT_CHARS) + file.readline(_TEXT_CHARS):
+        if kind == "lines":
+            yield make_batch(read_lines(text, precision, now_ms, line))
+        else:
+            yield make_batch(read_exposition(text, now_ms, {}, seconds=kind == "openmetrics", first_line=line))
+        line += text.count("\n")

@@ -1,0 +1,208 @@
+"""One store of FlareDB: its replicas, the HTTP API, and its turn at placing regions and at the jobs."""
+
+import contextlib
+import hashlib
+import random
+import secrets
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from pathlib import Path
+
+import msgspec
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from plasmacloud.api.access import Access
+from plasmacloud.api.data_server import serve_data
+from plasmacloud.api.http_client import Url
+from plasmacloud.api.listening import bind
+from plasmacloud.api.peer_access import PeerAccess
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.metrics import Metrics
+from plasmacloud.base.tasks import run_until_first_ends
+from plasmacloud.base.tls import ClientTls
+from plasmacloud.client import Client, Leadership, Txn, missing, put
+from plasmacloud.control.duties import announce, repeat, take_turns, this_hour, wait_for_store
+from plasmacloud.control.loop import reconcile
+from plasmacloud.flaredb import records
+from plasmacloud.flaredb.api.gateway import MetricsGateway
+from plasmacloud.flaredb.api.request import MetricsBackend
+from plasmacloud.flaredb.health import judge_metrics
+from plasmacloud.flaredb.jobs.aging import SampleAging
+from plasmacloud.flaredb.jobs.forwarding import SampleForwarder
+from plasmacloud.flaredb.jobs.merging import merge_regions
+from plasmacloud.flaredb.jobs.rule_runner import RuleRunner
+from plasmacloud.flaredb.jobs.scraper import SeriesFeed, scrape
+from plasmacloud.flaredb.node.links import StoreLinks
+from plasmacloud.flaredb.node.querier import Querier
+from plasmacloud.flaredb.node.region_store import RegionStore
+from plasmacloud.flaredb.node.router import RegionRouter
+from plasmacloud.flaredb.node.sample_writer import SampleWriter
+from plasmacloud.flaredb.node.store_directory import StoreDirectory
+from plasmacloud.flaredb.node.upkeep import ReplicaUpkeep
+from plasmacloud.flaredb.operations import create_tenant
+from plasmacloud.flaredb.placement import RegionPlacement
+from plasmacloud.flaredb.records import MetricsStore, ReplicaReport, Tenant
+from plasmacloud.identity.verifier import open_verifier_at_once
+from plasmacloud.rpc.bulk import serve_bulk
+
+log = get_logger("flaredb")
+
+
+class Monitoring(msgspec.Struct, frozen=True, kw_only=True):
+    """Of the platform itself. ``discover``: the URL of each machine. ``rules``: a file of them."""
+
+    discover: Callable[[Client], Awaitable[Mapping[str, str]]]
+    rules: str
+    tls: ClientTls | None
+
+
+class FlareConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """As `plasma flaredb serve --help` explains them."""
+
+    name: str
+    data_dir: Path
+    access: Access
+    peer: PeerAccess
+    iam: bool
+    copies: int
+    rebuild_after_s: float
+    seal_every_s: float
+    alert_urls: tuple[Url, ...]
+    monitoring: Monitoring | None
+
+
+async def serve(client: Client, config: FlareConfig) -> None:
+    """Until cancelled. Raises `ConfigError`, `ClientError` and `StorageError`."""
+    sys.setswitchinterval(0.001)  # the loop waits so long for a thread that runs Python, after every system call
+    async with contextlib.AsyncExitStack() as stack:
+        for address in (config.access.listen, config.peer.listen):
+            bind(address).close()
+        secret = await wait_for_store(lambda: _found(client, config.copies))
+        mirror = await wait_for_store(lambda: stack.enter_async_context(client.mirror([records.PREFIX])))
+        directory = StoreDirectory(config.data_dir.absolute(), int.from_bytes(hashlib.sha256(secret).digest()[:6]))
+        stack.callback(directory.wal.close)
+        links = StoreLinks(directory.label.id, mirror, secret, config.peer.client_tls)
+        stack.callback(links.close)
+        for other in links.map.stores.values():
+            if other.peer != str(config.peer.listen) and (other.name == config.name or other.id == links.own):
+                raise ConfigError(f"{other.name} at {other.peer} has this store's name, or a copy of its directory")
+        running = _RunningStore(client, config, RegionStore(directory, links))
+        await stack.enter_async_context(
+            serve_bulk(bind(config.peer.listen), links.answer, secret, config.peer.server_tls)
+        )
+        verifier = await stack.enter_async_context(open_verifier_at_once(client)) if config.iam else None
+        gateway = MetricsGateway(running.backend, config.access, verifier, Metrics(running.collect).render)
+        await stack.enter_async_context(serve_data(bind(config.access.listen), gateway.handle, config.access.tls))
+        log.info("serves metrics", url=config.access.url, store=links.own)
+        await running.run()
+
+
+async def _found(client: Client, copies: int) -> bytes:
+    """The secret by which stores know each other; the first one makes it."""
+    await client.txn(Txn().when(missing(records.SECRET)).then(put(records.SECRET, secrets.token_hex(32))))
+    await create_tenant(client, Tenant(name=records.DEFAULT_TENANT, copies=copies))
+    return (await client.get(records.SECRET)).kvs[0].value
+
+
+class _RunningStore:
+    def __init__(self, client: Client, config: FlareConfig, store: RegionStore) -> None:
+        router = RegionRouter(client, store)
+        self.backend = MetricsBackend(client, router, SampleWriter(router), Querier(router))
+        self._config = config
+        self._store = store
+        self._links = store.links
+        self._forwarder = SampleForwarder(client, store, router)
+        self._places = False
+
+    async def run(self) -> None:
+        client = self.backend.client
+        upkeep = ReplicaUpkeep(client, self._store, self._config.seal_every_s)
+        await run_until_first_ends(
+            self._store.run(),
+            self._forwarder.run(),
+            announce(client, f"{records.STORES}{self._links.own}", self._describe, every_s=0.5),
+            take_turns(client, records.ELECTION, self._config.name, self._lead),
+            repeat("reaching the other stores", self._links.keep_connected, 0.25),
+            repeat("following the placement", upkeep.follow_placement, 0.1),
+            repeat("a checkpoint", upkeep.seal, 0.25),
+            repeat("rebuilding a replica", upkeep.fetch, 0.25),
+            repeat("scrubbing", upkeep.scrub, 86_400),
+        )
+
+    def collect(self) -> Iterator[Metric]:
+        writer, groups, forwarder = self.backend.writer, self._store.groups.members, self._forwarder
+        for name, about, value in (
+            ("safe", "1: any one machine may die.", judge_metrics(self._links.map).safe),
+            ("places", "1: this store leads the placement.", self._places),
+            ("full", "1: its disk is.", self._store.full),
+            ("replicas", "That it has.", len(groups)),
+            ("leaders", "Regions that it leads.", sum(each.leads for each in groups.values())),
+            ("sleeping", "Replicas that send no heartbeats.", sum(each.asleep for each in groups.values())),
+            ("forward_lag_seconds", "Of the regions that it leads.", max(map(forwarder.lag_s, groups), default=0)),
+        ):
+            yield GaugeMetricFamily(f"plasma_flaredb_{name}", about, value)
+        yield CounterMetricFamily("plasma_flaredb_samples_written", "Through this store.", writer.written)
+        yield CounterMetricFamily(
+            "plasma_flaredb_samples_refused", "For their labels, times or a limit.", writer.refused
+        )
+        yield CounterMetricFamily("plasma_flaredb_forward_refused", "Requests not taken in full.", forwarder.refused)
+
+    def _describe(self) -> bytes:
+        store, config = self._store, self._config
+        reports = dict.fromkeys(store.damaged, ReplicaReport(damaged=True))
+        for _, region in self._links.map.regions():
+            for member in store.replicas.keys() & {*region.members, *region.leaving}:
+                replica = store.replicas[member]
+                reports[member] = ReplicaReport(
+                    leads=replica.group.leads and not store.full,
+                    settled=replica.group.settled,
+                    lagging=len(replica.group.lagging()),
+                    damaged=member in store.damaged,
+                    series=replica.data.series.count(region.first, region.end),
+                    size_bytes=sum(file.size for file in replica.saved.files()),
+                    fetched=replica.fetched,
+                    forward_lag_s=int(self._forwarder.lag_s(member)),
+                )
+        return msgspec.json.encode(
+            MetricsStore(
+                id=self._links.own,
+                name=config.name,
+                url=config.access.url,
+                peer=str(config.peer.listen),
+                hour=this_hour(),
+                full=store.full,
+                places=self._places,
+                replicas=reports,
+            )
+        )
+
+    async def _lead(self, leadership: Leadership) -> None:
+        (client, router, writer, querier), config = self.backend, self._config
+        own, feed = config.monitoring, SeriesFeed(writer)
+
+        async def scrape_platform() -> None:
+            if own is not None and judge_metrics(self._links.map).serving:
+                targets = await own.discover(client) or {
+                    each.name: each.url for each in self._links.map.stores.values()
+                }
+                await scrape(feed, targets, None if own.tls is None else own.tls.context)
+
+        self._places = True
+        try:
+            await run_until_first_ends(
+                reconcile(
+                    client,
+                    RegionPlacement(config.rebuild_after_s, random.SystemRandom()),
+                    self._links.mirror,
+                    leadership,
+                ),
+                repeat("merging regions", lambda: merge_regions(client, router, writer), 0.5),
+                repeat("rollups and retention", SampleAging(client, router, writer).step, 2.0),
+                repeat(
+                    "rules", RuleRunner(client, querier, writer, own.rules if own else "", config.alert_urls).step, 0.5
+                ),
+                repeat("scraping", scrape_platform, 15.0),
+            )
+        finally:
+            self._places = False

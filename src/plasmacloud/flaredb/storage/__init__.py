@@ -1,0 +1,1 @@
+"""The samples of one replica: in memory, then in Parquet."""

@@ -1,0 +1,123 @@
+"""Sealed samples: Parquet files that never change, in the order of series and time, with a checksum on every page.
+
+A value is in the column ``whole`` if it is a whole number, as most are, which delta encoding makes tiny; else in
+``other``.
+"""
+
+import functools
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from plasmacloud.base.checksum import crc32
+from plasmacloud.base.durable_file import write_durably
+from plasmacloud.base.errors import StorageError
+from plasmacloud.flaredb.storage.kernels import Array
+from plasmacloud.flaredb.storage.samples import SampleRun
+
+_GROUP_ROWS: Final = 1 << 17
+_CACHED_GROUPS: Final = 128
+_COLUMNS: Final = {"series": pa.int32(), "time": pa.int64(), "whole": pa.int64(), "other": pa.float64()}
+_SCHEMA: Final = pa.schema([pa.field(name, kind, nullable=False) for name, kind in _COLUMNS.items()])
+
+
+class DamagedReplica(StorageError):
+    """One of its files is not as it was written."""
+
+
+class StoredFile(msgspec.Struct, frozen=True):
+    """Its name is random."""
+
+    name: str
+    size: int
+    checksum: int
+
+    def read(self, directory: Path) -> bytes:
+        """Raises `DamagedReplica`."""
+        try:
+            data = (directory / self.name).read_bytes()
+        except OSError as error:
+            raise DamagedReplica(f"{directory / self.name}: {error.strerror}") from error
+        if crc32(data) != self.checksum:
+            raise DamagedReplica(f"{directory / self.name} is not as it was written")
+        return data
+
+
+class BlockInfo(msgspec.Struct, frozen=True):
+    """``written``, ``as_of``: indexes of the log; no sample in it is of a later one, and no deletion up to that is due.
+
+    ``groups``: the first and last series of each row group.
+    """
+
+    file: StoredFile
+    samples: int
+    start: int
+    end: int
+    written: int
+    as_of: int
+    groups: list[tuple[int, int]]
+
+
+class SampleBlock:
+    """Its file stays open while anybody has it, so a query outlives a compaction. Raises `DamagedReplica`."""
+
+    def __init__(self, directory: Path, info: BlockInfo) -> None:
+        self.info = info
+        self.path = directory / info.file.name
+        try:
+            self._file = pa.OSFile(str(self.path))
+            self._metadata = pq.read_metadata(self._file)
+        except (OSError, pa.ArrowException) as error:
+            raise DamagedReplica(f"{self.path}: {error}") from error
+
+    def runs(self, wanted: Array | None) -> Iterator[SampleRun]:
+        """The row groups that may have one of these IDs, which are in order. None: all, and past the cache."""
+        for number, (first, last) in enumerate(self.info.groups):
+            if wanted is None:
+                yield self.read_group(number)
+            elif wanted.searchsorted(first) < wanted.searchsorted(last, "right"):
+                yield _cached(self, number)
+
+    def read_group(self, number: int) -> SampleRun:
+        """From the disk."""
+        try:
+            file = pq.ParquetFile(self._file, metadata=self._metadata, page_checksum_verification=True)
+            ids, times, whole, other = (each.to_numpy() for each in file.read_row_group(number, use_threads=False))
+        except (OSError, ValueError) as error:
+            raise DamagedReplica(f"{self.path}: {error}") from error
+        if not len(ids) or (ids.min(), ids.max()) != self.info.groups[number]:  # the kernels rely on it
+            raise DamagedReplica(f"{self.path} has other series than it should")
+        return SampleRun(ids, times, np.where(whole != 0, whole, other))
+
+
+_cached = functools.lru_cache(_CACHED_GROUPS)(SampleBlock.read_group)
+
+
+def write_table(directory: Path, table: pa.Table, **options: object) -> StoredFile:
+    """Durably. Raises `OSError`."""
+    sink = pa.BufferOutputStream()
+    pq.write_table(table, sink, compression="zstd", use_dictionary=False, write_page_checksum=True, **options)
+    name, data = f"{secrets.token_hex(8)}.parquet", memoryview(sink.getvalue())
+    write_durably(directory / name, data)
+    return StoredFile(name, len(data), crc32(data))
+
+
+def write_block(directory: Path, run: SampleRun, *, written: int, as_of: int) -> SampleBlock:
+    """Of a run that is in order, and not empty."""
+    with np.errstate(invalid="ignore"):
+        whole = run.values.astype(np.int64)
+        whole[whole != run.values] = 0
+    table = pa.table([run.ids, run.times, whole, np.where(whole != 0, 0.0, run.values)], schema=_SCHEMA)
+    encodings = dict.fromkeys(_COLUMNS, "DELTA_BINARY_PACKED") | {"other": "PLAIN"}
+    file = write_table(directory, table, row_group_size=_GROUP_ROWS, column_encoding=encodings, write_statistics=False)
+    size = len(run.ids)
+    groups = [(int(run.ids[at]), int(run.ids[min(size, at + _GROUP_ROWS) - 1])) for at in range(0, size, _GROUP_ROWS)]
+    return SampleBlock(
+        directory, BlockInfo(file, size, int(run.times.min()), int(run.times.max()), written, as_of, groups)
+    )

@@ -1,0 +1,176 @@
+"""A region's state machine. All replicas have the same samples; how they lie in files is each one's own matter."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+
+from plasmacloud.flaredb.errors import TooMuch
+from plasmacloud.flaredb.storage import commands
+from plasmacloud.flaredb.storage.blocks import SampleBlock
+from plasmacloud.flaredb.storage.commands import OUTDATED, Selection
+from plasmacloud.flaredb.storage.kernels import Array
+from plasmacloud.flaredb.storage.samples import SampleRun, SeriesSet, count, gather, unpack_run
+from plasmacloud.flaredb.storage.series_table import GONE, LabelColumns, SeriesTable
+
+_CHUNK_SAMPLES: Final = 1 << 18
+_SERIES_AS_SAMPLES: Final = 20
+"""What the labels of a series count as in the limit of a query."""
+
+
+class Tombstone(msgspec.Struct, frozen=True):
+    """A deletion at an index of the log, until no chunk and no block is older. ``ids``: int32."""
+
+    index: int
+    ids: bytes
+    start: int
+    end: int
+
+    def hits(self, as_of: int, start: int, end: int) -> bool:
+        """Whether samples of that index and time may be meant."""
+        return as_of < self.index and start <= self.end and self.start <= end
+
+
+class HeadChunk(NamedTuple):
+    """Samples as they came, none after the index ``as_of``."""
+
+    run: SampleRun
+    as_of: int
+    start: int
+    end: int
+
+
+class RegionView(NamedTuple):
+    """A region at one moment, for another thread."""
+
+    columns: LabelColumns
+    slots: Array
+    chunks: tuple[HeadChunk, ...]
+    blocks: tuple[SampleBlock, ...]
+    tombstones: tuple[Tombstone, ...]
+    floor_ms: int
+
+    def select(self, selection: Selection) -> SeriesSet:
+        """Raises `TooMuch`, `BadData` and `DamagedReplica`."""
+        first, end = selection.slots
+        fits = self.columns.match(selection.selectors, len(self.slots)) & (self.slots >= first) & (self.slots < end)
+        wanted, row_of = np.flatnonzero(fits), np.full(len(fits), -1, np.int32)
+        row_of[wanted] = np.arange(len(wanted))
+        span = max(selection.start, self.floor_ms), selection.end
+        if selection.keys_only:
+            found = wanted[count(self.runs(span, wanted), row_of, span) > 0]
+            offsets, times, values = np.zeros(len(found) + 1, np.int64), np.empty(0, np.int64), np.empty(0)
+        else:
+            offsets, times, values = gather(lambda: self.runs(span, wanted), row_of, span, selection.most)
+            filled = np.diff(offsets) > 0
+            found, offsets = wanted[filled], np.append(offsets[:-1][filled], offsets[-1])
+        if len(found) * _SERIES_AS_SAMPLES > selection.most:
+            raise TooMuch(selection.most)
+        return SeriesSet([self.columns.keys[each] for each in found.tolist()], offsets, times, values)
+
+    def runs(self, span: tuple[int, int], wanted: Array | None = None) -> Iterator[SampleRun]:
+        """All that may have samples of this time and these IDs, without what is deleted."""
+        if wanted is not None and not len(wanted):
+            return
+        for block in self.blocks:
+            if block.info.start <= span[1] and span[0] <= block.info.end:
+                runs = block.runs(wanted)
+                if wanted is not None:
+                    bounds = np.array([wanted[0], wanted[-1] + 1], np.int32)
+                    runs = (run.take(slice(*run.ids.searchsorted(bounds))) for run in runs)
+                yield from self._living(runs, block.info.as_of, span)
+        for chunk in self.chunks:
+            if chunk.start <= span[1] and span[0] <= chunk.end:
+                yield from self._living([chunk.run], chunk.as_of, span)
+
+    def oldest_since(self, index: int) -> int | None:
+        """A time that no sample is before which was written after this index; None: there is none such."""
+        starts = [block.info.start for block in self.blocks if block.info.written > index]
+        return min(starts + [chunk.start for chunk in self.chunks if chunk.as_of > index], default=None)
+
+    def _living(self, runs: Iterable[SampleRun], as_of: int, span: tuple[int, int]) -> Iterator[SampleRun]:
+        for run in runs:
+            for each in self.tombstones:
+                if each.hits(as_of, *span):
+                    meant = np.isin(run.ids, np.frombuffer(each.ids, np.int32))
+                    run = run.take(~(meant & (run.times >= each.start) & (run.times <= each.end)))
+            yield run
+
+
+class RegionData:
+    """For one thread."""
+
+    def __init__(self, series: SeriesTable) -> None:
+        self.series = series
+        self.chunks: list[HeadChunk] = []
+        self.blocks: list[SampleBlock] = []
+        self.tombstones: list[Tombstone] = []
+        self.floor_ms = 0
+        self.frozen = False
+        self._open: list[SampleRun] = []
+        self._open_samples = self._written = 0
+
+    @property
+    def head_samples(self) -> int:
+        """Those that are in no block yet."""
+        return self._open_samples + sum(len(chunk.run.ids) for chunk in self.chunks)
+
+    def apply(self, index: int, data: bytes) -> bytes:
+        """A command of the log, and its result."""
+        series = self.series
+        if self.frozen:
+            return OUTDATED
+        match command := commands.decode_command(data):
+            case commands.AppendSamples():
+                return self._append(index, unpack_run(command.run))
+            case commands.RegisterSeries():
+                return self._register(command)
+            case commands.DeleteSamples(keys, start, end):
+                self.close_chunk()
+                ids = np.array([series.ids[key] for key in keys if key in series.ids], np.int32)
+                self.tombstones.append(Tombstone(index, ids.tobytes(), start, end))
+                if start <= self.floor_ms:
+                    series.remove(np.unique(ids[series.newest[ids] <= end]))
+            case commands.ExpireSamples(floor_ms):
+                self.floor_ms = max(self.floor_ms, floor_ms)
+                series.remove(np.flatnonzero((series.newest != GONE) & (series.newest < self.floor_ms)))
+            case commands.FreezeRegion():
+                self.frozen = True
+        return b""
+
+    def view(self) -> RegionView:
+        """As it is now."""
+        slots, chunks = self.series.slots[: len(self.series.keys)].copy(), (*self.chunks, *self._open_chunk())
+        return RegionView(self.series.columns, slots, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms)
+
+    def close_chunk(self) -> None:
+        """What comes from now on is in another one."""
+        self.chunks += self._open_chunk()
+        self._open, self._open_samples = [], 0
+
+    def _open_chunk(self) -> list[HeadChunk]:
+        if len(self._open) > 1:
+            self._open = [SampleRun(*map(np.concatenate, zip(*self._open, strict=True)))]
+        return [HeadChunk(run, self._written, int(run.times.min()), int(run.times.max())) for run in self._open]
+
+    def _append(self, index: int, run: SampleRun) -> bytes:
+        newest = self.series.newest
+        if run.ids.view(np.uint32).max() >= len(newest) or newest.take(run.ids).min() == GONE:
+            return OUTDATED
+        np.maximum.at(newest, run.ids, run.times)
+        self._open.append(run)
+        self._open_samples += len(run.ids)
+        self._written = index
+        if self._open_samples >= _CHUNK_SAMPLES or len(self._open) > 1000:
+            self.close_chunk()
+        return int(self.floor_ms).to_bytes(8) if self.floor_ms else b""
+
+    def _register(self, command: commands.RegisterSeries) -> bytes:
+        series, room, ids = self.series, command.most - self.series.count(*command.slots), []
+        for key in command.keys:
+            number = series.ids.get(key, -1)
+            if number < 0 and room > 0:
+                number, room = series.add(key, command.at_ms), room - 1
+            ids.append(number)
+        return np.array(ids, np.int32).tobytes()

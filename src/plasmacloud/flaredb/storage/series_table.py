@@ -1,0 +1,106 @@
+"""The series of a region by their IDs, which are never used again, and which of them fit some matchers.
+
+There is no index to keep up: the first query that names a label makes a column of it. A matcher is judged once for each
+value that there is, and then looked up for all series at once.
+"""
+
+import threading
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.labels import LabelMatcher, slot_of
+from plasmacloud.flaredb.storage.kernels import Array
+
+GONE: Final = -1
+_COLUMNS: Final = 64
+
+
+class SeriesTable:
+    """``newest``: by ID, the time of its last sample, or `GONE`; like ``slots`` it has room to spare.
+
+    ``changes``: counts those of ``keys``. That list only grows or is replaced, so other threads may read it.
+    """
+
+    def __init__(self, keys: list[bytes], newest: Array) -> None:
+        self.keys = keys
+        self.ids = {key: number for number, key in enumerate(keys) if key}
+        self.newest = newest.copy()
+        self.slots = np.array([slot_of(key) if key else GONE for key in keys], np.int32)
+        self.columns = LabelColumns(keys)
+        self.changes = 0
+
+    def add(self, key: bytes, at_ms: int) -> int:
+        """Returns its ID."""
+        number = self.ids[key] = len(self.keys)
+        if number == len(self.slots):
+            self.newest, self.slots = (
+                np.pad(each, (0, number + 64), constant_values=GONE) for each in (self.newest, self.slots)
+            )
+        self.keys.append(key)
+        self.newest[number], self.slots[number] = at_ms, slot_of(key)
+        self.changes += 1
+        return number
+
+    def remove(self, numbers: Array) -> None:
+        """Of series that are there."""
+        if len(numbers):
+            self.keys = self.keys.copy()
+            for number in numbers.tolist():
+                del self.ids[self.keys[number]]
+                self.keys[number] = b""
+            self.newest[numbers] = self.slots[numbers] = GONE
+            self.columns = LabelColumns(self.keys)
+            self.changes += 1
+
+    def count(self, first: int, end: int) -> int:
+        """Of these slots."""
+        return int(np.count_nonzero((self.slots >= first) & (self.slots < end)))
+
+
+class LabelColumns:
+    """For any thread. ``size``: so many series are looked at."""
+
+    def __init__(self, keys: list[bytes]) -> None:
+        self.keys = keys
+        self._columns: dict[str, tuple[dict[bytes, int], Array]] = {}
+        self._lock = threading.Lock()
+
+    def match(self, selectors: Iterable[Sequence[LabelMatcher]], size: int) -> Array:
+        """For each series whether it fits all matchers of one selector."""
+        found = np.zeros(size, bool)
+        with self._lock:
+            for matchers in selectors:
+                fits = np.ones(size, bool)
+                for name, op, value in matchers:
+                    values, codes = self._column(name, size)
+                    same = matching(value, [*values])[codes] if "~" in op else codes == values.get(value.encode(), -1)
+                    fits &= ~same if "!" in op else same
+                found |= fits
+        return found
+
+    def _column(self, name: str, size: int) -> tuple[dict[bytes, int], Array]:
+        values, codes = self._columns.pop(name, ({}, np.empty(0, np.int32)))
+        if len(codes) < size:
+            mark = b"\xfd%b\xff" % name.encode()
+            texts = (key.partition(mark)[2].partition(b"\xfd")[0] for key in self.keys[len(codes) : size])
+            codes = np.concatenate(
+                [codes, np.array([values.setdefault(each, len(values)) for each in texts], np.int32)]
+            )
+        self._columns[name] = values, codes
+        if len(self._columns) > _COLUMNS:
+            del self._columns[next(iter(self._columns))]
+        return values, codes[:size]
+
+
+def matching(pattern: str, texts: list[bytes]) -> Array:
+    """Which of them the pattern is all of, by RE2 as in Prometheus. Raises `BadData`."""
+    try:
+        found = pc.match_substring_regex(pa.array(texts, pa.large_string()), f"^(?s:{pattern})$")
+    except pa.ArrowInvalid as error:
+        raise BadData(str(error)) from None
+    return np.asarray(found.to_numpy(zero_copy_only=False))

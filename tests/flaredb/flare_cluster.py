@@ -1,0 +1,78 @@
+"""FlareDB, and remote write as Google's protobuf reads and writes it."""
+
+import json
+from urllib.parse import urlencode
+
+import cramjam
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+
+from served_cluster import ServedCluster, http
+
+MESSAGES = {
+    "Label": "bytes name 1, bytes value 2",
+    "Sample": "double value 1, int64 time 2",
+    "Series": "*Label labels 1, *Sample samples 2, *bytes histograms 4",
+    "Write": "*Series series 1",
+    "Series2": "*uint32 labels 1, *Sample samples 2, *bytes histograms 3",
+    "Write2": "*bytes symbols 4, *Series2 series 5",
+    "Matcher": "int32 op 1, string name 2, string value 3",
+    "Query": "int64 start 1, int64 end 2, *Matcher matchers 3",
+    "Read": "*Query queries 1",
+    "Results": "*Write results 1",
+}
+
+
+def _classes():
+    file, pool = descriptor_pb2.FileDescriptorProto(name="remote", syntax="proto3"), descriptor_pool.DescriptorPool()
+    for name, fields in MESSAGES.items():
+        message = file.message_type.add(name=name)
+        for kind, field, number in map(str.split, fields.split(",")):
+            one = kind.lstrip("*")
+            typed = {"type": "TYPE_MESSAGE", "type_name": one} if one in MESSAGES else {"type": f"TYPE_{one.upper()}"}
+            message.field.add(name=field, number=int(number), label=3 if kind != one else 1, **typed)
+    pool.Add(file)
+    return {name: message_factory.GetMessageClass(pool.FindMessageTypeByName(name)) for name in MESSAGES}
+
+
+PROTO = _classes()
+
+
+def wire(samples, second=False):
+    """Of labels, time and value."""
+    request = PROTO["Write2"](symbols=[b""]) if second else PROTO["Write"]()
+    for labels, at_ms, value in samples:
+        series = request.series.add(samples=[{"time": at_ms, "value": value}])
+        for name, text in labels.items():
+            if second:
+                series.labels.extend([len(request.symbols), len(request.symbols) + 1])
+                request.symbols.extend([name.encode(), text.encode()])
+            else:
+                series.labels.add(name=name.encode(), value=text.encode())
+    return request.SerializeToString()
+
+
+class FlareCluster(ServedCluster):
+    def __init__(self, directory, *flags):
+        super().__init__("flaredb", directory, *flags)
+
+    def write(self, samples, name="n1", tenant="default", second=False):
+        kind = "application/x-protobuf" + ";proto=io.prometheus.write.v2.Request" * second
+        headers = {"Content-Type": kind, "Content-Encoding": "snappy", "X-Scope-OrgID": tenant}
+        return http(
+            f"{self.url(name)}/api/v1/write", bytes(cramjam.snappy.compress_raw(wire(samples, second))), headers
+        )
+
+    def get(self, what, name="n1", tenant="default", status=200, **parameters):
+        form = urlencode({key.replace("match", "match[]"): value for key, value in parameters.items()}).encode()
+        got, body, _ = http(f"{self.url(name)}/api/v1/{what}", form, {"X-Scope-OrgID": tenant})
+        assert got == status, body
+        return json.loads(body)["data" if status == 200 else "error"]
+
+    def samples(self, selector, label="n", **where):
+        """Values by one label and the time."""
+        found = self.get("query", query=f"{selector}[99y]", **where)["result"]
+        return {
+            (each["metric"].get(label), round(at * 1000)): float(value)
+            for each in found
+            for at, value in each["values"]
+        }

@@ -1,0 +1,205 @@
+"""What clients get of one real store."""
+
+import gzip
+import json
+import math
+import queue
+import secrets
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import cramjam
+import duckdb
+import pytest
+from flare_cluster import PROTO, FlareCluster
+
+from served_cluster import eventually, http
+
+ALERTS = queue.Queue()
+
+
+class Receiver(BaseHTTPRequestHandler):
+    def do_POST(self):
+        for alert in json.loads(self.rfile.read(int(self.headers["Content-Length"]))):
+            if alert["labels"]["alertname"] == "Hot":
+                ALERTS.put(alert)
+        self.send_response_only(204)
+        self.end_headers()
+
+
+@pytest.fixture(scope="module")
+def flare(tmp_path_factory):
+    with HTTPServer(("127.0.0.1", 0), Receiver) as receiver:
+        threading.Thread(target=receiver.serve_forever, daemon=True).start()
+        flags = "--copies", "1", "--alert-url", f"http://127.0.0.1:{receiver.server_port}/"
+        with FlareCluster(tmp_path_factory.mktemp("flare"), *flags) as cluster:
+            cluster.start("n1")
+            yield cluster
+        receiver.shutdown()
+
+
+def new_tenant(flare):
+    flare.run("flaredb", "tenant", "create", name := f"t{secrets.token_hex(4)}")
+    eventually("it has a region", lambda: flare.write([], tenant=name)[0] == 204)
+    return name
+
+
+def post(flare, path, body, **headers):
+    return http(flare.url() + path, body, {name.replace("_", "-"): value for name, value in headers.items()})
+
+
+@pytest.mark.parametrize("second", [False, True])
+def test_what_prometheus_writes_grafana_reads(flare, second):
+    name = f"m{second:d}"
+    samples = [
+        ({"n": 'é"', "__name__": name, "empty": ""}, at, value)
+        for at, value in ((30_000, math.inf), (0, 1), (15_500, -0.1))
+    ]
+    for _ in range(2):
+        status, _, headers = flare.write(samples, second=second)
+        assert (status, headers["X-Prometheus-Remote-Write-Samples-Written"]) == (204, "3")
+    labels = {"__name__": name, "n": 'é"'}
+    found = flare.get("query_range", query=name, start="1970-01-01T00:00:00Z", end=31, step="15s500ms")["result"]
+    assert found == [{"metric": labels, "values": [[0, "1"], [15.5, "-0.1"], [31, "+Inf"]]}]
+    assert flare.get("query", query=f"count_over_time({name}[1m])", time=31)["result"][0]["value"] == [31, "3"]
+    assert flare.get("series", match=name) == [labels]
+    assert (
+        flare.get("series", match=name, start=40)
+        == flare.get("query_range", query="none", start=0, end=1, step=1)["result"]
+        == []
+    )
+    assert (flare.get("labels", match=name), flare.get("label/n/values", match=name)) == ([*labels], ['é"'])
+    asked = PROTO["Read"](queries=[{"end": 20_000, "matchers": [{"op": 2, "name": "__name__", "value": name}]}])
+    body = post(
+        flare,
+        "/api/v1/read",
+        bytes(cramjam.snappy.compress_raw(asked.SerializeToString())),
+        Content_Type="application/x-protobuf",
+    )[1]
+    read = PROTO["Results"].FromString(bytes(cramjam.snappy.decompress_raw(body))).results[0].series[0]
+    assert [(each.time, each.value) for each in read.samples] == [(0, 1), (15_500, -0.1)]
+
+
+def test_what_is_wrong_is_named_and_the_rest_is_written(flare):
+    tenant = new_tenant(flare)
+    flare.run("flaredb", "tenant", "set", tenant, "--max-series", "2")
+    flare.get("labels", tenant=tenant)
+    good = {"__name__": "good"}
+    for bad, said, count in (
+        ([(good, 4_102_444_800_000, 1)], b"ahead of this clock", "1"),
+        ([({"a": "b"}, 1, 1)], b"has no name", "1"),
+        ([(good | {f"l{n}": "x" for n in range(99)}, 1, 1)], b"more than 64 labels", "1"),
+        ([({"__name__": "flood", "n": str(n)}, 1, 1) for n in range(9)], b"8 new ones of flood", "2"),
+    ):
+        status, body, headers = flare.write([(good, 1, 1), *bad], tenant=tenant)
+        assert (status, said in body, headers["X-Prometheus-Remote-Write-Samples-Written"]) == (400, True, count)
+    flare.run("flaredb", "delete", "--match", "flood", "--tenant", tenant, "--yes")
+    assert flare.write([({"__name__": "flood", "n": "0"}, 2, 2)], tenant=tenant)[0] == 204
+    assert (flare.samples("flood", tenant=tenant), flare.samples("flood")) == ({("0", 2): 2}, {})
+    assert flare.write([], tenant="nobody")[0] == 404
+    assert post(flare, "/api/v1/write", b"\xff\xff\xff\xff\x0f", Content_Type="application/x-protobuf")[0] == 400
+    assert (
+        post(flare, "/write", b"a b=1", Origin="http://page.test")[0]
+        == post(flare, "/write", b"a b=1", Host="page.test")[0]
+        == 403
+    )
+    for query in (
+        "(" * 9000 + "1" + ")" * 9000,
+        "1" + "+1" * 9000,
+        "-" * 9000 + "a",
+        "a @ 1e18",
+        "a[9999999999999999y]",
+        "histogram_sum(a)",
+    ):
+        assert flare.get("query", query=query, status=400)
+    assert "more than" in flare.get("query", query="vector(1)[10y:1ms]", status=422)
+
+
+def test_lines_and_otlp(flare):
+    lines = '# of a room\r\nair,n=a\\ b\\,c t=21.5,note="x, y\nz",open=T,count=3i 60\r\n\r\n'
+    assert post(flare, "/api/v2/write?precision=s", gzip.compress(lines.encode()), Content_Encoding="gzip")[0] == 204
+    assert flare.samples('{n="a b,c"}', "__name__") == {
+        ("air_t", 60_000): 21.5,
+        ("air_open", 60_000): 1,
+        ("air_count", 60_000): 3,
+    }
+    assert b"line 2" in post(flare, "/write", b"half v=1\nhalf v=x")[1]
+    assert not flare.samples("half_v")
+    point = {"timeUnixNano": "5000000", "count": "3", "sum": 4, "explicitBounds": [0.5], "bucketCounts": ["1", "2"]}
+    metrics = [
+        {"name": "http.wait", "unit": "s", "histogram": {"aggregationTemporality": kind, "dataPoints": [point]}}
+        for kind in (1, 2)
+    ]
+    resource = {"attributes": [{"key": "service.name", "value": {"stringValue": "shop"}}]}
+    body = json.dumps({"resourceMetrics": [{"resource": resource, "scopeMetrics": [{"metrics": metrics}]}]}).encode()
+    assert (
+        json.loads(post(flare, "/v1/metrics", body, Content_Type="application/json")[1])["partialSuccess"][
+            "rejectedDataPoints"
+        ]
+        == "1"
+    )
+    assert flare.samples('http_wait_seconds_bucket{job="shop"}', "le") == {("0.5", 5): 1, ("+Inf", 5): 3}
+
+
+def test_files_and_sql(flare, tmp_path):
+    first, second, text, table = new_tenant(flare), new_tenant(flare), tmp_path / "dump", tmp_path / "all.parquet"
+    text.write_text('t{n="é"} 1 10.5\r\n\r\nt{n="é"} 4 20\r\nt{n="b"} 7 20\r\n# EOF', "utf-16")
+    assert "line 1" in flare.run("flaredb", "import", text, "--tenant", first, code=8).output
+    flare.run("flaredb", "import", text, "--tenant", first, "--format", "openmetrics")
+    flare.run("flaredb", "export", table, "--tenant", first)
+    with duckdb.connect() as other:
+        other.execute(f"COPY (FROM '{table}' WHERE value < 5) TO '{tmp_path}/some.parquet'")
+    flare.run("flaredb", "import", tmp_path / "some.parquet", "--tenant", second)
+    assert flare.samples("t", tenant=second) == {("é", 10_500): 1, ("é", 20_000): 4}
+    rows = flare.ask(
+        "sql", "SELECT labels->>'n', avg(value), max(time) FROM samples GROUP BY 1 ORDER BY 1", "--tenant", first
+    )["rows"]
+    assert rows == [["b", 7, "1970-01-01T00:00:20"], ["é", 2.5, "1970-01-01T00:00:20"]]
+    for statement in (f"FROM '{table}'", f"COPY samples TO '{tmp_path}/out'", "SET enable_external_access = true"):
+        assert flare.get("sql", query=statement, status=400)
+    assert 't{n="b"}' in flare.run("flaredb", "query", "t", "--at", "20", "--tenant", first).output
+
+
+def test_rollups_outlive_the_retention(flare):
+    raw, rolled = new_tenant(flare), new_tenant(flare)
+    flare.write([({"__name__": "r"}, at, value) for at, value in ((0, 5), (1, 1), (59_999, 3))], tenant=raw)
+    flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1m:{raw}", code=6)
+    flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1m:{rolled}", "--retention", "30d")
+    wanted = {(name, 60_000): value for name, value in {"min": 1, "max": 5, "sum": 9, "count": 3, "last": 3}.items()}
+    eventually("it has expired", lambda: not flare.samples("r", tenant=raw))
+    assert flare.samples("r", "rollup", tenant=rolled) == wanted
+    flare.run("flaredb", "tenant", "delete", raw, "--yes")
+
+
+def test_rules_record_and_alert(flare, tmp_path):
+    alert = {
+        "alert": "Hot",
+        "expr": "heat:twice > 50",
+        "for": "1s",
+        "annotations": {"say": "{{ $labels.n }} has {{ $value }}"},
+    }
+    group = {"name": "g", "interval": "1s", "rules": [{"record": "heat:twice", "expr": "heat * 2"}, alert]}
+    (tmp_path / "rules").write_text(json.dumps({"groups": [group]}))
+    flare.write([({"__name__": "heat", "n": "oven"}, int(time.time() * 1000), 40)])
+    flare.run("flaredb", "tenant", "rules", "default", tmp_path / "rules")
+    assert ALERTS.get(timeout=60)["annotations"] == {"say": "oven has 80"}
+    assert flare.get("query", query='ALERTS{alertname="Hot",alertstate="firing"}')["result"]
+    flare.write([({"__name__": "heat", "n": "oven"}, int(time.time() * 1000), 1)])
+    eventually("it is over", lambda: not flare.get("query", query='ALERTS{alertname="Hot"}')["result"])
+    eventually("the platform is scraped", lambda: flare.get("query", query='up{job="plasma"} == 1')["result"])
+
+
+def test_who_may_call(flare, tmp_path):
+    (tmp_path / "token").write_text(token := secrets.token_hex(16))
+    flare.run("flaredb", "drain", "n1", code=6)
+    flare.run("kv", "put", "/plasmacloud/flaredb/v1/drained/n2", "")
+    flare.launch("n2", "--token-file", str(tmp_path / "token"), "--iam")
+    eventually("it serves", lambda: flare.is_ready("n2"))
+    url = f"{flare.url('n2')}/api/v1/query?query=up"
+    assert [http(url, headers={"Authorization": each})[0] for each in ("", "Bearer wrong", f"Bearer {token}")] == [
+        401,
+        401,
+        200,
+    ]
+    assert flare.servers["n2"].stop(30) == 0

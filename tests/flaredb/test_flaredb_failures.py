@@ -1,0 +1,111 @@
+"""Stores die, lose their disks and come new, regions split and merge, all under load: no sample is lost or doubled."""
+
+import contextlib
+import itertools
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from flare_cluster import FlareCluster
+
+from served_cluster import eventually, http
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+
+@contextlib.contextmanager
+def load(cluster, written):
+    """As Prometheus does it: a request is repeated until it is taken."""
+    stop, names = threading.Event(), itertools.cycle(list(cluster.servers))
+
+    def run():
+        while not stop.wait(0.05):
+            at = len(written)
+            batch = [({"n": str(n), "__name__": "load"}, at, at + n / 4) for n in range(20)]
+            eventually("a write", lambda batch=batch: cluster.write(batch, next(names))[0] == 204)
+            written.update({(labels["n"], at): value for labels, _, value in batch})
+
+    def more():
+        before = len(written)
+        eventually("more is written", lambda: len(written) >= before + 100)
+
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(run)
+        try:
+            more()
+            yield more
+            more()
+        finally:
+            stop.set()
+        running.result()
+
+
+def regions(cluster):
+    return cluster.status()["tenants"][0]["regions"]
+
+
+def holders(cluster):
+    return {store["name"] for store in cluster.status()["stores"] if store["replicas"]}
+
+
+def test_regions_through_bad_days(tmp_path):
+    written = {}
+    with FlareCluster(tmp_path, "--no-monitoring", "--rebuild-after", "2s", "--seal-every", "1s") as cluster:
+        cluster.start("n1", "n2", "n3")
+        with load(cluster, written) as more:
+            cluster.run("flaredb", "tenant", "set", "default", "--regions", "3")
+            eventually("it is split", lambda: len(regions(cluster)) == 3)
+            more()
+            cluster.wait_safe()
+            cluster.servers["n2"].kill()
+            shutil.rmtree(tmp_path / "n2")
+            more()
+            cluster.start("n4")
+            eventually("it is replaced", lambda: holders(cluster) == {"n1", "n3", "n4"})
+            cluster.wait_safe()
+            cluster.run("flaredb", "tenant", "set", "default", "--regions", "1")
+            eventually("they are merged", lambda: len(regions(cluster)) == 1)
+        cluster.wait_safe()
+        for name in ("n1", "n3", "n4"):
+            assert cluster.samples("load", name=name) == written
+        for name in ("n1", "n3", "n4"):
+            cluster.servers[name].kill()
+        members = regions(cluster)[0]["members"]
+        for file in tmp_path.glob("n1/regions/*/*.parquet"):
+            file.write_bytes(file.read_bytes()[:50] + b"rot" + file.read_bytes()[53:])
+        cluster.start("n1", "n3", "n4")
+        eventually("what is damaged is replaced", lambda: regions(cluster)[0]["members"] != members)
+        cluster.wait_safe()
+        eventually("it sleeps", lambda: b"plasma_flaredb_sleeping 1.0" in http(f"{cluster.url()}/metrics")[1])
+        assert cluster.servers["n3"].stop(30) == 0
+        cluster.store.kill()
+        with load(cluster, written):
+            pass
+        assert cluster.samples("load") == written
+        cluster.servers["n4"].kill()
+        assert cluster.write([({"__name__": "alone"}, 1, 1)])[0] == 503
+
+
+def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
+    written, flags = {}, ("--no-monitoring", "--copies", "1", "--seal-every", "500ms")
+    with FlareCluster(tmp_path / "a", *flags) as here, FlareCluster(tmp_path / "b", *flags) as there:
+        here.start("n1")
+        there.start("n1")
+        with load(here, written):
+            here.run("flaredb", "tenant", "forward", "default", f"{there.url()}/api/v1/write")
+        eventually("it has all", lambda: there.samples("load") == written)
+        there.servers["n1"].kill()
+        with load(here, written):
+            eventually(
+                "the lag shows",
+                lambda: any(
+                    each.get("forward_lag_s", 0) > 1
+                    for store in here.status()["stores"]
+                    for each in store["replicas"].values()
+                ),
+            )
+        here.servers["n1"].kill()
+        here.start("n1")
+        there.start("n1")
+        eventually("it has all", lambda: there.samples("load") == written)
