@@ -275,7 +275,7 @@ def list_(settings: Settings) -> None:
 
     from plasmacloud.lab.scenarios import SCENARIOS
     from plasmacloud.lab.suites import SUITES
-    from plasmacloud.lab.targets import TARGETS
+    from plasmacloud.lab.targets import TARGET_NAMES, find_target
 
     every: list[Scenario | Suite] = [*SCENARIOS.values(), *SUITES.values()]
     if settings.output != "table":
@@ -290,7 +290,7 @@ def list_(settings: Settings) -> None:
     targets = Table(box=box.SIMPLE_HEAD, pad_edge=False)
     for name in ("target", "what it is", "here"):
         targets.add_column(name)
-    for target in TARGETS.values():
+    for target in map(find_target, TARGET_NAMES):
         targets.add_row(target.name, target.describe, Text(target.missing() or "yes"))
     for name in dict.fromkeys(suite.target for suite in SUITES.values()):
         own = [suite for suite in SUITES.values() if suite.target == name]
@@ -303,7 +303,7 @@ def list_(settings: Settings) -> None:
 
 def _listed(every: "Sequence[Scenario | Suite]") -> dict[str, Any]:
     """The same as plain values."""
-    from plasmacloud.lab.targets import TARGETS
+    from plasmacloud.lab.targets import TARGET_NAMES, find_target
 
     return {
         "scenarios": [
@@ -316,7 +316,8 @@ def _listed(every: "Sequence[Scenario | Suite]") -> dict[str, Any]:
             for each in every
         ],
         "targets": [
-            {"name": target.name, "what": target.describe, "missing": target.missing()} for target in TARGETS.values()
+            {"name": target.name, "what": target.describe, "missing": target.missing()}
+            for target in map(find_target, TARGET_NAMES)
         ],
     }
 

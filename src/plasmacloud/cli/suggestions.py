@@ -25,9 +25,9 @@ def scenarios(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> 
 
 def targets(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Systems that the lab can test, and files here that may describe one."""
-    from plasmacloud.lab.targets import TARGETS
+    from plasmacloud.lab.targets import TARGET_NAMES
 
-    return _beginning_with(incomplete, [*TARGETS, *(file.name for file in Path().glob("*.toml"))])
+    return _beginning_with(incomplete, [*TARGET_NAMES, *(file.name for file in Path().glob("*.toml"))])
 
 
 def vms(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:

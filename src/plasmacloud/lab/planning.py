@@ -15,7 +15,7 @@ from plasmacloud.lab.scenarios.storm import Storm
 from plasmacloud.lab.storm.length import minutes_for, rate_for, rounds_for
 from plasmacloud.lab.suite import Suite
 from plasmacloud.lab.suites import SUITES
-from plasmacloud.lab.targets import TARGETS, find_target
+from plasmacloud.lab.targets import find_target
 from plasmacloud.lab.targets.base import Target
 from plasmacloud.lab.targets.released import NAME_IT, why_missing
 
@@ -74,7 +74,11 @@ def _scenario_plans(
     scenarios = [find_scenario(name) for name in dict.fromkeys(names)]
     if request.targets and not targets:
         raise ConfigError(f"{', '.join(names)} cannot run on {', '.join(request.targets)}", hint=_suite_targets())
-    systems = [find_target(name) for name in dict.fromkeys(targets)] or [TARGETS[DEFAULT_TARGET]]
+    own = [each.only_on or DEFAULT_TARGET for each in scenarios if each.name in request.scenarios]
+    systems = [find_target(name) for name in dict.fromkeys(targets or own or [DEFAULT_TARGET])]
+    for each in scenarios:
+        if targets and each.name in request.scenarios and each.only_on and each.only_on not in targets:
+            raise ConfigError(f"{each.name} runs on {each.only_on} only")
     for target in systems:
         if sum(other.name == target.name for other in systems) > 1:
             raise ConfigError(f"two targets are called {target.name}", hint="give one of them another name in its file")
@@ -87,6 +91,7 @@ def _scenario_plans(
         _plan(request, target, scenario)
         for target in systems
         for scenario in scenarios
+        if scenario.only_on == target.name or (not scenario.only_on and (targets or target.name == DEFAULT_TARGET))
         if _can_run(request, target, scenario, remarks)
     ]
 
@@ -101,7 +106,7 @@ def lacking(target: Target, scenarios: Sequence[Scenario]) -> list[str]:
     needed: dict[str, list[str]] = defaultdict(list)
     for scenario in scenarios:
         need = target.lacks(scenario.name)
-        if need is not None:
+        if need is not None and not scenario.only_on:
             needed[need].append(scenario.name)
     return [f"not run on {target.name}: {', '.join(names)}: {need}" for need, names in needed.items()]
 

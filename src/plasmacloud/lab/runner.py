@@ -31,6 +31,7 @@ from plasmacloud.lab.report.report import Report, build_report, write_report
 from plasmacloud.lab.rig import Rig
 from plasmacloud.lab.scenarios import cuts_network, find_scenario
 from plasmacloud.lab.service.rig import ServiceRig
+from plasmacloud.lab.service.target import ServiceTarget
 from plasmacloud.lab.service.target_file import described_target
 from plasmacloud.lab.suite import AnyRig
 from plasmacloud.lab.suites import SUITES, write_suite_reports
@@ -147,8 +148,7 @@ def _prepare(plan: ScenarioPlan, directory: Path, data: Path) -> tuple[AnyRig, C
         return own, suite.drive(own)
     what = find_scenario(plan.scenario)
     logs = directory / LOGS
-    service = described_target(plan)
-    target = service or find_target(plan.target)
+    target = described_target(plan) or find_target(plan.target)
     cluster = Cluster(
         target,
         plan.nodes,
@@ -160,7 +160,11 @@ def _prepare(plan: ScenarioPlan, directory: Path, data: Path) -> tuple[AnyRig, C
         supervised=what.syncs,
         small_disks=what.small_disks,
     )
-    rig = Rig(plan, cluster, recorder) if service is None else ServiceRig(plan, cluster, recorder, service)
+    rig = (
+        ServiceRig(plan, cluster, recorder, target)
+        if isinstance(target, ServiceTarget)
+        else Rig(plan, cluster, recorder)
+    )
     return rig, what.drive(rig)
 
 

@@ -209,6 +209,14 @@ class Stopped(Event, frozen=True, tag="stopped"):
     reason: str
 
 
+class Observed(Event, frozen=True, tag="observed"):
+    """Something that only one scenario looks at. ``what``: the check that it counts for."""
+
+    what: str
+    ok: bool
+    text: str
+
+
 class Note(Event, frozen=True, tag="note"):
     """Anything a reader of the evidence should know."""
 
@@ -241,5 +249,6 @@ AnyEvent = (
     | LoopStall
     | UnexpectedExit
     | Stopped
+    | Observed
     | Note
 )

@@ -50,7 +50,7 @@ class RunReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Component(NamedTuple):
-    """``prefixes``: of the names of its scenarios; none: all that belong to nobody else."""
+    """``prefixes``: of the names of its scenarios, or that of its target; none: all that belong to nobody else."""
 
     title: str
     prefixes: tuple[str, ...]
@@ -76,6 +76,21 @@ COMPONENTS: Final = (
         "**To do**: nothing as long as a majority is there. Start members that ended. Lost for good: `plasma chainfire "
         "member remove` and join a new one; the majority lost for good: `plasma chainfire recover` on the survivor, or "
         "[a backup](backup.md#back-from-nothing). [More](chainfire.md#members)",
+    ),
+    Component(
+        "LightningStor, the objects",
+        ("lightningstor",),
+        "**Not survived**: with two of three machines away, or without the store, nothing is served. Two disks lost "
+        "for good before healing has finished may take objects with them.\n\n"
+        "**To do**: start the machine again, with an empty directory in place of a dead disk. [More](s3.md#bad-days)",
+    ),
+    Component(
+        "FlareDB, the metrics",
+        ("flaredb",),
+        "**Not survived**: a region without two of its three stores takes no samples and answers no queries; if both "
+        "are lost for good, its tenant has to be restored from a backup.\n\n"
+        "**To do**: start the machine again, with an empty directory in place of a dead disk. "
+        "[More](flaredb.md#bad-days)",
     ),
     Component(
         "Identities",
@@ -105,7 +120,10 @@ def read_report(path: Path) -> RunReport:
 def with_later(report: RunReport, later: RunReport) -> RunReport:
     """The results of a later run take the place of the same scenarios'; the page says which."""
     results = {(result.target, result.scenario): result for result in (*report.results, *later.results)}
-    repeated = report.repeated | {result.scenario: later.run for result in later.results}
+    known = {result.target for result in report.results}
+    repeated = report.repeated | {
+        each.scenario if each.target in known else each.target: later.run for each in later.results
+    }
     return RunReport(run=report.run, results=[*results.values()], repeated=repeated)
 
 
@@ -138,7 +156,7 @@ def render_page(report: RunReport) -> str:
 
 def _component(result: Result) -> Component | None:
     for component in COMPONENTS:
-        if result.scenario.startswith(component.prefixes or ("\0",)):
+        if result.scenario.startswith(component.prefixes or ("\0",)) or result.target in component.prefixes:
             return component
     if result.target != "chainfire":
         return None

@@ -6,6 +6,14 @@ from plasmacloud.lab.scenarios.bad_disks import DiskFullScenario, SlowDiskScenar
 from plasmacloud.lab.scenarios.bad_lines import Delay, FlappingCable, Loss, Rate
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.cluster_join import ClusterJoin
+from plasmacloud.lab.scenarios.data_services import (
+    FlareCrossCluster,
+    FlareNodeFailure,
+    FlarePlacementFailover,
+    FlareRegionSplit,
+    S3NodeFailure,
+    S3SigV4,
+)
 from plasmacloud.lab.scenarios.follower_kill import FollowerKill
 from plasmacloud.lab.scenarios.formation import ClusterFormation
 from plasmacloud.lab.scenarios.leader_kill import LeaderKill
@@ -63,6 +71,12 @@ _ALL: tuple[Scenario, ...] = (
     LeaseExpiry(),
     Storm(),
     Soak(),
+    S3NodeFailure(),
+    S3SigV4(),
+    FlareNodeFailure(),
+    FlarePlacementFailover(),
+    FlareRegionSplit(),
+    FlareCrossCluster(),
 )
 SCENARIOS: dict[str, Scenario] = {scenario.name: scenario for scenario in _ALL}
 

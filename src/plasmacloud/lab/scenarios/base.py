@@ -22,6 +22,8 @@ class Scenario(ABC):
     must_hold: str
     default_trials: int
     thresholds: ClassVar[Mapping[str, float]]
+    only_on: ClassVar[str] = ""
+    """The one target that it is for."""
     spares: ClassVar[int] = 0
     upgrades: ClassVar[bool] = False
     watches: ClassVar[bool] = False

@@ -100,7 +100,8 @@ class ServiceRig(Rig):
     async def _shows(self, name: str, key: str, value: str) -> bool:
         connection = self._target.connect(self.cluster[name].spec)
         try:
-            return await connection.holds(key, timeout=_CALL_S) == value
+            shown = await connection.holds(key, timeout=_CALL_S) == value
+            return shown and await self._target.is_whole(self.cluster[name].spec)
         except AttemptFailed:
             return False
         finally:

@@ -139,6 +139,10 @@ class ServiceTarget(Target):
         values = self._values(node.name, cluster)
         return ServiceConnection(node, names.index(node.name) + 1, values, self.context)
 
+    async def is_whole(self, node: NodeSpec) -> bool:
+        """Whether the node says that all copies are there. A file has no way to ask that."""
+        return True
+
     def _values(self, name: str, cluster: Sequence[NodeSpec]) -> dict[str, str]:
         """What the placeholders mean for a node."""
         node = next(each for each in cluster if each.name == name)

@@ -13,7 +13,7 @@ from plasmacloud.lab.scenarios.storm import Storm
 from plasmacloud.lab.service.target_file import described_target
 from plasmacloud.lab.storm.planned import schedule_of, with_schedule
 from plasmacloud.lab.storm.schedule import FILE, Header, Schedule, open_schedule
-from plasmacloud.lab.targets import TARGETS, find_target
+from plasmacloud.lab.targets import TARGET_NAMES, find_target
 
 
 def plan_again(source: Path, target: str | None = None) -> ScenarioPlan:
@@ -49,8 +49,8 @@ def find_storm(evidence: Path) -> Path:
 def _plan_for(schedule: Schedule, target: str | None) -> ScenarioPlan:
     header = schedule.header
     name = target or header.target
-    if target is None and not name.endswith(".toml") and name not in TARGETS:
-        hint = f"one of {', '.join(TARGETS)}, or the file that describes your service"
+    if target is None and not name.endswith(".toml") and name not in TARGET_NAMES:
+        hint = f"one of {', '.join(TARGET_NAMES)}, or the file that describes your service"
         raise ConfigError(f"the lab has no target {name!r} of its own: name the system with --target", hint=hint)
     request = RunRequest(
         scenarios=(Storm.name,),

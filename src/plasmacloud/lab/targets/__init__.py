@@ -10,6 +10,9 @@ from plasmacloud.lab.targets.etcd import Etcd, EtcdTuned
 
 _ALL: tuple[Target, ...] = (ChainFire(), Etcd(), EtcdTuned(), Canary(), StaleCanary())
 TARGETS: dict[str, Target] = {target.name: target for target in _ALL}
+DATA_SERVICES = ("lightningstor", "flaredb")
+"""Made anew for each scenario, whose nodes and keys they hold."""
+TARGET_NAMES = (*TARGETS, *DATA_SERVICES)
 
 
 def find_target(name: str) -> Target:
@@ -18,14 +21,18 @@ def find_target(name: str) -> Target:
         from plasmacloud.lab.service.target_file import open_target
 
         target = open_target(Path(name))
-        if target.name in TARGETS:
+        if target.name in TARGET_NAMES:
             raise ConfigError(
                 f"{name}: the lab has a target {target.name!r} of its own", hint="give yours another name"
             )
         return target
+    if name in DATA_SERVICES:
+        from plasmacloud.lab.data_services.targets import FlareDb, LightningStor
+
+        return FlareDb() if name == "flaredb" else LightningStor()
     try:
         return TARGETS[name]
     except KeyError:
         raise ConfigError(
-            f"there is no target {name!r}", hint=f"targets are {', '.join(TARGETS)}, and files that end with .toml"
+            f"there is no target {name!r}", hint=f"targets are {', '.join(TARGET_NAMES)}, and files that end with .toml"
         ) from None

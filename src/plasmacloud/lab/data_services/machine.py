@@ -1,0 +1,26 @@
+"""``python -m … STORE... -- SERVICE...``: two commands of `plasma` that end together, the service first."""
+
+import os
+import signal
+import subprocess
+import sys
+
+_STOP_S = 10.0
+
+
+def main(words: list[str]) -> int:
+    """The exit status of the one that has ended first."""
+    at = words.index("--")
+    store, service = (
+        subprocess.Popen([sys.executable, "-m", "plasmacloud", *each]) for each in (words[:at], words[at + 1 :])
+    )
+    signal.signal(signal.SIGTERM, lambda *_: service.terminate())
+    status = os.waitstatus_to_exitcode(os.wait()[1])
+    for child in (service, store):
+        child.terminate()
+        child.wait(_STOP_S)
+    return status if status >= 0 else 128 - status
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
