@@ -130,8 +130,9 @@ def check_machine(roles: Sequence[str], places: Sequence[Path], *, systemd: bool
 
 def parse_roles(text: str | None) -> tuple[str, ...]:
     """Of ``--roles``; nothing when it is not given. Raises `ConfigError`."""
-    from plasmacloud.cluster.admission import ALL_ROLES as known
+    from plasmacloud.cluster.admission import ALL_ROLES
 
+    known = (*ALL_ROLES, "objects", "metrics")
     wanted = [role.strip() for role in (text or "").split(",") if role.strip()]
     if unknown := [role for role in wanted if role not in known]:
         raise ConfigError(f"there is no role {unknown[0]!r}", hint=f"known are {', '.join(known)}")

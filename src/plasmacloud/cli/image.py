@@ -49,6 +49,7 @@ def image() -> None:
     epilog=examples(
         "plasma image import debian-13-nocloud-amd64.qcow2 --as debian",
         "plasma image import https://cloud.example/debian-13.qcow2 --as debian --sha256 9f86d0…",
+        "plasma image import s3://images/debian-13.qcow2 --as debian",
         "xz -dc fedora.raw.xz | plasma image import - --as fedora",
     ),
 )
@@ -187,6 +188,13 @@ async def _opened(source: str) -> AsyncIterator[tuple[int, AsyncIterator[bytes]]
 
         async with download(source) as answer:
             yield answer.size_bytes, answer.parts()
+        return
+    if source.startswith("s3://"):
+        from plasmacloud.s3.accounts import find_account, parse_path
+        from plasmacloud.s3.client import S3Client
+
+        async with S3Client(find_account()) as s3, s3.open("GET", parse_path(source)) as found:
+            yield found.content_length or 0, found.content.iter_any()
         return
     if source == "-":
         yield 0, _read(sys.stdin.buffer)

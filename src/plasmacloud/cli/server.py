@@ -46,6 +46,11 @@ bootstrap = true                # found a cluster; or: join = ["10.0.0.2:2379"]
 
 [identity]                      # plasma iam serve
 
+[objects]                       # plasma s3 serve
+#data-dir = ["/mnt/a", "/mnt/b"]
+
+#[metrics]                      # plasma flaredb serve; needs the extra `flaredb`
+
 [console]                       # plasma console serve
 #iam = true                     # for other machines, too; whoever comes signs in
 

@@ -23,6 +23,8 @@ from plasmacloud.cluster.supervisor import Role
 
 STORE_PORT, PEER_PORT, DISK_PORT, IMAGE_PORT = 2379, 2380, 10809, 10810
 CLUSTER_PORT, CONSOLE_PORT, IDENTITY_PORT, API_PORT, HOST_PORT = 7350, 7360, 7370, 7380, 7390
+OBJECTS_PORT, METRICS_PORT = 9000, 7400
+"""Their peers use the next ones."""
 PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT, IDENTITY_PORT, API_PORT, HOST_PORT, DISK_PORT, IMAGE_PORT)
 """That machines have to reach on each other."""
 
@@ -131,6 +133,23 @@ def _console(machine: MachineConfig, given: Flags) -> Flags:
     return {"listen": _at(machine, CONSOLE_PORT), **_as_server(machine), **signs_in, **_as_client(machine)}
 
 
+def _data_service(machine: MachineConfig, port: int) -> Flags:
+    places = {"listen": _at(machine, port), "listen-peer": _at(machine, port + 1)}
+    return {"name": machine.name, **places, **_as_server(machine), **_as_client(machine)}
+
+
+def _objects(machine: MachineConfig, _given: Flags) -> Flags:
+    return {"data-dir": [str(machine.directory / "objects")], **_data_service(machine, OBJECTS_PORT)}
+
+
+def _metrics(machine: MachineConfig, _given: Flags) -> Flags:
+    return {
+        "data-dir": machine.directory / "metrics",
+        **_data_service(machine, METRICS_PORT),
+        **_asks_for_certificates(machine),
+    }
+
+
 def _backup(machine: MachineConfig, _given: Flags) -> Flags:
     return {"to": machine.directory / "backup", "machine": machine.name, **_as_client(machine)}
 
@@ -188,6 +207,15 @@ KINDS: Final[Mapping[str, RoleKind]] = {
     "api": RoleKind(("vm", "serve"), "plasmacloud.cli.vm_serve:serve", _api, _page("/readyz"), page="listen"),
     "identity": RoleKind(
         ("iam", "serve"), "plasmacloud.cli.iam_serve:serve", _identity, _page("/readyz"), page="listen"
+    ),
+    "objects": RoleKind(("s3", "serve"), "plasmacloud.cli.s3:serve", _objects, _page("/livez"), page="listen"),
+    "metrics": RoleKind(
+        ("flaredb", "serve"),
+        "plasmacloud.cli.flaredb:serve",
+        _metrics,
+        _page("/livez"),
+        page="listen",
+        secret={"alert-url"},
     ),
     "console": RoleKind(("console", "serve"), "plasmacloud.cli.console:serve", _console, _page("/readyz")),
     "backup": RoleKind(("backup", "serve"), "plasmacloud.cli.backup:serve", _backup, _no_test),

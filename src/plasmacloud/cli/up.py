@@ -28,6 +28,7 @@ from plasmacloud.cli.errors import say
 from plasmacloud.cli.lazy import examples
 from plasmacloud.cli.output import emit, table
 from plasmacloud.cli.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.up_data import data_servers, suggest_data, urls_of
 from plasmacloud.cli.up_iam import identity_server, suggest_login
 from plasmacloud.cli.up_pki import certificates, prepare
 from plasmacloud.cli.up_plan import (
@@ -76,7 +77,7 @@ class StartError(PlasmaError):
     type=click.IntRange(1, 65000),
     metavar="PORT",
     help="Listen on PORT, PORT+1, PORT+10, PORT+11, PORT+20 and PORT+21 in place of 2379, 2380, 22379, …; with --vms "
-    "also on PORT+2, PORT+12 and PORT+22, with --iam on PORT+3.",
+    "also on PORT+2, PORT+12 and PORT+22, with --iam on PORT+3, with --s3 and --flaredb on ports up to PORT+27.",
 )
 @click.option(
     "--tls",
@@ -98,6 +99,8 @@ class StartError(PlasmaError):
     help="Three hosts of virtual machines and their storage, each with its own network and processes.",
 )
 @click.option("--iam", "with_iam", is_flag=True, help="Also start an identity server, for `plasma login`.")
+@click.option("--s3", is_flag=True, help="Also start three servers of LightningStor, from port 9000 on.")
+@click.option("--flaredb", is_flag=True, help="Also start three stores of FlareDB, from port 7400 on.")
 @cluster_command
 def up(
     settings: Settings,
@@ -108,19 +111,29 @@ def up(
     with_election: bool,
     vms: bool,
     with_iam: bool,
+    s3: bool,
+    flaredb: bool,
 ) -> None:
     """Start a three-node cluster on this machine and keep it running until Ctrl-C.
 
     The first run creates the data directory, later ones continue with it. A node that crashes is started again. To see
     it survive, kill one: `kill -9 PID`. A cluster that was started with --tls once keeps to it.
     """
+    services = ["s3"] * s3 + ["flaredb"] * flaredb
     if vms:
         if tls or with_election:
             raise click.UsageError("--vms cannot be combined with --tls or --election")
         from plasmacloud.cli.up_vms import up_vms
 
         with _only_one(data_dir):
-            code = up_vms(data_dir, port_base, ready_timeout_s=ready_timeout, output=settings.output, iam=with_iam)
+            code = up_vms(
+                data_dir,
+                port_base,
+                ready_timeout_s=ready_timeout,
+                output=settings.output,
+                iam=with_iam,
+                services=services,
+            )
         click.get_current_context().exit(code)
     with _only_one(data_dir):
         plan, existed = load_plan(data_dir, port_base, tls=tls)
@@ -130,9 +143,17 @@ def up(
             save_plan(plan, data_dir)
         files = prepare(plan, data_dir) if plan.tls else None
         iam = identity_server(plan.endpoints, data_dir, files) if with_iam else None
+        data = data_servers(services, plan.endpoints, data_dir, tls=plan.tls)
         say(f"{'continuing with' if existed else 'creating'} the cluster in {data_dir}")
         supervisor = Supervisor(
-            plan, data_dir, ready_timeout_s=ready_timeout, output=settings.output, tls=files, beside=beside, iam=iam
+            plan,
+            data_dir,
+            ready_timeout_s=ready_timeout,
+            output=settings.output,
+            tls=files,
+            beside=beside,
+            iam=iam,
+            data=data,
         )
         code = asyncio.run(supervisor.run())
     click.get_current_context().exit(code)
@@ -207,12 +228,14 @@ class Supervisor:
         tls: TlsFiles | None = None,
         beside: "ElectionSide | None" = None,
         iam: ServerProcess | None = None,
+        data: Sequence[ServerProcess] = (),
     ) -> None:
         """``tls``: how clients reach the nodes."""
         self._tls = tls
         self._plan = plan
         self._beside = beside
         self._iam = iam
+        self._servers = [*filter(None, [iam]), *data]
         self._data_dir = data_dir
         self._ready_timeout_s = ready_timeout_s
         self._output = output
@@ -239,8 +262,9 @@ class Supervisor:
                     self._start(node, client)
                 watch = asyncio.create_task(self._watch(client))
                 if await self._become_ready() and await self._beside_is_ready():
-                    if self._iam is not None:
-                        await self._iam.start()
+                    for server in self._servers:
+                        if not self._stop.is_set():
+                            await server.start()
                     self._announce()
                     await self._stop.wait()
             finally:
@@ -249,8 +273,8 @@ class Supervisor:
                     await asyncio.wait({watch})
                 if self._beside is not None:
                     await self._beside.stop()
-                if self._iam is not None:
-                    await self._iam.stop(STOP_GRACE_S)
+                for server in self._servers:
+                    await server.stop(STOP_GRACE_S)
                 await self._stop_all()
         return self._exit_code
 
@@ -345,7 +369,13 @@ class Supervisor:
             if self._beside is not None:
                 self._beside.show()
         else:
-            told = {"endpoints": endpoints, "data_dir": str(self._data_dir), "nodes": nodes, **files}
+            told = {
+                "endpoints": endpoints,
+                "data_dir": str(self._data_dir),
+                "nodes": nodes,
+                **files,
+                **urls_of(self._servers),
+            }
             if self._iam is not None:
                 told["iam"] = self._iam.url
             emit(told if self._beside is None else told | {"election": self._beside.facts()}, self._output)
@@ -360,6 +390,7 @@ class Supervisor:
             self._beside.suggest()
         if self._iam is not None:
             suggest_login(self._iam)
+        suggest_data(self._servers)
         say("Ctrl-C stops it; the data stays.")
 
     async def _watch(self, client: Client) -> None:
@@ -373,8 +404,8 @@ class Supervisor:
                     self._ended(node, loop.time())
                 elif loop.time() >= node.restart_at:
                     self._start(node, client)
-            if self._iam is not None:
-                self._iam.watch(loop.time())
+            for server in self._servers:
+                server.watch(loop.time())
             if all(node.gave_up for node in self._nodes):
                 say("no node is left that could run", color="red")
                 self._exit_code = self._nodes[0].process.returncode or int(ExitCode.FAILED)

@@ -1,4 +1,4 @@
-"""A server of `plasma up` that keeps nothing, such as the console: it runs on this machine itself, where users are."""
+"""A server of `plasma up` beside the store, such as the console: it runs on this machine itself, where users are."""
 
 import asyncio
 import sys
@@ -10,18 +10,21 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.restarts import Ending, Restarts, describe_ending
 from plasmacloud.cli.errors import say
 
-_READY_S: Final = 30.0
+_READY_S: Final = 90.0
 _LOOK_S: Final = 0.1
 
 
 class ServerProcess:
     """`plasma NAME serve`. ``address``: host:port. ``store``: flags that lead there. Times are the event loop's."""
 
-    def __init__(self, name: str, address: str, store: Sequence[str], logs: Path) -> None:
+    def __init__(
+        self, name: str, address: str, store: Sequence[str], logs: Path, *, flags: Sequence[str] = (), label: str = ""
+    ) -> None:
+        self.service, label = name, label or name
         self.url = f"http://{address}"
         self._address = address
-        argv = [sys.executable, "-m", "plasmacloud", *store, name, "serve", "--listen", address]
-        self._process = ManagedProcess(name, argv, log_path=logs / f"{name}.log")
+        argv = [sys.executable, "-m", "plasmacloud", *store, name, "serve", "--listen", address, *flags]
+        self._process = ManagedProcess(label, argv, log_path=logs / f"{label}.log")
         self._restarts = Restarts()
         self._started_at: float | None = None  # None: not started, or given up
         self._restart_at = 0.0

@@ -8,6 +8,7 @@ import asyncio
 import shutil
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.errors import say
 from plasmacloud.cli.output import emit, table
+from plasmacloud.cli.up_data import data_servers, suggest_data, urls_of
 from plasmacloud.cli.up_iam import identity_server, suggest_login
 from plasmacloud.cli.up_machine import Machine
 from plasmacloud.cli.up_plan import late_hint
@@ -44,7 +46,15 @@ class VmsStartError(PlasmaError):
     """The machines did not come up."""
 
 
-def up_vms(data_dir: Path, port_base: int | None, *, ready_timeout_s: float, output: str, iam: bool = False) -> int:
+def up_vms(
+    data_dir: Path,
+    port_base: int | None,
+    *,
+    ready_timeout_s: float,
+    output: str,
+    iam: bool = False,
+    services: Sequence[str] = (),
+) -> int:
     """Run everything until a signal says stop; returns the exit code. Raises `ConfigError` for what is missing here."""
     qemu = find_qemu()
     problem = machines_problem()
@@ -57,13 +67,24 @@ def up_vms(data_dir: Path, port_base: int | None, *, ready_timeout_s: float, out
     check_machine_ports(plan)
     save_machines(plan, data_dir)
     say(f"{'continuing with' if existed else 'creating'} the hosts in {data_dir}, {qemu}")
-    return asyncio.run(VmsSupervisor(plan, data_dir.absolute(), ready_timeout_s, output, iam=iam).run())
+    return asyncio.run(
+        VmsSupervisor(plan, data_dir.absolute(), ready_timeout_s, output, iam=iam, services=services).run()
+    )
 
 
 class VmsSupervisor:
     """Runs the machines of one plan until a signal says stop."""
 
-    def __init__(self, plan: MachinesPlan, data_dir: Path, ready_timeout_s: float, output: str, *, iam: bool) -> None:
+    def __init__(
+        self,
+        plan: MachinesPlan,
+        data_dir: Path,
+        ready_timeout_s: float,
+        output: str,
+        *,
+        iam: bool,
+        services: Sequence[str],
+    ) -> None:
         self._plan = plan
         self._data_dir = data_dir
         self._ready_timeout_s = ready_timeout_s
@@ -72,6 +93,7 @@ class VmsSupervisor:
         self._console = ServerProcess("console", plan.console, ["--endpoints", ",".join(plan.endpoints)], data_dir)
         self._iam = identity_server(plan.endpoints, data_dir) if iam else None
         self._servers = [server for server in (self._console, self._iam) if server is not None]
+        self._servers += data_servers(services, plan.endpoints, data_dir)
         self._addresses: dict[str, str] = {}
         self._stop = asyncio.Event()
         self._telling: dict[asyncio.Task[None], Machine] = {}  # those that are not ready yet
@@ -196,7 +218,7 @@ class VmsSupervisor:
             told = {"endpoints": endpoints, "page": self._console.url, "data_dir": str(self._data_dir)}
             if self._iam is not None:
                 told["iam"] = self._iam.url
-            emit({**told, "machines": facts}, self._output)
+            emit({**told, **urls_of(self._servers), "machines": facts}, self._output)
         sys.stdout.flush()
         say(f"\nSee it happen: {self._console.url}", color="green")
         say("Three hosts and their storage are ready. Try, in another terminal:")
@@ -207,6 +229,7 @@ class VmsSupervisor:
         say("  kill -9 PID                       # of that host, as above: pulls its plug. Then show it again")
         if self._iam is not None:
             suggest_login(self._iam)
+        suggest_data(self._servers)
         say("A machine without power boots again by itself. One at a time: the store needs two of the three hosts, and")
         say("the guests one of the two storages, with a copy that is in sync: plasma pool list")
         say("Ctrl-C stops everything; VMs and disks stay.")

@@ -9,6 +9,10 @@ import msgspec
 from plasmacloud.backup.records import REPORTS, Report
 from plasmacloud.client import ClientError, RequestRefused
 from plasmacloud.cluster.records import DRILLS, DrillRecord
+from plasmacloud.flaredb.records import PREFIX as METRICS
+from plasmacloud.flaredb.records import RegionMap
+from plasmacloud.lightningstor.layout import DiskLayout
+from plasmacloud.lightningstor.records import CLUSTER as OBJECTS
 from plasmacloud.vmc import catalogue, records
 from plasmacloud.vmc.copies import DiskPlaces
 from plasmacloud.vmc.inventory import Inventory, InventoryReader, View
@@ -17,7 +21,16 @@ from plasmacloud.vmc.records import Copies, DiskServer, Move
 if TYPE_CHECKING:
     from plasmacloud.client import Client, ClusterView
 
-PREFIXES: Final = (*catalogue.PREFIXES, records.MOVES, records.COPIES, records.SERVERS, REPORTS, DRILLS)
+PREFIXES: Final = (
+    *catalogue.PREFIXES,
+    records.MOVES,
+    records.COPIES,
+    records.SERVERS,
+    REPORTS,
+    DRILLS,
+    OBJECTS,
+    METRICS,
+)
 """All that a `Snapshot` is made of."""
 _ANSWER_S: Final = 1.0
 _KINDS: Final[Mapping[str, type[Any]]] = {
@@ -68,6 +81,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     lost_since_ns: Mapping[str, int] = {}
     backups: tuple[Report, ...] = ()
     drills: tuple[DrillRecord, ...] = ()
+    objects: DiskLayout = DiskLayout({})
+    metrics: RegionMap = RegionMap({})
 
 
 class SnapshotReader:
@@ -106,6 +121,7 @@ class SnapshotReader:
                     backups.append(report)
                 case DrillRecord() as drill:
                     drills.append(drill)
+        of_data = {key: kv for key, kv in view.items() if key.startswith((OBJECTS, METRICS))}
         return Snapshot(
             inventory=self._inventory.read(view),
             disks=DiskPlaces(servers, copies),
@@ -113,6 +129,8 @@ class SnapshotReader:
             store=store,
             now_ns=now_ns,
             lost_since_ns=lost_since_ns or {},
+            objects=DiskLayout(of_data),
+            metrics=RegionMap(of_data),
             backups=tuple(backups),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),
         )

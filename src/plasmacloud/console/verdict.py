@@ -9,6 +9,8 @@ import msgspec
 from plasmacloud.console.dangers import Danger, Kind, named
 from plasmacloud.console.incidents import Incident
 from plasmacloud.console.snapshot import Snapshot, StoreHealth
+from plasmacloud.flaredb.health import judge_metrics
+from plasmacloud.lightningstor.health import judge_objects
 from plasmacloud.vmc.inventory import Inventory, Vm
 from plasmacloud.vmc.protection import Protection
 from plasmacloud.vmc.state import reason_of, state_of
@@ -93,8 +95,15 @@ def _say(
     if down := [vm for vm in wanted if is_down(vm, snapshot.inventory)]:
         names = [vm.name for vm in down]
         return Level.FAIL, f"{named(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down), 0
-    if dangers:
+    used = (
+        (judge_objects(snapshot.objects), snapshot.objects.disks),
+        (judge_metrics(snapshot.metrics), snapshot.metrics.tenants),
+    )
+    unsafe = sorted((health.serving, health.sentence) for health, there in used if there and not health.safe)
+    if dangers and all(serving for serving, _ in unsafe):
         return Level.WARN, *_endangered(snapshot, dangers), 0
+    if unsafe:
+        return Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1], "", 0
     return Level.PASS, "Any one host may die", "", 0
 
 

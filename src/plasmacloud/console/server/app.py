@@ -1,5 +1,6 @@
 """The console as one ASGI application: pages, their live news, sessions; and beside them the API of VMs, unchanged."""
 
+import contextlib
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -13,7 +14,14 @@ from litestar.types import ASGIApp, Receive, Scope, Send
 
 from plasmacloud.api.access import Access
 from plasmacloud.api.application import make_application
-from plasmacloud.api.problems import NOT_FOUND, UNAUTHENTICATED, Problem, answer_problem, answer_store_problem
+from plasmacloud.api.problems import (
+    FORBIDDEN,
+    NOT_FOUND,
+    UNAUTHENTICATED,
+    Problem,
+    answer_problem,
+    answer_store_problem,
+)
 from plasmacloud.api.request_ids import IdentifiedRequests
 from plasmacloud.audit.requests import AuditedRequests, mark_recorded
 from plasmacloud.audit.writer import Audit
@@ -33,12 +41,15 @@ from plasmacloud.console.server.browser_sessions import (
 )
 from plasmacloud.console.server.commands import Reply, understand
 from plasmacloud.console.server.live import Live
+from plasmacloud.console.server.screen import Stroke, send_strokes, take_picture
 from plasmacloud.console.server.serial import MAX_TYPED_BYTES, Consoles
 from plasmacloud.console.server.sign_in import IdentityService, own_path, sign_in_page
-from plasmacloud.console.web.layout import ASSETS, POLICY, VERSION, Viewer, document, icon_of, plain_document
+from plasmacloud.console.web.identity_page import IDENTITY, identity_page
+from plasmacloud.console.web.layout import ASSETS, POLICY, VERSION, Page, Viewer, document, icon_of, plain_document
 from plasmacloud.console.web.pages import ROUTES
 from plasmacloud.identity.access_tokens import TokenRefused
 from plasmacloud.identity.guard import OPEN, caller_of, log_request, needs, still_admitted
+from plasmacloud.identity.records import EVERYWHERE
 from plasmacloud.identity.verifier import Stale, Verifier
 from plasmacloud.vmc.api.app import make_app as make_vm_api
 from plasmacloud.vmc.api.callers import Callers
@@ -65,10 +76,21 @@ def _html(text: str, status: int = 200, headers: dict[str, str] | None = None) -
 # -- pages --
 
 
-@get([*ROUTES], opt=needs("vm.read"), sync_to_thread=False)
-def show_page(request: AnyRequest, live: Live) -> Response[str]:
+def _page(request: AnyRequest, path: str, live: Live, verifier: Verifier | None) -> Page | None:
+    """Identities are not for everybody who may see VMs."""
+    if path != IDENTITY:
+        return live.page(path)
+    if verifier is None or (caller := caller_of(request.scope)) is None:
+        return identity_page(None)
+    if not (decision := verifier.decide(caller, "iam.read", EVERYWHERE)).allowed:
+        raise Problem(FORBIDDEN, decision.why)
+    return identity_page(verifier.directory)
+
+
+@get([*ROUTES, IDENTITY], opt=needs("vm.read"), sync_to_thread=False)
+def show_page(request: AnyRequest, live: Live, verifier: Verifier | None) -> Response[str]:
     """As it is now; the browser then asks for `follow_page`."""
-    page = live.page(request.url.path)
+    page = _page(request, request.url.path, live, verifier)
     if page is None:
         raise Problem(NOT_FOUND, f"nothing is at {request.url.path}", hint="it may have been deleted, or never existed")
     now, caller = live.scene.overview, caller_of(request.scope)
@@ -78,17 +100,32 @@ def show_page(request: AnyRequest, live: Live) -> Response[str]:
 
 
 @get("/live", opt=needs("vm.read"), sync_to_thread=False)
-def follow_page(request: AnyRequest, page: str, live: Live, waits: Waits) -> ServerSentEvent:
+def follow_page(request: AnyRequest, page: str, live: Live, waits: Waits, verifier: Verifier | None) -> ServerSentEvent:
     """The parts of a page as they change, and a tick each second: after three silent ones the browser says so."""
-    return ServerSentEvent(_news(page, live, lambda: not waits.over and still_admitted(request.scope)))
+
+    def draw() -> Page | None:
+        with contextlib.suppress(Problem):
+            return _page(request, page, live, verifier)
+        return None
+
+    return ServerSentEvent(
+        _news(
+            draw,
+            lambda: (live.version, verifier and verifier.directory),
+            live,
+            lambda: not waits.over and still_admitted(request.scope),
+        )
+    )
 
 
-async def _news(path: str, live: Live, goes_on: Callable[[], bool]) -> AsyncIterator[ServerSentEventMessage]:
+async def _news(
+    draw: Callable[[], Page | None], state: Callable[[], object], live: Live, goes_on: Callable[[], bool]
+) -> AsyncIterator[ServerSentEventMessage]:
     told: dict[str, str] = {}
-    version = -1
+    shown: object = None
     while goes_on():
-        if version != live.version:
-            version, page = live.version, live.page(path)
+        if shown != state():
+            shown, page = state(), draw()
             if page is None:  # what it was about is deleted
                 yield ServerSentEventMessage(event="gone", data="{}")
                 return
@@ -140,6 +177,22 @@ async def type_serial(request: AnyRequest, name: str, consoles: Consoles) -> Non
     caller = caller_of(request.scope)
     who = caller.name if caller is not None else ""
     if not await consoles.type(name, who, (await request.body())[:MAX_TYPED_BYTES]):
+        mark_recorded()
+
+
+@get("/vms/{name:str}/screen", opt=needs("vm.console"))
+async def show_screen(name: str, consoles: Consoles) -> Response[bytes]:
+    """As it is now."""
+    headers = {**_HEADERS, "Cross-Origin-Resource-Policy": "same-origin"}
+    return Response(await take_picture(consoles, name), media_type="image/png", headers=headers)
+
+
+@post("/vms/{name:str}/screen", status_code=204, opt=needs("vm.console"))
+async def use_screen(request: AnyRequest, name: str, data: list[Stroke], consoles: Consoles) -> None:
+    """Keys and clicks. That somebody uses it is recorded, but not each of them."""
+    await send_strokes(consoles, name, data)
+    caller = caller_of(request.scope)
+    if not consoles.begins_at_screen(name, caller.name if caller is not None else ""):
         mark_recorded()
 
 
@@ -260,7 +313,7 @@ def make_app(
     """``verifier``: whoever looks needs an identity. ``audit``: what he does is recorded. ``hosts_tls``: for the serial
     consoles of hosts.
     """
-    routes = [show_page, follow_page, send_asset, read_command, read_serial, type_serial]
+    routes = [show_page, follow_page, send_asset, read_command, read_serial, type_serial, show_screen, use_screen]
     sessions = [show_sign_in, sign_in, renew_session, sign_wall_in, sign_out]
     consoles = Consoles(live, hosts_tls)
     values = {"live": live, "waits": waits, "consoles": consoles, "identities": identities, "verifier": verifier}

@@ -4,6 +4,7 @@ import asyncio
 import codecs
 import contextlib
 import re
+import time
 from collections.abc import AsyncIterator, Callable
 from typing import Final, NamedTuple
 
@@ -60,6 +61,7 @@ class Consoles:
         self._live = live
         self._tls = tls
         self._open: dict[str, ClientConnection] = {}
+        self._at_screens: dict[tuple[str, str], float] = {}
         self._typing: dict[str, set[str]] = {}  # who has typed into each of them
 
     async def type(self, vm: str, who: str, data: bytes) -> bool:
@@ -79,21 +81,12 @@ class Consoles:
     async def follow(self, vm: str, goes_on: Callable[[], bool]) -> AsyncIterator[str | None]:
         """Text as the guest writes it, from host to host. None: the text begins anew, or all is quiet."""
         while goes_on():
-            place = self._find(vm)
+            place = self.find(vm)
             if place is None:
                 await asyncio.sleep(_AGAIN_S)
                 continue
-            url = f"{'wss' if place.tls else 'ws'}://{place.address}/v1/vms/{vm}/console?last={_LAST_BYTES}"
-            secure = self._tls.context if place.tls and self._tls is not None else None
             with contextlib.suppress(OSError, TimeoutError, InvalidHandshake, ConnectionClosed):
-                async with connect(
-                    url,
-                    ssl=secure,
-                    compression=None,
-                    proxy=None,
-                    open_timeout=_CONNECT_S,
-                    close_timeout=0.5,
-                ) as there:
+                async with self.connect(place, vm, f"console?last={_LAST_BYTES}") as there:
                     self._open[vm] = there
                     try:
                         yield None
@@ -109,7 +102,7 @@ class Consoles:
         self, connection: ClientConnection, vm: str, place: Place, goes_on: Callable[[], bool]
     ) -> AsyncIterator[str]:
         plain = PlainText()
-        while goes_on() and self._find(vm) == place:
+        while goes_on() and self.find(vm) == place:
             try:
                 data = await asyncio.wait_for(connection.recv(decode=False), _QUIET_S)
             except TimeoutError:
@@ -117,7 +110,22 @@ class Consoles:
                 continue
             yield plain.read(data)
 
-    def _find(self, vm: str) -> Place | None:
+    def connect(self, place: Place, vm: str, what: str) -> connect:
+        """To the console server of its host."""
+        url = f"{'wss' if place.tls else 'ws'}://{place.address}/v1/vms/{vm}/{what}"
+        secure = self._tls.context if place.tls and self._tls is not None else None
+        return connect(
+            url, ssl=secure, compression=None, proxy=None, open_timeout=_CONNECT_S, close_timeout=0.5, max_size=32 << 20
+        )
+
+    def begins_at_screen(self, vm: str, who: str) -> bool:
+        """Whether he has not used its screen within the last minutes; from now on he has."""
+        now_s = time.monotonic()
+        self._at_screens = {each: at_s for each, at_s in self._at_screens.items() if now_s - at_s < 300}
+        return self._at_screens.setdefault((vm, who), now_s) == now_s
+
+    def find(self, vm: str) -> Place | None:
+        """None: it runs nowhere."""
         inventory = self._live.scene.snapshot.inventory
         owner = inventory.vms[vm].owner if vm in inventory.vms else None
         host = inventory.hosts.get(owner.host) if owner is not None and owner.phase in HAS_GUEST else None

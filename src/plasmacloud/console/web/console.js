@@ -15,12 +15,14 @@ function show(id, html) {
   shown.set(id, html);
   const serial = part.querySelector(".serial");
   if (serial && html.includes('class="serial"')) return; // it fills itself
+  if (part.querySelector(".screen") && html.includes('class="screen"')) return;
   serial?.source.close();
   const focused = part.contains(document.activeElement) ? document.activeElement.outerHTML : null;
   part.innerHTML = html;
   if (focused) [...part.querySelectorAll("a, button")].find((each) => each.outerHTML === focused)?.focus();
   startClocks(part);
   part.querySelectorAll(".serial").forEach(connect);
+  part.querySelectorAll(".screen").forEach(watch);
 }
 
 function startClocks(part) {
@@ -109,7 +111,7 @@ document.addEventListener("click", (event) => {
 });
 
 document.addEventListener("keydown", (event) => {
-  if (event.key !== "/" || !bar || event.target.closest("input, .serial")) return;
+  if (event.key !== "/" || !bar || event.target.closest("input, .serial, .screen")) return;
   event.preventDefault();
   bar.focus();
 });
@@ -193,10 +195,62 @@ function connect(log) {
   });
 }
 
+// -- a screen: pictures, keys and clicks; `plasma vm screen` is for a whole viewer
+
+const KEYSYMS = { Backspace: 0xff08, Tab: 0xff09, Enter: 0xff0d, Escape: 0xff1b, Home: 0xff50, ArrowLeft: 0xff51, ArrowUp: 0xff52,
+  ArrowRight: 0xff53, ArrowDown: 0xff54, PageUp: 0xff55, PageDown: 0xff56, End: 0xff57, Insert: 0xff63, Delete: 0xffff };
+
+function keysyms(event) { // QEMU presses the keys of a US keyboard
+  const name = event.ctrlKey && event.altKey && event.key === "End" ? "Delete" : event.key, text = name.length === 1;
+  const key = KEYSYMS[name] ?? (/^F\d+$/.test(name) ? 0xffbd + Number(name.slice(1)) : text && name.charCodeAt(0));
+  const shift = text ? /[A-Z~!@#$%^&*()_+{}|:"<>?]/.test(name) : event.shiftKey, plain = event.getModifierState("AltGraph");
+  return key ? [event.ctrlKey && !plain && 0xffe3, event.altKey && !plain && 0xffe9, shift && 0xffe1, key].filter(Boolean) : [];
+}
+
+async function watch(canvas) {
+  const path = `/vms/${encodeURIComponent(canvas.dataset.vm)}/screen`, strokes = [];
+  let leaving = false, sending = false;
+  const send = async (stroke) => {
+    strokes.push(stroke);
+    while (strokes.length && !sending) {
+      sending = true;
+      const body = JSON.stringify(strokes.splice(0, 50));
+      const reply = await fetch(path, { method: "POST", headers: { "Content-Type": "application/json" }, body }).catch(() => null);
+      sending = false;
+      if (reply && !reply.ok) answer.textContent = (await reply.json()).detail;
+    }
+  };
+  canvas.addEventListener("keydown", (event) => {
+    const keys = keysyms(event);
+    if (!keys.length || event.metaKey || (leaving && event.key === "Tab")) return;
+    leaving = event.key === "Escape";
+    event.preventDefault();
+    send({ keys });
+  });
+  canvas.addEventListener("contextmenu", (event) => event.preventDefault());
+  canvas.addEventListener("mousedown", (event) => {
+    const pixel = (offset) => Math.max(0, Math.round(offset * canvas.width / canvas.clientWidth));
+    if (document.activeElement === canvas) send({ buttons: 1 << event.button, x: pixel(event.offsetX), y: pixel(event.offsetY) });
+  });
+  while (canvas.isConnected) {
+    const reply = document.hidden ? null : await fetch(path).catch(() => null);
+    if (reply?.status === 403) return canvas.replaceWith("It cannot be seen. Screens take the role operator.");
+    const picture = reply?.ok && await reply.blob().then((blob) => createImageBitmap(blob)).catch(() => null);
+    canvas.classList.toggle("stale", !picture);
+    if (picture) {
+      [canvas.width, canvas.height] = [picture.width, picture.height];
+      canvas.getContext("2d").drawImage(picture, 0, 0);
+      picture.close();
+    }
+    await new Promise((done) => setTimeout(done, picture && document.activeElement === canvas ? 150 : 1000));
+  }
+}
+
 if (document.body.dataset.live) {
   startClocks(document);
   follow();
   setInterval(renew, 240000); // an access token is good for ten minutes
   document.querySelectorAll(".serial").forEach(connect);
+  document.querySelectorAll(".screen").forEach(watch);
 }
 if ($("sign-in")) signIn($("sign-in"));

@@ -32,7 +32,10 @@ _PAGES: Final = (
     ("/vms", "VMs"),
     ("/networks", "Networks"),
     ("/storage", "Storage"),
+    ("/objects", "Objects"),
+    ("/series", "Metrics"),
     ("/store", "Store"),
+    ("/identity", "Identity"),
     ("/activity", "Activity"),
     ("/incidents", "Incidents"),
 )

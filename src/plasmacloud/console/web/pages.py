@@ -5,6 +5,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from plasmacloud.console.web.activity_page import activity_page
+from plasmacloud.console.web.data_pages import objects_page, series_page
 from plasmacloud.console.web.host_pages import host_page, hosts_page
 from plasmacloud.console.web.incident_pages import incident_page, incidents_page
 from plasmacloud.console.web.infrastructure_pages import networks_page, storage_page, store_page
@@ -19,6 +20,8 @@ _LISTS: Final[Mapping[str, Callable[[Scene], Page]]] = {
     "/vms": vms_page,
     "/networks": networks_page,
     "/storage": storage_page,
+    "/objects": objects_page,
+    "/series": series_page,
     "/store": store_page,
     "/activity": activity_page,
     "/incidents": incidents_page,

@@ -89,6 +89,7 @@ def vm_page(scene: Scene, name: str) -> Page | None:
             ),
             "facts": _facts(vm),
             "actions": _actions(vm, state),
+            "screen": _screen(name) if runs and vm.spec is not None and vm.spec.screen else el("div"),
             "console": _console(name) if runs else el("p", "It has no console now.", class_="soft"),
         },
         columns=(
@@ -147,6 +148,15 @@ def _actions(vm: Vm, state: str) -> Markup:
         verbs = ["resume", "stop"] if vm.spec.paused else ["stop", "restart", "pause", "migrate"]
     commands = [parts.command(f"plasma vm {verb} {vm.name}") for verb in verbs]
     return el("div", commands, class_="acts", role="group", aria_label="Actions")
+
+
+def _screen(name: str) -> Markup:
+    """The browser draws it."""
+    canvas = el(
+        "canvas", class_="screen", tabindex="0", role="application", aria_label=f"Screen of {name}", data_vm=name
+    )
+    keys = "Click into it to type. Esc, then Tab leaves it. Ctrl+Alt+End is Ctrl+Alt+Del."
+    return el("section", el("h2", "Screen ", el("small", keys)), canvas)
 
 
 def _console(name: str) -> Markup:

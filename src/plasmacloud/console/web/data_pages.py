@@ -1,0 +1,52 @@
+"""Objects and metrics: whether all their copies are there."""
+
+from plasmacloud.base.markup import el
+from plasmacloud.console.verdict import Level
+from plasmacloud.console.web import parts
+from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.scene import Scene
+from plasmacloud.flaredb.health import MetricsHealth, judge_metrics, region_rows
+from plasmacloud.lightningstor.health import ObjectHealth, describe_healing, disk_rows, judge_objects
+
+
+def objects_page(scene: Scene) -> Page:
+    """LightningStor's disks and servers."""
+    layout = scene.snapshot.objects
+    health, servers = judge_objects(layout), [[each.name, each.url] for each in layout.servers.values()]
+    nothing = ["Give three machines the role ", el("code", "[objects]"), ", or try ", el("code", "plasma up --s3")]
+    healing = el("p", describe_healing(layout), class_="why") if layout.healing.running else None
+    return Page(
+        title="Objects",
+        at="/objects",
+        said=health.sentence,
+        top={
+            "verdict": parts.sentence(_level(health, used=bool(layout.disks)), health.sentence, None, healing),
+            "disks": parts.listing(
+                "Disks", ["disk", "machine", "path", "state", "size", "free"], disk_rows(layout), nothing
+            ),
+            "servers": parts.listing("Endpoints", ["machine", "URL"], servers, "No server is there."),
+        },
+    )
+
+
+def series_page(scene: Scene) -> Page:
+    """FlareDB's regions and stores."""
+    now = scene.snapshot.metrics
+    health = judge_metrics(now)
+    stores = sorted([each.name, each.url, str(len(each.replicas))] for each in now.stores.values())
+    nothing = ["Give three machines the role ", el("code", "[metrics]"), ", or try ", el("code", "plasma up --flaredb")]
+    heads = ["tenant", "region", "stores (* leads)", "series", "sealed", "state"]
+    return Page(
+        title="Metrics",
+        at="/series",
+        said=health.sentence,
+        top={
+            "verdict": parts.sentence(_level(health, used=bool(now.tenants)), health.sentence, None),
+            "regions": parts.listing("Regions", heads, region_rows(now), nothing),
+            "stores": parts.listing("Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is there."),
+        },
+    )
+
+
+def _level(health: ObjectHealth | MetricsHealth, *, used: bool) -> Level:
+    return Level.PASS if health.safe else Level.FAIL if used and not health.serving else Level.WARN

@@ -1,0 +1,61 @@
+"""Who may do what."""
+
+import time
+from typing import Final
+
+from plasmacloud.base.markup import Child, el
+from plasmacloud.console.verdict import Level
+from plasmacloud.console.web import parts
+from plasmacloud.console.web.layout import Page
+from plasmacloud.identity.decisions import roles_of
+from plasmacloud.identity.directory import Directory
+from plasmacloud.identity.records import EVERYWHERE, User
+
+IDENTITY: Final = "/identity"
+
+
+def identity_page(directory: Directory | None) -> Page:
+    """None: this console asks nobody who he is."""
+    if directory is None:
+        said = "Nobody has to sign in to this console"
+        how = ["For users and roles: ", el("code", "plasma iam init NAME"), ", and start it with ", el("code", "--iam")]
+        return Page(
+            title="Identity",
+            at=IDENTITY,
+            said=said,
+            top={"verdict": parts.sentence(Level.WARN, said, None, el("p", how))},
+        )
+    administrators = directory.administrators()
+    said = f"{len(administrators)} of {len(directory.users)} users may change everything"
+    tokens = [
+        [
+            each.user,
+            each.description or each.id,
+            time.strftime("%F", time.gmtime(each.expires_s)) if each.expires_s else "never",
+        ]
+        for each in directory.api_tokens.values()
+    ]
+    policies: list[list[Child]] = [[each.name, el("code", each.text)] for each in directory.policies.values()]
+    users = [_user(directory, user) for user in directory.users.values()]
+    return Page(
+        title="Identity",
+        at=IDENTITY,
+        said=said,
+        top={
+            "verdict": parts.sentence(Level.PASS if administrators else Level.WARN, said, None),
+            "users": parts.listing("Users", ["user", "is", "roles", "groups"], users, "There are none."),
+        },
+        columns=(
+            {"tokens": parts.listing("API tokens", ["of", "for", "ends"], tokens, "No machine has one.")},
+            {"policies": parts.listing("Policies", ["name", "text"], policies, "Roles alone decide.")},
+        ),
+    )
+
+
+def _user(directory: Directory, user: User) -> list[str]:
+    roles = (
+        f"{role} of {'everything' if where == EVERYWHERE else where}"
+        for where, role in roles_of(directory, user.name).items()
+    )
+    kind = "disabled" if user.disabled else "a machine" if user.machine else "a person"
+    return [user.name, kind, ", ".join(roles) or "–", ", ".join(directory.groups_of(user.name)) or "–"]
