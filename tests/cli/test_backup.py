@@ -8,6 +8,8 @@ import msgspec
 from cli_runner import Plasma
 
 from plasmacloud.backup.folder import Folder
+from plasmacloud.backup.places import FolderPlace
+from plasmacloud.backup.subjects import StoreSubject
 from plasmacloud.backup.taking import prove
 from plasmacloud.base.errors import ExitCode
 
@@ -45,7 +47,7 @@ def test_a_backup_that_lacks_something_is_found_out(kv: Plasma, tmp_path: Path) 
     folder = Folder(tmp_path)
     (backup,) = folder.backups()
     claimed = msgspec.structs.replace(backup, revision=backup.revision + 1)
-    proven = asyncio.run(prove(folder, claimed, None))
+    proven = asyncio.run(prove(FolderPlace(tmp_path), StoreSubject(), claimed, None))
     assert proven.trial is not None
     assert proven.trial.problem == f"it has revision {backup.revision} only, not {backup.revision + 1}"
 

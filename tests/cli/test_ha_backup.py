@@ -1,5 +1,6 @@
 """`plasma ha backup`: what is written comes back, epochs never do, and a damaged file changes nothing."""
 
+import asyncio
 import json
 import os
 import sys
@@ -15,7 +16,16 @@ from hypothesis import strategies as st
 sys.path.insert(0, str(Path(__file__).parent.parent / "election"))
 from server_rig import Rig, eventually, running_rig
 
-from plasmacloud.election.server.backup import FORMAT, TABLES, Backup, DamagedBackup, decode, encode, plan_restore
+from plasmacloud.election.server.backup import (
+    FORMAT,
+    TABLES,
+    Backup,
+    DamagedBackup,
+    decode,
+    encode,
+    plan_restore,
+    restore,
+)
 
 ORDER = ("--operator", "ann", "--reason", "the database was lost")
 
@@ -157,3 +167,19 @@ def test_every_changed_byte_is_noticed() -> None:
         changed = data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
         with pytest.raises(DamagedBackup):
             decode(changed)
+
+
+def test_a_scheduled_backup_is_restored_into_a_database_of_its_own(other: Rig, kv: Plasma, tmp_path: Path) -> None:
+    async def prepare() -> None:
+        connection = await other.postgres.connect()
+        await restore(connection, made({}), operator="ann", reason="makes the tables", force=True)
+        await connection.close()
+
+    asyncio.run(prepare())
+    taken = kv("backup", "run", str(tmp_path), "--election", backend(other)[1], "-o", "json")
+    assert taken.exit_code == 0, taken.output
+    assert json.loads(taken.stdout)["others"]["election"]["proven"]
+    assert kv("backup", "fetch", str(tmp_path), "--of", "election", "--to", str(tmp_path / "file")).exit_code == 0
+    assert decode((tmp_path / "file").read_bytes()).tables.keys() == set(TABLES)
+
+    assert kv("kv", "del", "/plasmacloud/backup/", "--prefix").exit_code == 0

@@ -117,14 +117,14 @@ def empty_cloud(tmp_path: Path) -> Iterator[Cloud]:
                 server.stop(60.0)
 
 
-def found(cloud: Cloud) -> None:
+def found(cloud: Cloud, roles: str = "") -> None:
     """Three commands, and a protected VM, t1."""
-    cloud.start("h1", "init")
+    cloud.start("h1", "init", "--roles", roles)
     cloud.until(lambda: "nothing is protected" in cloud.said("h1"), "first machine")
     tokens = re.findall(r"plasma cluster join (\S+)", cloud.said("h1"))
     assert len(tokens) == 2
     for host, token in zip(NAMES[1:], tokens, strict=True):
-        cloud.start(host, "join", token, "--roles", "store,pool,host")
+        cloud.start(host, "join", token, "--roles", roles or "store,pool,host")
     for host in NAMES[1:]:
         cloud.until(lambda host=host: "is a machine of the cloud" in cloud.said(host), host)  # type: ignore[misc]
 

@@ -136,6 +136,18 @@ def test_everybody_signs_in_and_may_do_what_his_role_says(cloud: Cloud, browser:
     assert status(url + "/v1/vms/a/resume", "-X", "POST", "-b", cookie, "-H", f"Origin: {url}") in (200, 202)
     assert status(url + "/live?page=/") == 401
 
+    browser.open(url + "/identity")
+    assert "admin of everything" in browser.evaluate("document.getElementById('users').innerText")
+    as_ann = "-H", f"Authorization: Bearer {cookies['plasma-access']['value']}"
+    curl(identities + "/v1/users/bot", *as_ann, "--json", '{"machine": true}')
+    curl(identities + "/v1/bindings/default/bot", *as_ann, "-X", "PUT", "--json", '{"role": "viewer"}')
+    token = json.loads(curl(identities + "/v1/api-tokens", *as_ann, "--json", '{"user": "bot"}'))["token"]
+    wait(browser, "document.getElementById('tokens').innerText.includes('bot')")
+    browser.screenshot(cloud.directory / "identity.png")
+    as_bot = "-H", f"Authorization: Bearer {token}"
+    assert [status(url + path, *as_bot) for path in ("/vms", "/identity", "/vms/a/screen")] == [200, 403, 403]
+    assert "ann" not in curl(url + "/live?page=/identity", *as_bot)
+
     browser.evaluate("document.querySelector('#sign-out button').click()")
     wait(browser, "location.pathname === '/login'")
 

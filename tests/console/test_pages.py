@@ -79,7 +79,19 @@ def test_names_logs_and_reasons_stay_text(tmp_path: Path) -> None:
     story.cluster.put(f"/plasmacloud/vmc/v1/hosts/{HOSTILE}", host)
     story.cluster.guest_ends("web", HOSTILE)
     story.cluster.decide()
-    for path in ("/", "/hosts", "/vms", "/vms/web", "/incidents", "/networks", "/storage", "/store", "/activity"):
+    for path in (
+        "/",
+        "/hosts",
+        "/vms",
+        "/vms/web",
+        "/incidents",
+        "/networks",
+        "/objects",
+        "/series",
+        "/storage",
+        "/store",
+        "/activity",
+    ):
         text = document(draw(path, scene(story)), Viewer(name=HOSTILE), Level.WARN, 0)  # type: ignore[arg-type]
         found = Tags(text)
         assert found.names.count("script") == 1, path

@@ -78,6 +78,8 @@ def test_every_page_can_be_read(browser: Chromium, tmp_path: Path, make: type[St
         "/vms/db1",
         "/incidents",
         "/networks",
+        "/objects",
+        "/series",
         "/storage",
         "/store",
         "/activity",

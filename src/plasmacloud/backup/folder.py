@@ -13,13 +13,12 @@ import contextlib
 import fcntl
 import os
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from plasmacloud.backup.records import FORMAT, NAME, Backup
+from plasmacloud.backup.records import FORMAT, NAME, Backup, name_at
 from plasmacloud.base.errors import ConfigError, StorageError
 
 _DATA: Final = ".backup"
@@ -49,12 +48,12 @@ class Folder:
         """Where its snapshot is."""
         return self.path / f"{backup.name}{_DATA}"
 
-    def draft(self, now_ns: int) -> tuple[str, Path]:
+    def draft(self, now_ns: int, kind: str = "store") -> tuple[str, Path]:
         """Name and file of a new backup, which takes its place by `finish`. To be asked for inside `taking`."""
         second = now_ns // 10**9
-        while (self.path / f"{_name(second)}{_DATA}").exists():
+        while (self.path / f"{name_at(kind, second)}{_DATA}").exists():
             second += 1
-        return _name(second), self.path / f"{_name(second)}{_DRAFT}"
+        return name_at(kind, second), self.path / f"{name_at(kind, second)}{_DRAFT}"
 
     def finish(self, backup: Backup, draft: Path) -> None:
         """It counts from now on, also after a power cut."""
@@ -100,8 +99,9 @@ class Folder:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise Busy(f"a backup is being taken in {self.path}", hint="wait until it is there") from None
-            for left in self.path.glob(f"store-*{_DRAFT}"):
-                left.unlink(missing_ok=True)
+            for left in self.path.glob(f"*{_DRAFT}"):
+                if NAME.match(left.name):
+                    left.unlink(missing_ok=True)
             yield
         finally:
             os.close(lock)
@@ -119,19 +119,21 @@ def private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _name(second: int) -> str:
-    return f"store-{datetime.fromtimestamp(second, UTC):%Y%m%dT%H%M%SZ}"
+def decode_backup(data: bytes, file: str) -> Backup:
+    """``file``: where it is from. Raises `ConfigError`."""
+    try:
+        backup = msgspec.json.decode(data, type=Backup)
+    except msgspec.MsgspecError as error:
+        hint = "remove it, if the backup beside it is of no use"
+        raise ConfigError(f"{file} cannot be read: {error}", hint=hint) from error
+    if backup.format > FORMAT or backup.name != Path(file).stem:
+        raise ConfigError(f"{file} is of a newer release of plasmacloud, or was renamed")
+    return backup
 
 
 def _decode(file: Path) -> Backup | None:
     """None: it was removed at this moment."""
     try:
-        backup = msgspec.json.decode(file.read_bytes(), type=Backup)
+        return decode_backup(file.read_bytes(), str(file))
     except FileNotFoundError:
         return None
-    except msgspec.MsgspecError as error:
-        hint = "remove it, if the backup beside it is of no use"
-        raise ConfigError(f"{file} cannot be read: {error}", hint=hint) from error
-    if backup.format > FORMAT or backup.name != file.stem:
-        raise ConfigError(f"{file} is of a newer release of plasmacloud, or was renamed")
-    return backup

@@ -1,10 +1,7 @@
-"""What is known of a backup, and what machines tell the store of theirs.
-
-A backup is a snapshot of the store, which has everything that PlasmaCloud itself must not forget: VMs and who owns
-them, machines, users and roles. Disks of VMs are not in it.
-"""
+"""What is known of a backup, and what machines tell the store of theirs."""
 
 import re
+from datetime import UTC, datetime
 from typing import Final
 
 import msgspec
@@ -12,11 +9,16 @@ import msgspec
 FORMAT: Final = 1
 REPORTS: Final = "/plasmacloud/backup/v1/reports/"
 """Then the name of a machine."""
-NAME: Final = re.compile(r"store-\d{8}T\d{6}Z")
+NAME: Final = re.compile(r"(store|vm|election|metrics)-\d{8}T\d{6}Z")
+
+
+def name_at(kind: str, second: int) -> str:
+    """Of a backup that is taken then."""
+    return f"{kind}-{datetime.fromtimestamp(second, UTC):%Y%m%dT%H%M%SZ}"
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """A member of a new cluster was started from it. ``problem`` empty: it had everything."""
+    """It was restored. ``problem`` empty: it had everything."""
 
     at_ns: int
     took_s: float
@@ -24,18 +26,18 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Backup(msgspec.Struct, frozen=True, kw_only=True):
-    """``sha256``: of the file as it lies there. ``sealed``: it is encrypted."""
+    """``sha256``: of the file as it lies there. ``keys``: or rows, or samples. ``sealed``: it is encrypted."""
 
     format: int = FORMAT
     name: str
     taken_ns: int
     machine: str
     release: str
-    endpoint: str
+    endpoint: str = ""
     size_bytes: int
     sha256: str
-    revision: int
-    keys: int
+    revision: int = 0
+    keys: int = 0
     sealed: bool = False
     trial: Trial | None = None
 
@@ -52,5 +54,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     folder: str
     last_ns: int = 0
     proven_ns: int = 0
+    others: dict[str, int] = {}
+    """``proven_ns`` of what it backs up beside the store."""
     every_s: float = 0.0
     problem: str = ""

@@ -1,14 +1,13 @@
 """The way back: the first member of a new store, from a backup."""
 
 import secrets
-import tempfile
 from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.backup.commands import ask_plasma
-from plasmacloud.backup.folder import Folder
+from plasmacloud.backup.places import BackupPlace
 from plasmacloud.backup.records import Backup
-from plasmacloud.backup.taking import fetch
+from plasmacloud.backup.taking import fetched
 from plasmacloud.base.errors import ConfigError
 
 ABOVE: Final = 1_000_000_000
@@ -16,30 +15,30 @@ ABOVE: Final = 1_000_000_000
 _LONGEST_S: Final = 3600.0
 
 
-def choose(folder: Folder, name: str | None) -> Backup:
+async def choose(place: BackupPlace, name: str | None) -> Backup:
     """The one of this name, or the newest that a trial has proven. Raises `ConfigError`."""
-    if not folder.path.is_dir():
-        raise ConfigError(f"there is no folder {folder.path}", hint="`plasma backup run FOLDER` makes it")
-    found = folder.backups()
+    found = await place.backups()
     if name is not None:
         for each in found:
             if each.name == name:
                 return each
-        raise ConfigError(f"there is no backup {name} in {folder.path}", hint="`plasma backup list` shows them")
+        raise ConfigError(f"there is no backup {name} in {place}", hint="`plasma backup list` shows them")
     proven = next((each for each in found if each.proven), None)
     if proven is None:
-        hint = "name one of `plasma backup list`, if it must be" if found else None
-        raise ConfigError(f"no backup in {folder.path} was proven by a trial", hint=hint)
+        hint = (
+            "name one of `plasma backup list`, if it must be"
+            if found
+            else "there is none at all: is it the right place?"
+        )
+        raise ConfigError(f"no backup in {place} was proven by a trial", hint=hint)
     return proven
 
 
 async def restore(
-    folder: Folder, backup: Backup, key: bytes | None, *, member: str, data_dir: Path, listen_peer: str
+    place: BackupPlace, backup: Backup, key: bytes | None, *, member: str, data_dir: Path, listen_peer: str
 ) -> dict[str, Any]:
     """Make the member's data directory. Returns what `plasma chainfire snapshot restore` says. Raises `PlasmaError`."""
-    with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
-        snapshot = Path(scratch) / "snapshot"
-        fetch(folder, backup, key, snapshot)
+    async with fetched(place, backup, key) as snapshot:
         arguments = ["--name", member, "--data-dir", str(data_dir), "--listen-peer", listen_peer]
         arguments += ["--cluster-token", f"restored-{secrets.token_hex(4)}", "--bump-revision", str(ABOVE)]
         return await ask_plasma(["chainfire", "snapshot", "restore", str(snapshot), *arguments], _LONGEST_S)

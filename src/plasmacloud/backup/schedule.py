@@ -2,15 +2,17 @@
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import msgspec
 
-from plasmacloud.backup.folder import Busy, Folder
+from plasmacloud.backup.folder import Busy
+from plasmacloud.backup.places import BackupPlace
 from plasmacloud.backup.records import REPORTS, Backup, Report
+from plasmacloud.backup.subjects import BackupSubject, StoreSubject
 from plasmacloud.backup.taking import take
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 
@@ -31,61 +33,73 @@ def due_in_s(backups: Sequence[Backup], every_s: float, now_s: float) -> float:
     return 0.0 if last_s is None else max(0.0, last_s + every_s - now_s)
 
 
-class Schedule:
-    """``key``: to encrypt with; ``keep``: so many backups."""
+class Schedule(msgspec.Struct, frozen=True, kw_only=True):
+    """``subjects``: what is to be backed up now, beside the store. ``key``: to encrypt with; ``keep``: so many of
+    each."""
 
-    def __init__(
-        self, client: Client, folder: Folder, *, machine: str, key: bytes | None, every_s: float, keep: int
-    ) -> None:
-        self._client = client
-        self._folder = folder
-        self._machine = machine
-        self._key = key
-        self._every_s = every_s
-        self._keep = keep
+    place: BackupPlace
+    subjects: Callable[[Client], Awaitable[Sequence[BackupSubject]]]
+    machine: str
+    key: bytes | None
+    keep: int
+    every_s: float = 0.0
+    trial: bool = True
 
-    async def run(self) -> None:
+    async def run(self, client: Client) -> None:
         """Until cancelled."""
+
+        def tell(subject: BackupSubject, backup: Backup) -> None:
+            log.info("taken", of=subject.below or "store", backup=backup.name, proven=backup.proven)
+
         while True:
-            wait_s, problem = await self._look()
-            await report(self._client, self._folder, machine=self._machine, every_s=self._every_s, problem=problem)
-            await asyncio.sleep(wait_s)
+            for problem in await self.take_due(client, tell):
+                log.error("a backup has failed", reason=str(problem))
+            await asyncio.sleep(max(_LEAST_S, min(_AGAIN_S, self.every_s / 10)))
 
-    async def _look(self) -> tuple[float, str]:
-        """Take one if it is time. Returns when to look again, and what went wrong."""
-        again_s = max(_LEAST_S, min(_AGAIN_S, self._every_s / 10))
+    async def take_due(self, client: Client, tell: Callable[[BackupSubject, Backup], None]) -> list[PlasmaError]:
+        """One that fails holds up no other. Returns what went wrong, which the store is told too."""
+        subjects, problems, found = (
+            list[BackupSubject]([StoreSubject()]),
+            list[PlasmaError](),
+            dict[str, list[Backup]](),
+        )
         try:
-            wait_s = due_in_s(self._folder.backups(), self._every_s, time.time())
-            if wait_s > 0:
-                return min(wait_s, _AGAIN_S), ""
-            backup = await take(
-                self._client, self._folder, machine=self._machine, key=self._key, trial=True, keep=self._keep
-            )
-        except Busy:
-            return again_s, ""
+            subjects += await self.subjects(client)
         except PlasmaError as error:
-            log.error("no backup was taken", reason=str(error), again_in_s=again_s)
-            return again_s, str(error)
-        assert backup.trial is not None
-        if not backup.proven:
-            log.error("a backup could not be restored", backup=backup.name, reason=backup.trial.problem)
-            return again_s, f"{backup.name} could not be restored: {backup.trial.problem}"
-        log.info("taken, and restored for a trial", backup=backup.name, revision=backup.revision, keys=backup.keys)
-        return min(self._every_s, _AGAIN_S), ""
+            problems.append(error)
+        for subject in subjects:
+            place = self.place.below(subject.below)
+            try:
+                known = found[subject.below] = await place.backups()
+                if not self.every_s or not due_in_s(known, self.every_s, time.time()):
+                    known.insert(
+                        0,
+                        await take(
+                            client, place, subject, machine=self.machine, key=self.key, trial=self.trial, keep=self.keep
+                        ),
+                    )
+                    tell(subject, known[0])
+                if (trial := known[0].trial) is not None and trial.problem:
+                    raise StorageError(f"{known[0].name} could not be restored for a trial: {trial.problem}")
+            except PlasmaError as error:
+                error.args = (f"{subject.below}: {error}" if subject.below else str(error),)
+                problems += [] if isinstance(error, Busy) and self.every_s else [error]
+        await self._report(client, found, "; ".join(map(str, problems[:3])))
+        return problems
 
-
-async def report(client: Client, folder: Folder, *, machine: str, every_s: float = 0.0, problem: str = "") -> None:
-    """Tell the store how things are. That this fails is no reason to have no backup: it is said in the log."""
-    try:
-        backups = folder.backups()
-        found = Report(
-            machine=machine,
-            folder=str(folder.path),
-            last_ns=max((backup.taken_ns for backup in backups), default=0),
-            proven_ns=max((backup.taken_ns for backup in backups if backup.proven), default=0),
-            every_s=every_s,
+    async def _report(self, client: Client, found: dict[str, list[Backup]], problem: str) -> None:
+        """That this fails is no reason to have no backup: it is said in the log."""
+        proven = {of: max((each.taken_ns for each in known if each.proven), default=0) for of, known in found.items()}
+        report = Report(
+            machine=self.machine,
+            folder=str(self.place),
+            last_ns=max((each.taken_ns for each in found.get("", ())), default=0),
+            proven_ns=proven.pop("", 0),
+            others=proven,
+            every_s=self.every_s,
             problem=problem,
         )
-        await client.put(REPORTS + machine, msgspec.json.encode(found))
-    except (ClientError, PlasmaError) as error:
-        log.warning("the store does not know of the backups", reason=str(error))
+        try:
+            await client.put(REPORTS + self.machine, msgspec.json.encode(report))
+        except ClientError as error:
+            log.warning("the store does not know of the backups", reason=str(error))

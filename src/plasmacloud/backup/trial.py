@@ -10,9 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.backup.commands import PLASMA, CommandFailed, ask_plasma, environment
-from plasmacloud.backup.records import Trial
 from plasmacloud.base import pki
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
@@ -24,18 +22,9 @@ _POLL_S: Final = 0.1
 _MEMBER: Final = "trial"
 
 
-async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: Path) -> Trial:
-    """What came of it. ``scratch``: a directory that has room for three times the size."""
-    began = time.monotonic()
-    try:
-        await _restore(snapshot, revision, scratch, _START_S + size_bytes / _BYTES_PER_S)
-        problem = ""
-    except (PlasmaError, OSError) as error:
-        problem = str(error)
-    return Trial(at_ns=time.time_ns(), took_s=round(time.monotonic() - began, 1), problem=problem)
-
-
-async def _restore(snapshot: Path, revision: int, scratch: Path, timeout_s: float) -> None:
+async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: Path) -> None:
+    """``scratch``: a directory that has room for three times the size. Raises `PlasmaError` and `OSError`."""
+    timeout_s = _START_S + size_bytes / _BYTES_PER_S
     client_port, peer_port = free_ports(2)
     data, token = scratch / "data", f"trial-{secrets.token_hex(8)}"
     peer = f"127.0.0.1:{peer_port}"

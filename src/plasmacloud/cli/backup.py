@@ -1,6 +1,7 @@
-"""`plasma backup`: backups of the store, each restored for a trial, and the way back from them."""
+"""`plasma backup`: backups, each restored for a trial."""
 
 import asyncio
+import fnmatch
 import socket
 import time
 from collections.abc import Callable
@@ -9,149 +10,172 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli import errors
-from plasmacloud.cli.lazy import LazyGroup, examples
+from plasmacloud.cli.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.log_options import log_options
 from plasmacloud.cli.output import emit, table
 from plasmacloud.cli.settings import Duration, Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.backup.records import Backup
+    from plasmacloud.backup.schedule import Schedule
+    from plasmacloud.backup.subjects import BackupSubject
+    from plasmacloud.client import Client
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
-_FOLDER = click.Path(file_okay=False, path_type=Path)
+CREDENTIALS = click.option(
+    "--s3-credentials", type=_FILE, help="Endpoint and keys for s3://.  [default: as `aws` finds them]"
+)
+OF = click.option(
+    "--of", default="", metavar="WHAT", help="vms/NAME, metrics/TENANT or election.  [default: the store]"
+)
 
 
-def _folder_options(command: Callable[..., Any]) -> Callable[..., Any]:
+def _taking_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
+        click.option("--machine", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
+        CREDENTIALS,
         click.option("--key-file", type=_FILE, help="Encrypt with this key, as `plasma backup key` makes it."),
         click.option(
             "--keep",
             type=click.IntRange(min=1),
             default=14,
             show_default=True,
-            help="Remove older backups than so many; the newest that a trial has proven stays.",
+            help="Remove older backups than so many of each; the newest that a trial has proven stays.",
         ),
-        click.option("--machine", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
+        click.option("--election", metavar="URL", help="Also the election's tables in this PostgreSQL."),
+        click.option("--metrics-token-file", type=_FILE, help="If FlareDB asks for a token."),
+        click.option("--metrics", multiple=True, metavar="TENANT", help="Also these samples of FlareDB."),
+        click.option("--vms", multiple=True, metavar="PATTERN", help="Also these VMs, while they run; '*': all."),
     ):
         command = option(command)
     return command
 
 
+def _schedule(settings: Settings, place: str, given: dict[str, Any], **more: Any) -> "Schedule":
+    from plasmacloud.backup.places import open_place
+    from plasmacloud.backup.schedule import Schedule
+    from plasmacloud.backup.sealing import read_key
+
+    async def subjects(client: "Client") -> "list[BackupSubject]":
+        if not (given["election"] or given["metrics"] or given["vms"]):
+            return []
+        from plasmacloud.maintenance.service_backups import ElectionSubject, MetricsSubject
+        from plasmacloud.maintenance.vm_backup import VmSubject, names_with_disks
+
+        there = await names_with_disks(client) if given["vms"] else []
+        vms = {name for each in given["vms"] for name in (fnmatch.filter(there, each) if "*" in each else [each])}
+        return [
+            *map(ElectionSubject, filter(None, [given["election"]])),
+            *(MetricsSubject(each, settings.tls, given["metrics_token_file"]) for each in given["metrics"]),
+            *(VmSubject(name, settings.tls) for name in sorted(vms)),
+        ]
+
+    key, where = given["key_file"] and read_key(given["key_file"]), open_place(place, given["s3_credentials"])
+    return Schedule(place=where, subjects=subjects, machine=given["machine"], key=key, keep=given["keep"], **more)
+
+
 @click.group(
     cls=LazyGroup,
+    lazy={
+        "restore": Lazy("plasmacloud.cli.backup_restore:restore", "Begin a new store with a backup."),
+        "restore-vm": Lazy("plasmacloud.cli.backup_restore:restore_vm", "Make a new VM of a backup."),
+        "fetch": Lazy("plasmacloud.cli.backup_restore:fetch", "Write what is in a backup to a file."),
+    },
     epilog=examples(
-        "plasma backup run /mnt/nas/plasma               # one now, restored for a trial",
-        "plasma backup serve --to /mnt/nas/plasma        # every six hours",
+        "plasma backup run /mnt/nas/plasma --vms '*'     # now, each restored for a trial",
+        "plasma backup serve --to s3://offsite/plasma    # every six hours",
         "plasma backup list /mnt/nas/plasma",
         "plasma backup restore /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire",
     ),
 )
 def backup() -> None:
-    """Back up the store: VMs and their owners, machines, users and roles. Disks of VMs are not in it.
+    """Back up the store, and VMs, metrics and elections if you say so. A PLACE is a folder, or s3://BUCKET/PREFIX.
 
-    A backup counts only once it was restored for a trial. Everybody who can read one can read all that is in the store:
-    use --key-file where a folder is not yours alone.
+    A backup counts only once it was restored for a trial. Everybody who can read one can read all that is in it: use
+    --key-file where a place is not yours alone.
     """
 
 
 @backup.command(
     epilog=examples(
-        "plasma backup run /mnt/nas/plasma",
-        "plasma backup run /mnt/nas/plasma --key-file /etc/plasma/backup.key --keep 30",
+        "plasma backup run /mnt/nas/plasma --vms 'web*' --metrics default",
+        "plasma backup run s3://offsite/plasma --key-file /etc/plasma/backup.key --keep 30",
     )
 )
-@click.argument("folder", type=_FOLDER)
-@_folder_options
+@click.argument("place")
+@_taking_options
 @click.option("--no-trial", is_flag=True, help="Do not restore it for a trial.")
 @cluster_command
-def run(settings: Settings, folder: Path, *, key_file: Path | None, keep: int, machine: str, no_trial: bool) -> None:
-    """Take a backup now, into FOLDER, and restore it for a trial. Serving goes on meanwhile.
+def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None:
+    """Take backups now, into PLACE, and restore each for a trial. Serving goes on meanwhile.
 
-    The trial starts a member of its own from the backup, here, and needs three times its size in TMPDIR.
+    That is done here, and needs three times the size of the largest in TMPDIR.
 
-    Exit code 7: the folder cannot be written to, or the backup could not be restored.
+    Exit code 7: the place cannot be written to, or a backup could not be restored.
     """
-    from plasmacloud.backup.folder import Folder
-    from plasmacloud.backup.schedule import report
-    from plasmacloud.backup.sealing import read_key
-    from plasmacloud.backup.taking import take
-    from plasmacloud.client import Client
+    schedule, taken = _schedule(settings, place, given, trial=not no_trial), dict[str, dict[str, Any]]()
 
-    place, key = Folder(folder), None if key_file is None else read_key(key_file)
+    def tell(subject: "BackupSubject", made: "Backup") -> None:
+        taken[subject.below] = _plain(made)
+        if settings.output == "table":
+            click.echo(
+                f"{schedule.place.below(subject.below)}/{made.name}: {format_size(made.size_bytes)}, {_judge(made)}"
+            )
 
-    async def work(client: Client) -> "Backup":
-        taken = await take(client, place, machine=machine, key=key, trial=not no_trial, keep=keep)
-        await report(client, place, machine=machine)
-        return taken
-
-    taken = settings.run(work)
-    if settings.output != "table":
-        emit(_plain(taken), settings.output)
-    else:
-        click.echo(f"{place.data(taken)}: {format_size(taken.size_bytes)}, revision {taken.revision}, {_judge(taken)}")
-    if taken.trial is not None and taken.trial.problem:
-        raise StorageError(f"{taken.name} could not be restored for a trial: {taken.trial.problem}")
+    problems = settings.run(lambda client: schedule.take_due(client, tell))
+    if settings.output != "table" and taken:
+        emit({**taken.pop("", {}), "others": taken}, settings.output)
+    for problem in problems[1:]:
+        errors.say(str(problem), color="red")
+    if problems:
+        raise problems[0]
 
 
 @backup.command(epilog=examples("plasma backup serve --to /var/backups/plasma --every 6h --keep 28"))
-@click.option("--to", "folder", type=_FOLDER, required=True, help="The folder with the backups.")
-@_folder_options
+@click.option("--to", "place", required=True, metavar="PLACE", help="A folder, or s3://BUCKET/PREFIX.")
+@_taking_options
 @click.option("--every", "every_s", type=Duration(), default="6h", show_default=True, metavar="TIME", help="How often.")
 @log_options
 @cluster_command
-def serve(
-    settings: Settings,
-    folder: Path,
-    *,
-    key_file: Path | None,
-    keep: int,
-    machine: str,
-    every_s: float,
-    log_level: str,
-    log_format: str,
-) -> None:
+def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log_format: str, **given: Any) -> None:
     """Take backups again and again, in the foreground. The log goes to stderr.
 
-    Run it on several machines: each with a folder of its own, or all with the same, where the first one to find that it
+    Run it on several machines: each with a place of its own, or all with the same, where the first one to find that it
     is time takes the backup for all. `plasma status` tells when the last one is too old.
     """
-    from plasmacloud.backup.folder import Folder
-    from plasmacloud.backup.schedule import Schedule
-    from plasmacloud.backup.sealing import read_key
     from plasmacloud.base.logging import configure_logging, get_logger
     from plasmacloud.base.signals import stop_on_signals
 
     configure_logging(log_level, log_format)
-    key = None if key_file is None else read_key(key_file)
-    make_client = settings.client_maker()
+    schedule = _schedule(settings, place, given, every_s=every_s)
 
-    async def main() -> None:
-        async with make_client() as client:
-            schedule = Schedule(client, Folder(folder), machine=machine, key=key, every_s=every_s, keep=keep)
-            task = asyncio.create_task(schedule.run())
-            stop_on_signals(task.cancel, log=get_logger("backup"))
-            await asyncio.wait([task])
-            if not task.cancelled():
-                task.result()
+    async def work(client: "Client") -> None:
+        task = asyncio.create_task(schedule.run(client))
+        stop_on_signals(task.cancel, log=get_logger("backup"))
+        await asyncio.wait([task])
+        if not task.cancelled():
+            task.result()
 
-    asyncio.run(main())
+    settings.run(work)
 
 
 @backup.command(
-    "list", epilog=examples("plasma backup list /mnt/nas/plasma", "plasma backup list /mnt/nas/plasma -o json")
+    "list", epilog=examples("plasma backup list /mnt/nas/plasma", "plasma backup list /mnt/nas/plasma --of vms/web1")
 )
-@click.argument("folder", type=_FOLDER)
+@click.argument("place")
+@OF
+@CREDENTIALS
 @cluster_command
-def list_backups(settings: Settings, folder: Path) -> None:
-    """Show the backups in FOLDER, the newest first."""
-    from plasmacloud.backup.folder import Folder
+def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path | None) -> None:
+    """Show the backups in PLACE, the newest first."""
+    from plasmacloud.backup.places import open_place
 
-    if not folder.is_dir():
-        raise ConfigError(f"there is no folder {folder}", hint="`plasma backup run FOLDER` makes it")
-    found = Folder(folder).backups()
+    if "://" not in place and not Path(place, of).is_dir():
+        raise ConfigError(f"there is no folder {Path(place, of)}", hint="`plasma backup run FOLDER` makes it")
+    found = asyncio.run(open_place(place, s3_credentials).below(of).backups())
     if settings.output != "table":
         emit([_plain(each) for each in found], settings.output)
         return
@@ -161,62 +185,14 @@ def list_backups(settings: Settings, folder: Path) -> None:
             each.name,
             f"{format_duration(max(0, now_s - each.taken_ns / 1e9))} ago",
             format_size(each.size_bytes),
-            each.keys,
-            each.revision,
+            each.keys or "",
+            each.revision or "",
             "encrypted" if each.sealed else "",
             _judge(each),
         ]
         for each in found
     ]
     table(["BACKUP", "TAKEN", "SIZE", "KEYS", "REVISION", "", "TRIAL"], rows)
-
-
-@backup.command(
-    "restore",
-    epilog=examples(
-        "plasma backup restore /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire --listen-peer 10.0.0.1:2380",
-        "plasma backup restore /mnt/nas/plasma store-20261223T060000Z --name n1 --data-dir /var/lib/chainfire",
-    ),
-)
-@click.argument("folder", type=_FOLDER)
-@click.argument("name", required=False, metavar="[BACKUP]")
-@click.option("--name", "member", required=True, help="Name of the store's first member.")
-@click.option("--data-dir", required=True, type=_FOLDER, help="The directory to make. It must be empty or not exist.")
-@click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
-@click.option("--key-file", type=_FILE, help="The key that the backup was encrypted with.")
-@cluster_command
-def restore_backup(
-    settings: Settings,
-    folder: Path,
-    name: str | None,
-    *,
-    member: str,
-    data_dir: Path,
-    listen_peer: str,
-    key_file: Path | None,
-) -> None:
-    """Begin a new store with BACKUP, or with the newest that a trial has proven.
-
-    Makes the data directory of its first member, and says how to start it; the others join with `--join`. Members of
-    the old store cannot talk to the new one. Revisions begin far above the old ones, so that clients which have seen
-    more than the backup has read everything anew.
-    """
-    from plasmacloud.backup.folder import Folder
-    from plasmacloud.backup.restoring import choose, restore
-    from plasmacloud.backup.sealing import read_key
-
-    place = Folder(folder)
-    chosen = choose(place, name)
-    key = None if key_file is None else read_key(key_file)
-    place_of_data = data_dir.absolute()
-    done = asyncio.run(restore(place, chosen, key, member=member, data_dir=place_of_data, listen_peer=listen_peer))
-    body = {"backup": chosen.name, **done}
-    if settings.output != "table":
-        emit(body, settings.output)
-        return
-    click.echo(f"{data_dir}: member {member} of a new store, with {done['total_keys']} records of {chosen.name}")
-    errors.say("start it with:")
-    click.echo(f"  {done['start']} --listen-client HOST:PORT")
 
 
 @backup.command(epilog=examples("plasma backup key /etc/plasma/backup.key"))

@@ -32,9 +32,8 @@ _LIFETIME_S = 86_400.0
 )
 @click.option(
     "--from-backup",
-    type=click.Path(file_okay=False, exists=True, path_type=Path),
-    metavar="FOLDER",
-    help="All machines are lost: begin with the newest backup of FOLDER that a trial has proven.",
+    metavar="PLACE",
+    help="All machines are lost: begin with the newest backup of this folder or s3:// that a trial has proven.",
 )
 @click.option(
     "--key-file", type=click.Path(dir_okay=False, path_type=Path), help="The key that the backup was encrypted with."
@@ -48,7 +47,7 @@ def init(
     data_dir: Path,
     systemd: bool,
     insecure: bool,
-    from_backup: Path | None,
+    from_backup: str | None,
     key_file: Path | None,
 ) -> None:
     """Make this machine the first one of a cloud, and start it.
@@ -98,18 +97,15 @@ def init(
     start(config, when_ready, systemd=systemd)
 
 
-def _restore(machine: "MachineConfig", folder: Path, key_file: Path | None) -> None:
+def _restore(machine: "MachineConfig", where: str, key_file: Path | None) -> None:
     """Make the data of the machine's member of the store."""
-    from plasmacloud.backup.folder import Folder
-    from plasmacloud.backup.restoring import choose, restore
-    from plasmacloud.backup.sealing import read_key
+    from plasmacloud.backup.restoring import restore
     from plasmacloud.base.address import Address
+    from plasmacloud.cli.backup_restore import find_backup
     from plasmacloud.cli.server_roles import PEER_PORT
     from plasmacloud.cluster.founding import mark_restored
 
-    place = Folder(folder)
-    chosen = choose(place, None)
-    key = None if key_file is None else read_key(key_file)
+    place, chosen, key = find_backup(where, "", None, key_file, None)
     mark_restored(machine)
     peer = str(Address(machine.address, PEER_PORT))
     asyncio.run(

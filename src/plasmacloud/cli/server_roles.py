@@ -218,7 +218,7 @@ KINDS: Final[Mapping[str, RoleKind]] = {
         secret={"alert-url"},
     ),
     "console": RoleKind(("console", "serve"), "plasmacloud.cli.console:serve", _console, _page("/readyz")),
-    "backup": RoleKind(("backup", "serve"), "plasmacloud.cli.backup:serve", _backup, _no_test),
+    "backup": RoleKind(("backup", "serve"), "plasmacloud.cli.backup:serve", _backup, _no_test, secret={"election"}),
     "notify": RoleKind(("notify",), "plasmacloud.cli.notify:notify", _notify, _no_test, secret={"webhook"}),
 }
 """In the order in which they start. To stop, each needs those before it."""

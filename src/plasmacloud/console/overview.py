@@ -75,6 +75,10 @@ def _last_tried(snapshot: Snapshot) -> dict[str, str]:
         found["drill"] = f"{clock(snapshot.now_ns - drill.at_ns)} ago, {drill.problem or clock(drill.took_ns)}"
     if proven_ns := max((report.proven_ns for report in snapshot.backups), default=0):
         found["backup"] = f"{clock(snapshot.now_ns - proven_ns)} ago, restored for a trial"
+        if others := dict(sorted(each for report in snapshot.backups for each in report.others.items())):
+            name, at_ns = min(others.items(), key=lambda each: each[1])
+            age = f"{clock(snapshot.now_ns - at_ns)} ago" if at_ns else "never"
+            found["backup"] += f"; the oldest of {len(others)} more is {name}: {age}"
     return found
 
 

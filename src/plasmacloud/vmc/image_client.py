@@ -5,13 +5,14 @@ import contextlib
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, Self
 
 import msgspec
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.vmc.image_protocol import (
     LINE_BYTES,
+    NOT_HERE,
     PART_BYTES,
     Answer,
     DeleteImage,
@@ -20,6 +21,7 @@ from plasmacloud.vmc.image_protocol import (
     ImportImage,
     ListImages,
     Request,
+    SendDisk,
     read_line,
 )
 from plasmacloud.vmc.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
@@ -103,6 +105,24 @@ async def import_everywhere(
         return image
 
 
+async def receive_disk(places: list[ImagePlace], disk: str, file: BinaryIO) -> None:
+    """As qcow2, from the one server whose job that is. Raises `ImageRefused`, and `OSError` of the file."""
+    refusal = ImageRefused(NOT_HERE)
+    for place in places:
+        try:
+            async with _Conversation(place) as server:
+                answer = await server.say(msgspec.json.encode(SendDisk(disk=disk)) + b"\n")
+                while not answer.images:
+                    answer = await server.say(b"")
+                file.truncate(file.seek(0))
+                while left := answer.images[0].file_bytes - file.tell():
+                    file.write(await server.read(min(left, PART_BYTES)))
+                return
+        except ImageRefused as error:
+            refusal = refusal if str(error) == NOT_HERE else error
+    raise refusal
+
+
 async def until_known(client: "Client", pool: str, name: str) -> None:
     """Until VMs can be launched with an image that was just imported: the pool's record names it a moment later."""
     with contextlib.suppress(TimeoutError):
@@ -160,6 +180,14 @@ class _Conversation:
         if answer.problem:
             raise ImageRefused(answer.problem, hint=answer.hint or None)
         return answer
+
+    async def read(self, length: int) -> bytes:
+        """So many bytes. Raises `ImageRefused`."""
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                return await self._reader.readexactly(length)
+        except (OSError, EOFError) as error:
+            raise self._lost(error) from error
 
     def _lost(self, error: Exception) -> ImageRefused:
         why = "no answer" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or str(error)

@@ -43,7 +43,14 @@ class ListImages(msgspec.Struct, frozen=True, tag="list"):
     """All that the server has."""
 
 
-Request = ImportImage | DeleteImage | ListImages
+class SendDisk(msgspec.Struct, frozen=True, kw_only=True, tag="send"):
+    """A disk as it is now. Empty answers while it is copied; then one with the image, and its bytes behind that."""
+
+    disk: str
+
+
+NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
+Request = ImportImage | DeleteImage | ListImages | SendDisk
 
 
 class ImageInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,8 @@
 import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
@@ -11,6 +12,7 @@ from plasmacloud.vmc.pool import steps
 from plasmacloud.vmc.pool.copy import Copy
 from plasmacloud.vmc.pool.copy_steps import Commit, Step
 from plasmacloud.vmc.pool.daemon import DaemonError, Ended, StorageDaemon
+from plasmacloud.vmc.pool.disk_snapshot import DiskSnapshot
 from plasmacloud.vmc.pool.disks import DiskFiles, Disks, Notes, sync_file
 from plasmacloud.vmc.pool.images import make_disk
 from plasmacloud.vmc.pool.mirrors import Mirrors
@@ -58,6 +60,7 @@ class Disk:
         self._problem = ""
         self._problem_of = 0
         self._retry_at = 0.0
+        self._snapshot: DiskSnapshot | None = None
         self._making: asyncio.Task[None] | None = None
 
     def state(self) -> DiskState:
@@ -77,6 +80,8 @@ class Disk:
     async def do(self, step: Step, generation: int) -> None:
         """Do a step for the owner's ``generation``; what fails is noted, and tried again later."""
         try:
+            if self._snapshot is not None and not isinstance(step, steps.Note):
+                await self._snapshot.end()
             match step:
                 case steps.Note(seen):
                     await self._files.note(generation=seen)
@@ -117,6 +122,28 @@ class Disk:
                     await self._open(self._serving)
                 except DaemonError as error:
                     log.warning("an export was not opened again", disk=self.name, problem=str(error))
+
+    async def copy_to(self, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
+        """As it is now, into a new qcow2 file. False: not now. Raises `DaemonError` and `OSError`."""
+        if not self._path.exists():
+            return False
+        snapshot = DiskSnapshot(self._pool.daemon, self._path, target)
+        await asyncio.to_thread(sync_file, self._path)
+        try:
+            async with self.lock:
+                if self._is_being_copied():
+                    return False
+                self._snapshot = snapshot
+                await snapshot.begin(self.name)
+            await snapshot.copied(alive)
+        finally:
+            async with self.lock:
+                whole = await snapshot.end()
+                self._snapshot = None if self._snapshot is snapshot else self._snapshot
+        return whole
+
+    def _is_being_copied(self) -> bool:
+        return self._snapshot is not None or self._pool.mirrors.get(self.name) is not None
 
     async def leave(self) -> None:
         """Give up what is under way."""

@@ -10,7 +10,7 @@ import hashlib
 import os
 import secrets
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -24,6 +24,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.image_protocol import (
     LINE_BYTES,
+    NOT_HERE,
     PART_BYTES,
     Answer,
     DeleteImage,
@@ -32,6 +33,7 @@ from plasmacloud.vmc.image_protocol import (
     ImportImage,
     ListImages,
     Request,
+    SendDisk,
     check_image_name,
     read_line,
 )
@@ -48,6 +50,9 @@ _IDLE_S: Final = 60.0
 _LEASE_S: Final = 3
 _RETRY_S: Final = 0.5
 
+CopyDisk = Callable[[str, Path, Callable[[], Awaitable[None]]], Awaitable[bool]]
+"""See `PoolServer.copy_disk`."""
+
 log = get_logger("pool")
 
 
@@ -61,12 +66,13 @@ async def receiving_images(
     listen: Address,
     advertise: Address,
     tls: ServerTls | None = None,
+    copy_disk: CopyDisk | None = None,
 ) -> AsyncIterator[None]:
     """Take images meanwhile. Port 0 is any that is free, in both addresses. ``tls`` None: in plain text.
 
     Raises `ConfigError`.
     """
-    door = _Door(directory, qemu)
+    door = _Door(directory, qemu, copy_disk)
     try:
         server = await asyncio.start_server(
             door.open, listen.host, listen.port, limit=LINE_BYTES, ssl=None if tls is None else tls.context
@@ -101,11 +107,12 @@ async def _tell(client: Client, server: ImageServer) -> None:
 class _Door:
     """Answers the requests, each in a task of its own."""
 
-    def __init__(self, directory: Path, qemu: Qemu) -> None:
+    def __init__(self, directory: Path, qemu: Qemu, copy_disk: CopyDisk | None) -> None:
         for unfinished in directory.glob(".*.part"):
             unfinished.unlink()
         self._directory = directory
         self._qemu = qemu
+        self._copy_disk = copy_disk
         self.busy: set[asyncio.Task[None]] = set()
 
     async def open(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -133,6 +140,8 @@ class _Door:
                 case DeleteImage(name=name):
                     await asyncio.to_thread(self._delete, name)
                     log.info("an image is deleted", image=name)
+                case SendDisk(disk=disk):
+                    await self._send(disk, writer)
                 case ImportImage():
                     image = await self._import(request, reader, writer)
                     log.info("an image is imported", image=image.name, format=image.format, bytes=image.file_bytes)
@@ -144,6 +153,25 @@ class _Door:
         except PlasmaError as error:
             return Answer(problem=str(error), hint=error.hint or "")
         return Answer()
+
+    async def _send(self, disk: str, writer: asyncio.StreamWriter) -> None:
+        draft = self._directory / f".{secrets.token_hex(4)}.part"
+        try:
+            if self._copy_disk is None or not await self._copy_disk(disk, draft, lambda: _say(writer, Answer())):
+                raise ImageRefused(NOT_HERE)
+            with draft.open("rb") as file:
+                await _say(
+                    writer, Answer(images=(ImageInfo(name=disk, format="qcow2", file_bytes=draft.stat().st_size),))
+                )
+                try:
+                    while part := await asyncio.to_thread(file.read, PART_BYTES):
+                        writer.write(part)
+                        await asyncio.wait_for(writer.drain(), _IDLE_S)
+                except OSError as error:  # an answer now would be taken for bytes of the disk
+                    raise ConnectionAbortedError from error
+            log.info("a disk is sent", disk=disk)
+        finally:
+            await asyncio.to_thread(draft.unlink, missing_ok=True)
 
     def _list(self) -> tuple[ImageInfo, ...]:
         return tuple(map(self._describe, list_images(self._directory)))

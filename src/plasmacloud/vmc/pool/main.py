@@ -86,7 +86,14 @@ async def run(config: PoolConfig, client: Client) -> None:
         server = PoolServer(client, config.name, str(config.advertise), files, qemu, daemon)
         images = ServerTls(config.files, require_client=True, protocols=()) if config.tls and config.files else None
         async with receiving_images(
-            client, config.name, files.images, qemu, listen=config.images, advertise=config.advertise_images, tls=images
+            client,
+            config.name,
+            files.images,
+            qemu,
+            listen=config.images,
+            advertise=config.advertise_images,
+            tls=images,
+            copy_disk=server.copy_disk,
         ):
             await _serve(server)
     finally:

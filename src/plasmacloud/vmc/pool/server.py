@@ -7,7 +7,8 @@ import asyncio
 import functools
 import random
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
 from typing import TypeVar
 
 import msgspec
@@ -120,6 +121,18 @@ class PoolServer:
             ):
                 if problem is not None:
                     log.warning("a copy was not flushed", problem=str(problem))
+
+    async def copy_disk(self, name: str, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
+        """See `Disk.copy_to`. False: that is not this server's job. Raises `PlasmaError`."""
+        stored = (await self._client.get(COPIES + name)).first
+        copies = None if stored is None else decode_record(stored.value, Copies)
+        if name not in self._disks or (
+            copies and self._server != (copies.replica if copies.in_sync else copies.server)
+        ):
+            return False
+        if not await self._disks[name].copy_to(target, alive):
+            return False
+        return (await self._client.get(COPIES + name)).first == stored  # else this copy may have lacked something
 
     async def _keep_daemon(self) -> None:
         """Start it again when it ends, with the exports that it had."""

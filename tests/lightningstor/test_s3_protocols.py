@@ -1,0 +1,174 @@
+"""What must hold whatever the timing: the healer's plans and its fence, lost answers of the store, and signatures."""
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import random
+import secrets
+import socket
+
+import pytest
+from s3_cluster import MIB, S3Cluster, read
+
+from plasmacloud.base import pki
+from plasmacloud.base.address import Address
+from plasmacloud.base.errors import StorageError
+from plasmacloud.client import Client, OutcomeUnknown
+from plasmacloud.lightningstor.data.local_disk import LocalDisk
+from plasmacloud.lightningstor.data.piece_files import PieceFiles
+from plasmacloud.lightningstor.data.repair_plan import plan_repair, spread
+from plasmacloud.lightningstor.data.stripes import piece_checksum
+from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.records import Blob, ObjectDisk, Version
+from plasmacloud.rpc.bulk import BulkChannel, BulkFailed
+from plasmacloud.s3.signing import Signer, canonical_path, canonical_query
+from served_cluster import eventually
+
+
+@pytest.mark.parametrize("shards", [[0, 0, 0], [0, 1, 2, 3, 4, 5]])
+def test_a_plan_removes_only_beside_a_complete_set_and_comes_to_rest(shards):
+    rng, removed = random.Random(1), 0
+    for _ in range(1500):
+        disks = [
+            ObjectDisk(id=str(n), server=f"n{rng.randrange(9)}", path="", size_bytes=1, leaving=rng.random() < 0.1)
+            for n in range(rng.randrange(2, 16))
+        ]
+        free = {disk.id: rng.randrange(8) for disk in disks if rng.random() < 0.9}
+        awaited = {disk.id for disk in disks if disk.id not in free and rng.random() < 0.5}
+        held = [(disk, shard) for disk in disks if disk.id in free for shard in set(shards) if rng.random() < 0.25]
+        plan = plan_repair(shards, held, disks, free, awaited)
+        after = [each for each in held + plan.make if each not in plan.surplus]
+        if plan.surplus:
+            assert sorted(shard for _, shard in after) == shards
+            assert len({disk.server for disk, _ in after if not disk.leaving}) == len(shards)
+            removed += 1
+        assert len(spread(shards, after)) >= len(spread(shards, held))
+        assert plan_repair(shards, after, disks, free, awaited)[1:] == ([], [])
+    assert removed > 100
+
+
+def test_a_healer_that_was_frozen_cannot_remove_what_was_vouched_for(tmp_path):
+    async def main():
+        with contextlib.closing(LocalDisk(PieceFiles(tmp_path, "ours"), fence=1)) as disk:
+            await disk.put(b"p", piece_checksum(b"p", b"data"), b"data")
+            assert await disk.vouch(b"p", 7)
+            with pytest.raises(StorageError):
+                await disk.remove([b"p"], 6)
+            assert await disk.get(b"p")
+            await disk.remove([b"p"], 8)
+            assert not await disk.vouch(b"p", 8)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("executed", [True, False])
+def test_a_commit_whose_answer_is_lost_happens_once(objects, bucket, executed):
+    class Unlucky(Client):
+        lost = None
+
+        async def txn(self, txn):
+            if txn.read_only or self.lost:
+                return await super().txn(txn)
+            self.lost = txn
+            if executed:
+                await super().txn(txn)
+            raise OutcomeUnknown("no answer")
+
+    async def main():
+        async def add(change):
+            change.adopt(blob := Blob(secrets.token_bytes(12) + (1).to_bytes(4), 0, False))
+            return await change.add(Version(blob=blob))
+
+        async with Unlucky([objects.endpoint]) as client:
+            catalog = Catalog(client, "test")
+            found = next(each for each in await catalog.buckets() if each.name == bucket)
+            await catalog.change(found, "k", add)
+            assert not (await client.txn(client.lost)).succeeded, "however late it comes"
+            assert (await catalog.usage(bucket)).versions == 1
+
+    objects.client().put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    asyncio.run(main())
+
+
+def test_disks_answer_nobody_without_the_secret(objects):
+    with pytest.raises(BulkFailed, match="connection is lost"):
+        asyncio.run(
+            BulkChannel(Address("127.0.0.1", objects.ports["n1"][1]), b"guess", None).call(3, b"", timeout_s=30)
+        )
+
+
+def test_mangled_requests_never_get_an_internal_error(objects, s3, bucket):
+    everybody = {"Effect": "Allow", "Principal": "*", "Action": "*", "Resource": f"arn:aws:s3:::{bucket}*"}
+    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": everybody}))
+    s3.put_object(Bucket=bucket, Key="k", Body=b"0123456789")
+    form = '--X\r\nContent-Disposition: form-data; name="{}"\r\n\r\nf\r\n'
+    chunked = "x-amz-content-sha256: STREAMING-UNSIGNED-PAYLOAD-TRAILER\r\nx-amz-trailer: x-amz-checksum-crc32"
+    requests = [
+        (
+            "GET",
+            "/k?partNumber=1&versionId=null",
+            "Range: bytes=1-3\r\nIf-Modified-Since: Fri, 25 Dec 2020 04:00:00 GMT",
+            "",
+        ),
+        ("GET", "?list-type=2&prefix=%C3%A9&continuation-token=6b&max-keys=1", "Origin: a", ""),
+        (
+            "GET",
+            "/k",
+            "Authorization: AWS4-HMAC-SHA256 Credential=a/20200101/r/s3/aws4_request, SignedHeaders=host, Signature=0",
+            "",
+        ),
+        ("PUT", "/c", chunked, "1\r\na\r\n0\r\nx-amz-checksum-crc32:6Le+Qw==\r\n\r\n"),
+        ("PUT", "/d", f"x-amz-copy-source: {bucket}/k\r\nx-amz-tagging: a=%41", ""),
+        (
+            "POST",
+            "",
+            "Content-Type: multipart/form-data; boundary=X",
+            form.format("key") + form.format("file") + "--X--\r\n",
+        ),
+        ("POST", "?delete", "a: b", "<Delete><Object><Key>d</Key><VersionId>null</VersionId></Object></Delete>"),
+    ]
+    rng, seen = random.Random(1), set()
+    for _ in range(1000):
+        method, *parts = (bytearray(each.encode()) for each in rng.choice(requests))
+        at = rng.randrange(len(part := rng.choice(parts)) + 1)
+        part[at : at + rng.choice((0, 1, 999))] = rng.choice(
+            (b"%00", b"\xff", b"%ff", b"9" * 30, b'"', b";", b"-", b"", b"<", b"=")
+        )
+        with socket.create_connection(("127.0.0.1", objects.ports["n1"][0]), 60) as link:
+            said = method, bucket.encode(), parts[0], len(parts[2]), parts[1], parts[2]
+            link.sendall(b"%b /%b%b HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n%b\r\n\r\n%b" % said)
+            seen.add(link.recv(12)[9:])
+        assert not seen & {b"500", b""}, said
+    assert {b"200", b"204", b"400", b"403", b"404"} <= seen
+
+
+def test_over_tls_boto3_sends_chunks_with_a_trailer(tmp_path):
+    pki.init_authority(tmp_path)
+    pki.issue(tmp_path, "s3", ["127.0.0.1"])
+    with S3Cluster(
+        tmp_path, "--copies", "1", "--tls-cert", f"{tmp_path}/s3.crt", "--tls-key", f"{tmp_path}/s3.key"
+    ) as cluster:
+        cluster.launch("n1")
+        eventually("it serves", lambda: "serves S3" in cluster.log("n1") and cluster.status()["serving"])
+        s3, body = cluster.client(ca=f"{tmp_path}/ca.crt"), random.randbytes(3 * MIB)
+        s3.create_bucket(Bucket="data")
+        s3.put_object(Bucket="data", Key="k", Body=body)
+        assert read(s3, "data", "k") == body
+        assert "ContentEncoding" not in s3.head_object(Bucket="data", Key="k")
+
+
+def test_the_canonical_forms():
+    assert [canonical_path(each) for each in ("", "/a b/%7e*//../%c3%a9")] == ["/", "/a%20b/~%2A//../%C3%A9"]
+    assert canonical_query("b=x/y&a-b=1&a&X-Amz-Signature=0") == "a=&a-b=1&b=x%2Fy"
+
+
+def test_chunks_and_trailers_are_signed_as_in_the_examples_of_s3s_reference():
+    signer = Signer(
+        "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", "20130524T000000Z", "20130524/us-east-1/s3/aws4_request"
+    )
+    signature = "106e2a8a18243abcf37539882f36619c00e2dfc72633413f02d3b74544bfeb8e"
+    for size in (65_536, 1024, 0):
+        signature = signer.chunk(signature, hashlib.sha256(b"a" * size).hexdigest())
+    assert signature.startswith("2ca2aba2005185cf")
+    assert signer.trailer(signature, b"x-amz-checksum-crc32c:sOO8/Q==\n").startswith("d81f82fc3505edab")
