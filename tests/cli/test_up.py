@@ -168,7 +168,8 @@ def free_port_base() -> int:
     for base in free_ports(50):
         try:
             check_ports(new_plan(base), fixed=False)
-            check_port(base + 3, "the identity server", fixed=False)
+            for port in range(base + 2, base + 28):
+                check_port(port, "a server beside the store", fixed=False)
         except ConfigError:
             continue
         return base

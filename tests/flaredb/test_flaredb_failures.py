@@ -86,6 +86,16 @@ def test_regions_through_bad_days(tmp_path):
         cluster.servers["n4"].kill()
         assert cluster.write([({"__name__": "alone"}, 1, 1)])[0] == 503
 
+        cluster.servers["n1"].kill()  # and the others are lost for good
+        cluster.store.start()
+        eventually("the store answers", lambda: cluster.run("kv", "put", "back", "", code=None).exit_code == 0)
+        cluster.run("flaredb", "salvage", tmp_path / "n1", tmp_path / "saved")
+        cluster.run("flaredb", "tenant", "delete", "default", "--yes")
+        eventually("their leases are over", lambda: not cluster.status()["stores"])
+        cluster.start("n1", "n5", "n6")
+        cluster.run("flaredb", "import", tmp_path / "saved")
+        assert cluster.samples("load") == written
+
 
 def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
     written, flags = {}, ("--no-monitoring", "--copies", "1", "--seal-every", "500ms")

@@ -4,12 +4,14 @@ import asyncio
 import hashlib
 import json
 import random
+import shutil
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from botocore.exceptions import ClientError
-from s3_cluster import MIB, keys, read, refused
+from s3_cluster import MIB, ROOT, keys, read, refused
 
 from plasmacloud.client import Client
 from plasmacloud.lightningstor.expiry import expire
@@ -255,3 +257,16 @@ def test_presigned_urls_and_forms_allow_one_thing(objects, bucket, version):
     assert [post("abc"), post("a"), post("abcde"), post("xy", end="")] == [204, 400, 400, 400]
     assert post("xyz", key="other") == post("xyz", expires="0") == post("xyz", policy="e30=") == 403
     assert {key: read(s3, bucket, key) for key in keys(s3, bucket)} == {"a b": b"data", "up/f": b"abc"}
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+def test_curl_which_signs_a_hash_that_it_does_not_send(objects, s3, bucket):
+    def curl(*words):
+        signed = "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", ":".join(ROOT)
+        return subprocess.check_output(["curl", "-sSf", *signed, *words, f"{objects.url()}/{bucket}/k"], timeout=60)
+
+    for body in ("", "hello"):
+        curl("-X", "PUT", "-d", body)
+        assert curl() == body.encode()
+    curl("-X", "DELETE")
+    assert keys(s3, bucket) == []

@@ -7,7 +7,7 @@ import signal
 import pytest
 from s3_cluster import MIB, S3Cluster, keys, read, refused
 
-from served_cluster import eventually
+from served_cluster import eventually, http
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -46,6 +46,10 @@ def test_three_machines_through_bad_days(tmp_path):
 
         shutil.rmtree(tmp_path / "n2")
         cluster.start("n2", "n3")
+        eventually(
+            "it says that all is there", lambda: b"\nplasma_s3_safe 1" in http(f"{cluster.url('n2')}/metrics")[1]
+        )
+        assert len(cluster.pieces("n2")) == 14
         eventually("the old disk is forgotten", lambda: len(cluster.status()["disks"]) == 3)
         cluster.wait_safe()
         rotten, lost, *_ = (tmp_path / "n2/large").glob("*/*")
@@ -62,6 +66,7 @@ def test_three_machines_through_bad_days(tmp_path):
         cluster.sql("n2", "UPDATE pieces SET data = zeroblob(100) WHERE length(data) = 100")
         with refused("ServiceUnavailable"):
             read(s3, "data", "a1")
+        eventually("it is named", lambda: "a1" in {each["key"] for each in cluster.ask("lost")})
         s3.delete_objects(Bucket="data", Delete={"Objects": [{"Key": key} for key in written]})
         eventually("the space is back", lambda: not cluster.pieces("n2") and not list(tmp_path.glob("n2/large/*/*")))
 

@@ -1,16 +1,26 @@
 """Files that are whole or absent after a power cut."""
 
+import contextlib
 import os
 import secrets
+from collections.abc import Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 
 def write_durably(path: Path, data: bytes | memoryview) -> None:
     """Replaces what was there; for its owner only. Raises `OSError`."""
+    with durable_file(path) as file:
+        file.write(data)
+
+
+@contextlib.contextmanager
+def durable_file(path: Path) -> Iterator[BinaryIO]:
+    """The same for what the block writes."""
     draft = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
     try:
         with open(draft, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.write(data)
+            yield file
             file.flush()
             os.fdatasync(file.fileno())
         draft.rename(path)

@@ -48,6 +48,7 @@ def run_service(settings: Settings, component: str, serve: "Callable[[Client], A
 
     import uvloop
 
+    from plasmacloud.base.allocator import keep_large_buffers
     from plasmacloud.base.descriptors import raise_descriptor_limit
     from plasmacloud.base.logging import get_logger
     from plasmacloud.base.out_of_memory import crash_when_out_of_memory
@@ -65,6 +66,7 @@ def run_service(settings: Settings, component: str, serve: "Callable[[Client], A
                 task.result()
 
     raise_descriptor_limit()
+    keep_large_buffers()
     gc.freeze()
     gc.set_threshold(10_000)
     uvloop.run(main())

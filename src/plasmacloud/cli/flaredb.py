@@ -164,3 +164,29 @@ def drain(settings: Settings, name: str, *, undo: bool) -> None:
 
     settings.run(work)
     click.echo(f"{name} may have regions" if undo else f"{name} is being emptied")
+
+
+@flaredb.command(epilog=examples("plasma flaredb salvage /var/lib/plasma/metrics saved.parquet"))
+@click.argument("data_dir", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("file", type=FILE)
+@click.option("--tenant", default="default", show_default=True, help="Whose samples.")
+@cluster_command
+def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str) -> None:
+    """Export what one stopped store has, when the others of its regions are lost for good.
+
+    Do that on every store that is left. Then delete the tenant, make it anew on three stores, and import the files.
+    """
+    need_flaredb()
+    from plasmacloud.cli.named_file import private_file
+    from plasmacloud.flaredb.errors import NoSuchTenant
+    from plasmacloud.flaredb.operations import read_map
+    from plasmacloud.flaredb.salvage import salvage as read_store
+    from plasmacloud.flaredb.sample_files import export_file
+
+    async def work(client: "Client") -> int:
+        if (found := (await read_map(client)).tenants.get(tenant)) is None:
+            raise NoSuchTenant(tenant)
+        with private_file(file) as output:
+            return await export_file(read_store(data_dir, found), output)
+
+    click.echo(f"{file}: {settings.run(work)} samples", err=True)

@@ -156,7 +156,7 @@ def export(settings: Settings, file: Path, **given: Any) -> None:
     from plasmacloud.flaredb.sample_files import export_file
 
     with private_file(file) as output:
-        count = _run(settings, given, lambda remote: export_file(remote, _chosen(given), output))
+        count = _run(settings, given, lambda remote: export_file(remote.export(_chosen(given)), output))
     say(f"{file}: {count} samples")
 
 

@@ -181,12 +181,9 @@ def forward(
 @click.confirmation_option(prompt="All its samples will be deleted. Go on?", help="Do not ask.")
 @cluster_command
 def delete(settings: Settings, name: str) -> None:
-    """Delete a tenant with all its samples."""
+    """Delete a tenant with all its samples. `default` is there again at once, and empty."""
     from plasmacloud.flaredb.operations import delete_tenant
-    from plasmacloud.flaredb.records import DEFAULT_TENANT
 
-    if name == DEFAULT_TENANT:
-        raise ConfigError(f"{name} is always there", hint="`plasma flaredb delete` deletes samples")
     settings.run(lambda client: delete_tenant(client, name))
     click.echo(f"{name} is deleted")
 

@@ -36,4 +36,5 @@ def docs(reports: tuple[Path, ...], facts: Path | None) -> None:
     found = functools.reduce(with_later, map(read_report, reports))
     if facts is not None:
         write_page(facts, encode_facts(found).decode())
+        found = read_report(facts)  # its numbers are rounded, and the page has to come out the same of it
     click.echo(render_page(found), nl=False)

@@ -11,7 +11,7 @@ from plasmacloud.cli.data_service import FOLDER, run_service, server_options
 from plasmacloud.cli.errors import say
 from plasmacloud.cli.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.log_options import log_options
-from plasmacloud.cli.output import emit, table
+from plasmacloud.cli.output import emit, printable, table
 from plasmacloud.cli.settings import Duration, Settings, Size, cluster_command
 
 if TYPE_CHECKING:
@@ -120,6 +120,19 @@ def heal(settings: Settings, *, scrub: bool, within_s: float) -> None:
     from plasmacloud.lightningstor.operations import heal_now
 
     _show(settings, settings.run(lambda client: heal_now(client, say, scrub=scrub, within_s=within_s)))
+
+
+@s3.command(epilog=examples("plasma s3 lost -o json"))
+@cluster_command
+def lost(settings: Settings) -> None:
+    """Name up to a hundred objects that no disk here can give. A disk that is away may still have them."""
+    from plasmacloud.lightningstor.operations import name_lost
+
+    rows = settings.run(name_lost)
+    if settings.output == "table":
+        table(["BUCKET", "KEY", "VERSION"], [[printable(cell.encode()) for cell in row] for row in rows])
+    else:
+        emit([{"bucket": bucket, "key": key, "version": version} for bucket, key, version in rows], settings.output)
 
 
 @s3.command(epilog=examples("plasma s3 remove n4", "plasma s3 remove 5be1c07a92d4 --undo"))

@@ -20,7 +20,9 @@ _BAR: Final = 8
 
 def screen(now: Overview) -> list[str]:
     """The sentence, what it rests on, the hosts, and what to do."""
-    tried = [safe(f"last {what}: {when}")[:COLUMNS] for what, when in now.last_tried.items()]
+    tried = [
+        line for what, when in now.last_tried.items() for line in _wrapped(safe(f"last {what}: {when}"), indent="  ")
+    ]
     parts = [list(_verdict(now)), list(_hosts(now)), tried, list(advice_lines(now.advice))]
     lines: list[str] = []
     for part in filter(None, parts):

@@ -95,16 +95,19 @@ def _say(
     if down := [vm for vm in wanted if is_down(vm, snapshot.inventory)]:
         names = [vm.name for vm in down]
         return Level.FAIL, f"{named(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down), 0
-    used = (
-        (judge_objects(snapshot.objects), snapshot.objects.disks),
-        (judge_metrics(snapshot.metrics), snapshot.metrics.tenants),
-    )
-    unsafe = sorted((health.serving, health.sentence) for health, there in used if there and not health.safe)
+    unsafe = unsafe_data(snapshot)
     if dangers and all(serving for serving, _ in unsafe):
         return Level.WARN, *_endangered(snapshot, dangers), 0
     if unsafe:
         return Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1], "", 0
     return Level.PASS, "Any one host may die", "", 0
+
+
+def unsafe_data(snapshot: Snapshot) -> list[tuple[bool, str]]:
+    """Of objects and metrics that cannot spare a machine: whether they are served, and why. The worst first."""
+    objects, metrics = snapshot.objects, snapshot.metrics
+    used = (judge_objects(objects), objects.disks), (judge_metrics(metrics), metrics.tenants)
+    return sorted((health.serving, health.sentence) for health, there in used if there and not health.safe)
 
 
 def _without_majority(store: StoreHealth) -> tuple[str, str]:

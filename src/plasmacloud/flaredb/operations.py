@@ -42,13 +42,15 @@ async def delete_tenant(client: Client, name: str) -> None:
     now, key = await read_map(client), TENANTS + name
     if name not in now.tenants:
         raise NoSuchTenant(name)
-    regions = now.tenants.pop(name).regions
+    regions, copies = now.tenants[name].regions, now.tenants.pop(name).copies
     _check_rollups(now.tenants)
     retired = [put(f"{records.RETIRED}{member}") for each in regions for member in (*each.members, *each.leaving)]
     gone = [delete(prefix + name) for prefix in (TENANTS, records.REMOTES, records.RULES, records.RULE_STATES)]
     txn = Txn().when(mod_revision(key) == now.view[key].mod_revision)
     if not (await client.txn(txn.then(*gone, *retired, delete(f"{records.CURSORS}{name}/", prefix=True)))).succeeded:
         raise RegionUnavailable(f"{name} has changed at this moment: ask again")
+    if name == records.DEFAULT_TENANT:
+        await create_tenant(client, Tenant(name=name, copies=copies))
 
 
 def _check_rollups(tenants: dict[str, Tenant]) -> None:

@@ -134,6 +134,11 @@ class RegionMap:
         reports = (self.reports.get(member) for member in (*region.members, *region.leaving))
         return next((report for report in reports if report is not None and report.leads), None)
 
+    def is_full(self, region: Region) -> bool:
+        """Whether most of its stores have only their reserve left, which is for queries and deletions to go on."""
+        stores = [self.stores.get(store_of(member)) for member in region.members]
+        return sum(store is not None and store.full for store in stores) > len(stores) // 2
+
     def is_settled(self, region: Region) -> bool:
         """Whether its group is what the record wants."""
         leader = self.leader(region)

@@ -4,7 +4,7 @@ import gzip
 import io
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -16,7 +16,7 @@ from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.exposition import read_exposition
 from plasmacloud.flaredb.formats.line_protocol import read_lines
 from plasmacloud.flaredb.formats.tables import SCHEMA, from_table
-from plasmacloud.flaredb.remote import MetricsRemote, Parameters, in_requests
+from plasmacloud.flaredb.remote import MetricsRemote, in_requests
 from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch, union
 
 _TEXT_CHARS: Final = 4 << 20
@@ -28,12 +28,12 @@ class UnreadableSamples(PlasmaError):
     exit_code = ExitCode.UNREADABLE
 
 
-async def export_file(remote: MetricsRemote, parameters: Parameters, file: BinaryIO) -> int:
+async def export_file(tables: AsyncIterator[pa.Table], file: BinaryIO) -> int:
     """As Parquet. Returns the number of samples."""
     count = 0
     options = {"use_dictionary": ["name", "labels"], "column_encoding": {"time": "DELTA_BINARY_PACKED"}}
     with pq.ParquetWriter(file, SCHEMA, compression="zstd", write_page_checksum=True, **options) as writer:
-        async for table in remote.export(parameters):
+        async for table in tables:
             writer.write(table)
             count += len(table)
     return count

@@ -17,6 +17,7 @@ from plasmacloud.api.http_client import Url
 from plasmacloud.api.listening import bind
 from plasmacloud.api.peer_access import PeerAccess
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.free_space import usable_space
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import Metrics
 from plasmacloud.base.tasks import run_until_first_ends
@@ -133,9 +134,13 @@ class _RunningStore:
     def collect(self) -> Iterator[Metric]:
         writer, groups, forwarder = self.backend.writer, self._store.groups.members, self._forwarder
         for name, about, value in (
-            ("safe", "1: any one machine may die.", judge_metrics(self._links.map).safe),
+            (
+                "safe",
+                "1: any one machine may die.",
+                judge_metrics(self._links.map).safe and self._links.own in self._links.map.stores,
+            ),
             ("places", "1: this store leads the placement.", self._places),
-            ("full", "1: its disk is.", self._store.full),
+            ("full", "1: its disk is, or nearly.", self._is_full()),
             ("replicas", "That it has.", len(groups)),
             ("leaders", "Regions that it leads.", sum(each.leads for each in groups.values())),
             ("sleeping", "Replicas that send no heartbeats.", sum(each.asleep for each in groups.values())),
@@ -147,6 +152,11 @@ class _RunningStore:
             "plasma_flaredb_samples_refused", "For their labels, times or a limit.", writer.refused
         )
         yield CounterMetricFamily("plasma_flaredb_forward_refused", "Requests not taken in full.", forwarder.refused)
+
+    def _is_full(self) -> bool:
+        with contextlib.suppress(OSError):
+            return self._store.full or not usable_space(self._config.data_dir)[1]
+        return True
 
     def _describe(self) -> bytes:
         store, config = self._store, self._config
@@ -171,7 +181,7 @@ class _RunningStore:
                 url=config.access.url,
                 peer=str(config.peer.listen),
                 hour=this_hour(),
-                full=store.full,
+                full=self._is_full(),
                 places=self._places,
                 replicas=reports,
             )
@@ -180,6 +190,11 @@ class _RunningStore:
     async def _lead(self, leadership: Leadership) -> None:
         (client, router, writer, querier), config = self.backend, self._config
         own, feed = config.monitoring, SeriesFeed(writer)
+        rules = RuleRunner(client, querier, writer, own.rules if own else "", config.alert_urls)
+
+        async def evaluate_rules() -> None:
+            if any(tenant.regions for tenant in self._links.map.tenants.values()):  # else all fail, for an interval
+                await rules.step()
 
         async def scrape_platform() -> None:
             if own is not None and judge_metrics(self._links.map).serving:
@@ -199,9 +214,7 @@ class _RunningStore:
                 ),
                 repeat("merging regions", lambda: merge_regions(client, router, writer), 0.5),
                 repeat("rollups and retention", SampleAging(client, router, writer).step, 2.0),
-                repeat(
-                    "rules", RuleRunner(client, querier, writer, own.rules if own else "", config.alert_urls).step, 0.5
-                ),
+                repeat("rules", evaluate_rules, 0.5),
                 repeat("scraping", scrape_platform, 15.0),
             )
         finally:

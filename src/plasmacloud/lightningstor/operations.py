@@ -14,6 +14,8 @@ from plasmacloud.identity.records import USERS, User, check_name
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.health import describe_healing
 from plasmacloud.lightningstor.layout import DiskLayout
+from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.listing import scan_slowly
 from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk
 
 
@@ -54,6 +56,19 @@ async def _until(
             told_s = time.monotonic()
         await asyncio.sleep(0.1)
     return layout
+
+
+async def name_lost(client: Client) -> list[tuple[str, str, str]]:
+    """Bucket, key and version of what the last pass of the healer could not read. It looks at all metadata."""
+    last, catalog, found = (await read_layout(client)).healing.last, Catalog(client, ""), []
+    lost = set() if last is None else last.lost
+    for bucket in await catalog.buckets() if lost else ():
+        for base in (records.head_key(bucket.name), records.older_key(bucket.name)):
+            async for name, value in scan_slowly(client, base):
+                version = records.decode_version(value)
+                if not version.marker and any(part.blob.id in lost for part in await catalog.parts_of(version)):
+                    found.append((bucket.name, name.partition("\0")[0], version.id))
+    return found
 
 
 async def set_leaving(client: Client, name: str, *, leaving: bool) -> list[ObjectDisk]:

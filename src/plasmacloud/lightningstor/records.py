@@ -115,7 +115,8 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
 class HealTally(msgspec.Struct, kw_only=True):
     """Of one pass over all blobs. ``revision``: of the store at its beginning.
 
-    ``widest``: the most machines that one stripe needs. The last four count stripes.
+    ``widest``: the most machines that one stripe needs. ``lost``: the first hundred blobs that cannot be read. The last
+    four count stripes.
     """
 
     began_ms: int
@@ -123,6 +124,7 @@ class HealTally(msgspec.Struct, kw_only=True):
     at_ms: int = 0
     done: float = 0.0
     copied_bytes: int = 0
+    lost: set[bytes] = set()
     widest: int = 0
     stripes: int = 0
     degraded: int = 0

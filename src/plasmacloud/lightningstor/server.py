@@ -90,7 +90,7 @@ async def serve(client: Client, config: S3Config) -> None:
         stack.callback(peers.close)
         server = _RunningServer(client, config, peers)
         stack.push_async_callback(server.blobs.close)
-        await wait_for_store(server.register)
+        await mirror.reached(await wait_for_store(server.register), 30)  # or it would call an empty disk healed
         await stack.enter_async_context(
             serve_bulk(bind(config.peer.listen), peers.answer, installation.secret.encode(), config.peer.server_tls)
         )
@@ -149,10 +149,10 @@ class _RunningServer:
             for disk in self._disks
         ]
         self._expired_ms = 0
-        self._reported = -1  # what the last run of this server has left undone, nobody knows
+        self._reported = 0
 
-    async def register(self) -> None:
-        """Its disks. One whose path another disk has now is leaving."""
+    async def register(self) -> int:
+        """Its disks. One whose path another disk has now is leaving. Returns the revision of that."""
         layout, name = self._peers.layout, self._config.name
         for other in layout.servers.values():
             if other.peer != str(self._config.peer.listen) and (
@@ -173,7 +173,7 @@ class _RunningServer:
         for disk in wanted.values():
             if disk != layout.disks.get(disk.id):
                 await self._client.put(records.DISKS + disk.id, msgspec.json.encode(disk))
-        await self._report_shortfall()
+        return (await self._client.put(records.HEAL_WANTED)).header.revision  # for what its last run left undone
 
     async def run(self) -> None:
         await run_until_first_ends(

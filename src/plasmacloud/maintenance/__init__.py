@@ -1,4 +1,5 @@
-"""Takes this machine down on purpose, while the cloud can spare it: for an upgrade, or for a drill.
+"""Work across services: upgrades, drills, and what of each service goes into a backup.
 
-Both run on the machine that they are about. Nothing on the network can have a machine killed, or a program installed.
+Upgrades and drills run on the machine that they are about. Nothing on the network can have a machine killed, or a
+program installed.
 """

@@ -79,7 +79,7 @@ class MetricsSubject:
         from plasmacloud.flaredb.sample_files import export_file
 
         async with await own_store(client, *self._where) as remote:
-            return {"keys": await export_file(remote, [], file)}
+            return {"keys": await export_file(remote.export([]), file)}
 
     async def try_restore(self, backup: Backup, file: Path) -> None:
         from plasmacloud.flaredb.sample_files import read_file

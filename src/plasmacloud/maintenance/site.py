@@ -17,6 +17,7 @@ from plasmacloud.console.dangers import Kind, find_dangers
 from plasmacloud.console.following import Follower
 from plasmacloud.console.overview import look
 from plasmacloud.console.snapshot import Snapshot
+from plasmacloud.console.verdict import unsafe_data
 from plasmacloud.vmc.records import HAS_GUEST
 
 _LOOK_S: Final = 0.1
@@ -63,7 +64,7 @@ class Site:
         now = self.cloud.look()
         if any(role.name == "host" for role in state.roles) and self.name not in now.inventory.hosts:
             return "its host has another name than the machine"
-        return _missing_copy(now)
+        return _missing_copy(now) or next((why for _, why in unsafe_data(now)), "")
 
     def why_needed(self) -> str:
         """Nothing: it is well, and the cloud can do without it."""

@@ -51,6 +51,10 @@ def _varint(wire: Array, at: int, end: int) -> tuple[int, int]:
 @helper
 def _field(wire: Array, at: int, end: int) -> tuple[int, int, int]:
     """Tag, the number or where the bytes begin, and what follows. The tag is `_BROKEN` if the field is."""
+    if at + 2 <= end:  # nearly all are a short text or a short message
+        tag, length = int(wire[np.uint64(at)]), int(wire[np.uint64(at + 1)])
+        if (tag == 0x0A or tag == 0x12) and length < 0x80 and at + 2 + length <= end:
+            return tag, at + 2, at + 2 + length
     tag, at = _varint(wire, at, end)
     kind = tag & 7
     length = 8 if kind == 1 else 4 if kind == 5 else -1

@@ -57,6 +57,8 @@ class SampleWriter:
         deadline_s = time.monotonic() + DEADLINE_S
         while True:
             tenant = self._router.tenant(name)
+            if any(map(self._router.links.map.is_full, tenant.regions)):
+                raise RegionUnavailable(f"the disks of {name} are full: delete samples, or shorten the retention")
             routes, fresh = self._routes.get(name), _Routes(tenant)
             if routes is None or routes.shape != fresh.shape or len(routes.known) > 2 * tenant.max_series:
                 routes = self._routes[name] = fresh

@@ -38,13 +38,13 @@ class StoreLabel(msgspec.Struct):
 
 
 class StoreDirectory:
-    """Locked by its log. Opening raises `ConfigError` and `StorageError`."""
+    """Locked by its log. ``installation`` None: whichever it has. Opening raises `ConfigError` and `StorageError`."""
 
-    def __init__(self, path: Path, installation: int) -> None:
+    def __init__(self, path: Path, installation: int | None) -> None:
         self.path = path
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if not (path / _LABEL).exists():
+            if installation is not None and not (path / _LABEL).exists():
                 if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
                     raise ConfigError(
                         f"{path} is not empty, and is no store of FlareDB", hint="name an empty directory"
@@ -58,12 +58,15 @@ class StoreDirectory:
             raise ConfigError(f"{path} cannot be used: {error}") from None
         if self.label.format > FORMAT:
             raise ConfigError(f"{path} was written by a newer release of plasmacloud")
-        if self.label.installation != installation:
+        if installation not in (None, self.label.installation):
             raise ConfigError(f"{path} belongs to another cloud", hint="are the --endpoints right?")
         if self.label.members and not any(path.glob("wal/*[0-9]*")):
             raise ConfigError(f"{path} has lost its log", hint="empty the directory: the others rebuild its regions")
         self.wal = Wal.open(
-            path / "wal", identity=Identity(installation, self.label.id), segment_bytes=16 << 20, window_bytes=1 << 20
+            path / "wal",
+            identity=Identity(self.label.installation, self.label.id),
+            segment_bytes=16 << 20,
+            window_bytes=1 << 20,
         )
 
     def of(self, member: int) -> Path:

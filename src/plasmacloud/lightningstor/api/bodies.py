@@ -101,7 +101,7 @@ async def read_unverified(request: S3Request) -> bytes:
     if length > _UNVERIFIED_BYTES or "transfer-encoding" in request.headers:
         raise S3Error("InvalidRequest", f"beyond 1 MiB a body needs the header x-amz-content-sha256, be it {UNSIGNED}")
     ask_for_body(request)
-    return await from_client(request.http.content.readexactly(length))
+    return await from_client(request.http.content.readexactly(length)) if length else b""
 
 
 def ask_for_body(request: S3Request) -> None:

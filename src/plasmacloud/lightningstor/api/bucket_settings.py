@@ -34,6 +34,8 @@ class BucketSetting(NamedTuple):
         if self.name not in request.bucket.settings:
             raise S3Error(self.missing, f"{request.bucket_name} has no {self.name}")
         headers = {"Content-Type": "application/json" if self.name == "policy" else "application/xml"}
+        if self.name == "lifecycle":  # S3's default, which Terraform waits to read back
+            headers["x-amz-transition-default-minimum-object-size"] = "all_storage_classes_128K"
         return request.reply(200, headers, request.bucket.settings[self.name].encode())
 
     async def put(self, request: S3Request) -> web.Response:

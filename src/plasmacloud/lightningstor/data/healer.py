@@ -149,7 +149,9 @@ class Healer:
         tally.stripes += 1
         tally.widest = max(tally.widest, len(self._shards(blob)))
         if len({shard for _, shard in have}) < (DATA_SHARDS if blob.coded else 1):
-            tally.unreadable += await self._exists(blob)
+            if await self._exists(blob):
+                tally.unreadable += 1
+                tally.lost |= {blob.id} if len(tally.lost) < 100 else set()
             return
         for disk, shard in plan.make:
             with contextlib.suppress(PlasmaError):

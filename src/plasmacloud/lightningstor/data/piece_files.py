@@ -21,8 +21,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from plasmacloud.base.directories import contents
-from plasmacloud.base.durable_file import sync_directory, write_durably
+from plasmacloud.base.durable_file import durable_file, sync_directory, write_durably
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.free_space import usable_space
+from plasmacloud.lightningstor.data.direct_io import read_direct, write_direct
 from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.rpc.bulk import Bytes
 
@@ -81,7 +83,8 @@ class PieceFiles:
 
     def write_file(self, name: bytes, data: Bytes) -> None:
         """Of a large piece, which counts when it has its row."""
-        write_durably(self._file(name), data)
+        with durable_file(self._file(name)) as file:
+            write_direct(file.fileno(), data)
 
     def write_rows(self, pieces: list[Piece]) -> None:
         """With one sync."""
@@ -106,7 +109,7 @@ class PieceFiles:
         for name, checksum, data in self._reading.execute(query, (prefix, prefix + _BEHIND)).fetchall():
             if data is None:
                 try:
-                    data = self._file(name).read_bytes()
+                    data = read_direct(self._file(name))
                 except OSError as error:
                     if error.errno not in (errno.ENOENT, errno.EIO):
                         raise
@@ -128,10 +131,8 @@ class PieceFiles:
                     file.unlink()
 
     def space(self) -> tuple[int, int]:
-        """Size, and what may be used of it: a twentieth, 10 GiB at most, stays free for deleting and for others."""
-        found = os.statvfs(self.path / _LABEL)
-        size = found.f_blocks * found.f_frsize
-        return size, max(0, found.f_bavail * found.f_frsize - min(size // 20, 10 << 30))
+        """See `usable_space`; it fails when the directory is gone."""
+        return usable_space(self.path / _LABEL)
 
     def _file(self, name: bytes) -> Path:
         return self.path / f"large/{name[0]:02x}/{name.hex()}"

@@ -1,0 +1,139 @@
+"""LightningStor beside SeaweedFS, three synced copies each: CPU time for requests, listings and healing.
+
+SeaweedFS is run if `weed` is on the PATH. Its metadata are in one filer, ours in three members of ChainFire, whose time
+counts. Bodies are random, signed, and compared when they are read.
+"""
+
+import argparse
+import asyncio
+import os
+import secrets
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import aiohttp
+import uvloop
+
+from bench._services import Servers, in_flight, print_table
+from bench.harness import HOST, BenchError, percentile
+from plasmacloud.base.process import free_ports
+from plasmacloud.s3.accounts import S3Account, S3Path
+from plasmacloud.s3.client import S3Client
+
+SIZES = {"4 KiB": (4 << 10, 6000, 64), "256 KiB": (256 << 10, 800, 16), "8 MiB": (8 << 20, 40, 4)}
+"""Bytes, requests, and how many at a time."""
+SECRET = secrets.token_hex(16)
+
+
+def lightningstor(servers: Servers) -> None:
+    servers.run_ours("s3", env={"PLASMA_S3_ROOT_USER": "bench", "PLASMA_S3_ROOT_PASSWORD": SECRET})
+
+
+def seaweedfs(servers: Servers) -> None:
+    def weed(name: str, *flags: str) -> str:
+        port, grpc = free_ports(2)
+        argv = [
+            "weed",
+            name.partition("-")[0],
+            f"-ip.bind={HOST}" if name == "s3" else f"-ip={HOST}",
+            f"-port={port}",
+            f"-port.grpc={grpc}",
+            *flags,
+        ]
+        servers.run(name, argv, {"AWS_ACCESS_KEY_ID": "bench", "AWS_SECRET_ACCESS_KEY": SECRET})
+        return f"{HOST}:{port}.{grpc}"
+
+    master = "-master=" + weed("master", "-telemetry=false", "-mdir=.", "-peers=none", "-defaultReplication=002")
+    for number in "123":
+        weed(f"volume-{number}", master, "-dir=.", "-max=30")
+    filer = weed("filer", master)
+    gateway = weed("s3", f"-filer={filer}", "-port.iceberg=0", "-port.lance=0")
+    servers.urls.append(f"http://{gateway.rpartition('.')[0]}")
+    for _ in range(30):
+        order = "fs.configure -locationPrefix=/buckets/ -fsync -replication=002 -apply\n"
+        done = subprocess.run(
+            ["weed", "shell", master, f"-filer={filer}"], input=order, text=True, capture_output=True, timeout=60
+        )
+        if "fsync" in done.stdout and "error" not in done.stderr:
+            return
+        time.sleep(1)
+    raise BenchError(f"SeaweedFS does not sync: {done.stderr}")
+
+
+async def measure(servers: Servers, more_keys: int) -> dict[str, float]:
+    costs, took_ms = {}, []
+
+    async def cost(row: str, count: int, at_once: int, work: Callable[[int], Awaitable[None]]) -> None:
+        before_s = servers.cpu_s()
+        await in_flight(at_once, range(count), work)
+        await asyncio.sleep(0.2)  # the third copies
+        costs[f"{row}, CPU ms"] = (servers.cpu_s() - before_s) * 1000 / count
+
+    async def put(number: int) -> None:
+        await s3.ask("PUT", S3Path("bench", f"{len(body)}/{number:08d}"), body)
+
+    async def get(number: int) -> None:
+        if await s3.ask("GET", S3Path("bench", f"{len(body)}/{number:08d}")) != body:
+            raise BenchError("an object is not what was put")
+
+    async def page(number: int) -> None:
+        began_s, query = (
+            time.perf_counter(),
+            {"list-type": "2", "prefix": "4096/", "start-after": f"4096/{number * 40:08d}"},
+        )
+        if (await s3.ask("GET", S3Path("bench"), **query)).count(b"<Contents>") != 1000:
+            raise BenchError("a page is not full")
+        took_ms.append((time.perf_counter() - began_s) * 1000)
+
+    async with S3Client(S3Account(endpoint=servers.urls[0], access_key="bench", secret_key=SECRET)) as s3:
+        body = b"warm"
+        await servers.until(lambda: s3.ask("PUT", S3Path("bench")))
+        await servers.until(lambda: in_flight(4, range(200), put))
+        await asyncio.sleep(3)
+        for name, (size, count, at_once) in SIZES.items():
+            body = os.urandom(size)
+            await cost(f"PUT of {name}", count, at_once, put)
+            await cost(f"GET of {name}", count, at_once, get)
+        body = b""
+        await in_flight(64, range(more_keys), put)
+        await cost("a page of 1000 keys", 100, 1, page)
+    return costs | {
+        "a page of 1000 keys, p99 ms": percentile(sorted(took_ms), 0.99),
+        "memory, MiB": servers.resident_mib(),
+    }
+
+
+async def heal(servers: Servers) -> dict[str, float]:
+    """One machine gets a new disk."""
+
+    async def is_safe() -> bool:
+        async with aiohttp.request("GET", f"{servers.urls[2]}/metrics") as answer:
+            return "\nplasma_s3_safe 1" in await answer.text()
+
+    servers.processes[2].stop()
+    await asyncio.to_thread(shutil.rmtree, servers.directory / "n3/data")
+    servers.processes[2].start()
+    began_s, before_s = time.monotonic(), servers.cpu_s()
+    await servers.until(is_safe, 1800)
+    return {
+        "healing all of that, s": time.monotonic() - began_s,
+        "healing all of that, CPU s": servers.cpu_s() - before_s,
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--directory", help="where the data go; a real disk")
+    parser.add_argument("--more-keys", type=int, default=0, help="empty objects, put before the listings")
+    given, results = parser.parse_args(), {}
+    for start in (lightningstor, *([seaweedfs] if shutil.which("weed") else [])):
+        with tempfile.TemporaryDirectory(dir=given.directory) as scratch, Servers(Path(scratch) / "s3") as servers:
+            start(servers)
+            results[start.__name__] = uvloop.run(measure(servers, given.more_keys))
+            if start is lightningstor:
+                results[start.__name__] |= uvloop.run(heal(servers))
+    print_table(results)
