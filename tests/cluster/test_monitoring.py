@@ -18,7 +18,7 @@ def test_every_metric_is_one_that_a_page_has() -> None:
     sources = "\n".join(path.read_text() for path in root.rglob("*.py") if path.name != "monitoring.py")
     for name in {name for query in queries() for name in METRIC.findall(query)}:
         plain = next((name.removesuffix(part) for part in PARTS if name.endswith(part)), name)
-        own = plain.removeprefix("plasma_vmc_").removeprefix("host_")
+        own = re.sub("^plasma_(vmc|flaredb|s3)_", "", plain).removeprefix("host_")
         assert f'"{plain}"' in sources or f'"{own}"' in sources, f"nobody counts {name}"
 
 

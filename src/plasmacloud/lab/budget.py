@@ -20,6 +20,8 @@ class Cost(NamedTuple):
 
 
 COSTS: Final[Mapping[str, Cost]] = {
+    "s3-node-failure": Cost(8, 15),
+    "flaredb-node-failure": Cost(8, 15),
     "leader-kill": Cost(3, 3),
     "node-kill": Cost(3, 3),
     "power-loss": Cost(3, 3),
@@ -51,6 +53,10 @@ COSTS: Final[Mapping[str, Cost]] = {
     "membership-churn": Cost(8, 10),
     "watch-recovery": Cost(8, 5),
     "lease-expiry": Cost(8, 15),
+    "s3-sigv4": Cost(8, 0),
+    "flaredb-pd-failover": Cost(5, 10),
+    "flaredb-region-split": Cost(5, 12),
+    "flaredb-cross-cluster": Cost(15, 20),
     "storm": Cost(5, 8),
     "soak": Cost(5, 8),
 }
