@@ -23,7 +23,7 @@ def main(path: str, mac: str, address: str, *command: str) -> int:
     subprocess.run(["ip", "link", "set", "card0", "address", mac, "up"], check=True)
     if address != "-":
         subprocess.run(["ip", "address", "add", f"{address}/8", "dev", "card0"], check=True)
-    running = subprocess.Popen(command)
+    running = subprocess.Popen(["setpriv", "--pdeathsig", "KILL", *command])  # tests kill this process
     while running.poll() is None:
         for ready in select.select([cable, card], [], [], 0.05)[0]:
             try:
