@@ -3,7 +3,9 @@
 import pytest
 from promql_script import run_script
 
+from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.promql import windows
+from plasmacloud.flaredb.promql.syntax import parse
 from plasmacloud.flaredb.storage import kernels
 
 LOAD = """load 10s
@@ -54,3 +56,10 @@ def test_results(compiled, monkeypatch):
     outcomes = dict(run_script(script.replace(";", "\n")))
     assert outcomes == dict.fromkeys(outcomes, "right")
     assert len(outcomes) == len(CASES) + 1
+
+
+def test_escaped_bytes_are_not_taken_for_characters():
+    for text in (r'"\xc3\xa9"', r"'\303\251'"):
+        with pytest.raises(BadData, match="escapes of bytes"):
+            parse(text)
+    assert [parse(text).val for text in (r'"\x41\u00e9"', r'"\\xff"', r"`\xff`")] == ["Aé", r"\xff", r"\xff"]

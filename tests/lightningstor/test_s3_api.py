@@ -270,3 +270,12 @@ def test_curl_which_signs_a_hash_that_it_does_not_send(objects, s3, bucket):
         assert curl() == body.encode()
     curl("-X", "DELETE")
     assert keys(s3, bucket) == []
+
+
+def test_the_lifecycle_as_mc_asks_for_it(objects, bucket):
+    def as_mc(request, **_):
+        request.url += "&withUpdatedAt=true"
+
+    s3 = objects.client()
+    s3.meta.events.register("before-sign.s3", as_mc)
+    assert outcome(s3.get_bucket_lifecycle_configuration, Bucket=bucket) == "NoSuchLifecycleConfiguration"

@@ -18,6 +18,8 @@ _NODE: Final = re.compile(
     r"|([-+*/%^<>(\[]|[=!]=|(?<![a-z_])(?:or|and|unless|atan2)\b)",
     re.IGNORECASE | re.DOTALL,
 )
+_HIGH_BYTE: Final = re.compile(r"\\(?:(x[89a-fA-F]|[23])|.)", re.DOTALL)
+"""Prometheus takes such an escape for a byte, the parser for a character."""
 _DURATION: Final = re.compile("([0-9]{1,15})(ms|[smhdwy])")
 _UNITS_MS: Final = {
     "ms": 1,
@@ -35,6 +37,8 @@ def parse(text: str) -> Any:
     """Raises `BadData`."""
     if len(text) > _MOST_CHARS or sum(map(bool, _NODE.findall(text))) > _MOST_NODES:
         raise BadData(f"a query may have {_MOST_CHARS} characters, and {_MOST_NODES} operators and brackets")
+    if any(any(_HIGH_BYTE.findall(each[0])) for each in _NODE.finditer(text) if each[0][0] in "\"'"):
+        raise BadData(r"escapes of bytes beyond \x7f are not supported: write the character, or \uXXXX")
     try:
         return promql_parser.parse(text)
     except (KeyboardInterrupt, SystemExit):

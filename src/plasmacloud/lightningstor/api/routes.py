@@ -80,7 +80,7 @@ _PARAMETERS: Final = frozenset(
         *("x-id", "versionId", "partNumber", "AWSAccessKeyId", "Signature", "Expires", "content-type", "content-md5"),
         *("prefix", "delimiter", "encoding-type", "marker", "max-keys", "list-type", "continuation-token", "metadata"),
         *("start-after", "fetch-owner", "key-marker", "version-id-marker", "upload-id-marker", "max-uploads"),
-        *("max-buckets", "bucket-region", "KeyMarker", "UploadIdMarker"),
+        *("max-buckets", "bucket-region", "KeyMarker", "UploadIdMarker", "withUpdatedAt"),
     }
 )
 
