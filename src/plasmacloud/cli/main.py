@@ -70,6 +70,7 @@ class PlasmaGroup(LazyGroup):
         "host": Lazy(
             "plasmacloud.cli.host:host", "Run this machine as a host of virtual machines; list and empty hosts."
         ),
+        "network": Lazy("plasmacloud.cli.network:network", "Make networks for VMs: routers, groups, balancers."),
         "s3": Lazy("plasmacloud.cli.s3:s3", "Serve objects with the API of S3: keys, buckets, disks."),
         "flaredb": Lazy("plasmacloud.cli.flaredb:flaredb", "Keep metrics with the API of Prometheus."),
         "task": Lazy("plasmacloud.cli.task:task", "List, watch and cancel long work on VMs and hosts."),

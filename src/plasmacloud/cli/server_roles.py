@@ -102,6 +102,11 @@ def _pool(machine: MachineConfig, _given: Flags) -> Flags:
     }
 
 
+def _network(machine: MachineConfig, _given: Flags) -> Flags:
+    own = {"name": machine.name, "address": machine.address, "data-dir": machine.directory / "network"}
+    return {**own, "insecure": machine.insecure, **_as_client(machine)}
+
+
 def _host(machine: MachineConfig, _given: Flags) -> Flags:
     return {
         "name": machine.name,
@@ -188,10 +193,20 @@ def _port_test(_machine: MachineConfig, flags: Flags) -> Test:
 def _host_test(machine: MachineConfig, flags: Flags) -> Test:
     from plasmacloud.vmc.records import ALIVE, HOSTS
 
+    return _registered(machine, [f"{prefix}{flags['name']}" for prefix in (ALIVE, HOSTS)], "the host")
+
+
+def _network_test(machine: MachineConfig, flags: Flags) -> Test:
+    from plasmacloud.networks.records import STATUS
+
+    return _registered(machine, [f"{STATUS}{flags['name']}"], "the network's supervisor")
+
+
+def _registered(machine: MachineConfig, keys: list[str], who: str) -> Test:
     def members() -> list[str]:
         return [f"{machine.scheme}://{endpoint}" for endpoint in read_endpoints(machine.endpoints_file)]
 
-    return registered([f"{prefix}{flags['name']}" for prefix in (ALIVE, HOSTS)], members, machine.tls, "the host")
+    return registered(keys, members, machine.tls, who)
 
 
 def _host_stops(flags: Flags) -> float:
@@ -203,6 +218,7 @@ KINDS: Final[Mapping[str, RoleKind]] = {
     "store": RoleKind(("chainfire", "serve"), "plasmacloud.cli.serve:serve", _store, _store_test, page="listen-client"),
     "cluster": RoleKind(("cluster", "serve"), "plasmacloud.cli.cluster_serve:serve", _cluster, _page("/livez")),
     "pool": RoleKind(("pool", "serve"), "plasmacloud.cli.pool:serve", _pool, _port_test),
+    "network": RoleKind(("network", "serve"), "plasmacloud.cli.network_serve:serve", _network, _network_test),
     "host": RoleKind(("host", "run"), "plasmacloud.cli.host:run", _host, _host_test, _host_stops),
     "api": RoleKind(("vm", "serve"), "plasmacloud.cli.vm_serve:serve", _api, _page("/readyz"), page="listen"),
     "identity": RoleKind(

@@ -67,7 +67,8 @@ async def _find(client: "Client", name: str) -> Place:
     if place.over or not place.address:
         raise NoConsole(f"{name} {place.over or 'runs nowhere now'}", hint=f"plasma vm show {name}")
     if not place.network:
-        raise NoConsole(f"{name} is on no network of VMs", hint=f"plasma vm set {name} --network lan")
+        hint = f"plasma vm set {name} --network lan; into a network of OVN leads `plasma network floating create`"
+        raise NoConsole(f"{name} is on no network of VMs that its host can enter", hint=hint)
     return place
 
 

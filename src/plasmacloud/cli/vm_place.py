@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc import records
-from plasmacloud.vmc.network.names import bridge_of
+from plasmacloud.vmc.network.names import is_switched
 from plasmacloud.vmc.records import Phase
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ async def find_place(client: "Client", vm: str, *, last: bool = False) -> Place:
     if host is None:
         return Place(name, "", over, screen)
     segment = spec.segment if owner.network is None else owner.segment
-    return Place(name, host.console, over, screen, host.tls, network=bool(segment) and not bridge_of(segment))
+    return Place(name, host.console, over, screen, host.tls, network=is_switched(segment))
 
 
 async def _read(client: "Client", key: str, kind: type[records.Record]) -> records.Record | None:

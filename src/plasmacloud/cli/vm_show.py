@@ -134,7 +134,7 @@ def _network(spec: "VmSpec", inventory: "Inventory") -> str:
     said = f"{wanted_network(spec)}, as {mac_address(spec.uuid)}"
     if not (address := ip_address(spec)):
         return said
-    others = [vm.name for vm in inventory.vms.values() if vm.spec and vm.spec.segment == spec.segment]
+    others = [vm.name for vm in inventory.vms.values() if vm.spec and wanted_network(vm.spec) == wanted_network(spec)]
     others.remove(spec.name)
     return f"{said} and {address}, with {', '.join(others) or 'nobody else'}"
 

@@ -13,6 +13,8 @@ from plasmacloud.flaredb.records import PREFIX as METRICS
 from plasmacloud.flaredb.records import RegionMap
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.records import CLUSTER as OBJECTS
+from plasmacloud.networks.records import PREFIX as NETWORKS
+from plasmacloud.networks.state import NetworkState
 from plasmacloud.vmc import catalogue, records
 from plasmacloud.vmc.copies import DiskPlaces
 from plasmacloud.vmc.inventory import Inventory, InventoryReader, View
@@ -30,6 +32,7 @@ PREFIXES: Final = (
     DRILLS,
     OBJECTS,
     METRICS,
+    NETWORKS,
 )
 """All that a `Snapshot` is made of."""
 _ANSWER_S: Final = 1.0
@@ -83,6 +86,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     drills: tuple[DrillRecord, ...] = ()
     objects: DiskLayout = DiskLayout({})
     metrics: RegionMap = RegionMap({})
+    networks: NetworkState = NetworkState({})
 
 
 class SnapshotReader:
@@ -131,6 +135,7 @@ class SnapshotReader:
             lost_since_ns=lost_since_ns or {},
             objects=DiskLayout(of_data),
             metrics=RegionMap(of_data),
+            networks=NetworkState(view),
             backups=tuple(backups),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),
         )

@@ -11,6 +11,7 @@ from plasmacloud.console.incidents import Incident
 from plasmacloud.console.snapshot import Snapshot, StoreHealth
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.health import judge_objects
+from plasmacloud.networks.health import judge_networks
 from plasmacloud.vmc.inventory import Inventory, Vm
 from plasmacloud.vmc.protection import Protection
 from plasmacloud.vmc.state import reason_of, state_of
@@ -104,9 +105,13 @@ def _say(
 
 
 def unsafe_data(snapshot: Snapshot) -> list[tuple[bool, str]]:
-    """Of objects and metrics that cannot spare a machine: whether they are served, and why. The worst first."""
+    """Of objects, metrics and networks that cannot spare a machine: whether they serve, and why. The worst first."""
     objects, metrics = snapshot.objects, snapshot.metrics
-    used = (judge_objects(objects), objects.disks), (judge_metrics(metrics), metrics.tenants)
+    used = (
+        (judge_objects(objects), objects.disks),
+        (judge_metrics(metrics), metrics.tenants),
+        (judge_networks(snapshot.networks), True),
+    )
     return sorted((health.serving, health.sentence) for health, there in used if there and not health.safe)
 
 

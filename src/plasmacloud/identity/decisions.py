@@ -25,6 +25,8 @@ NEEDED: Final[dict[str, Role]] = {
     "vm.read-cloud-init": Role.ADMIN,
     "host.drain": Role.OPERATOR,
     "host.confirm-dead": Role.ADMIN,
+    "network.read": Role.VIEWER,
+    "network.change": Role.ADMIN,
     "election.read": Role.VIEWER,
     "election.fail-over": Role.OPERATOR,
     "election.probe": Role.OPERATOR,

@@ -159,6 +159,12 @@ FULL = Preset(
         "vm-replica-failover",
         "service-restart",
         "iam-failover",
+        "prismnet-ovn-leader",
+        "prismnet-partition",
+        "prismnet-gateway",
+        "prismnet-processes",
+        "prismnet-store-lost",
+        "prismnet-migration",
         "val13",
     ),
 )

@@ -9,6 +9,8 @@ import msgspec
 from plasmacloud.lab.election.val13.suite import Val13
 from plasmacloud.lab.election.val13x.suite import Val13x
 from plasmacloud.lab.iam.suite import IamAskingService, IamFailover
+from plasmacloud.lab.networks.migration import NetworkMigration
+from plasmacloud.lab.networks.suites import NETWORK_SUITES
 from plasmacloud.lab.patroni.suite import PatroniEtcdSuite, PatroniSuite
 from plasmacloud.lab.report.facts import difference
 from plasmacloud.lab.suite import Suite
@@ -53,6 +55,8 @@ _ALL: tuple[Suite, ...] = (
     VmReplicaFailover(),
     ServiceRestart(),
     VmSecondCopy(),
+    *NETWORK_SUITES,
+    NetworkMigration(),
     IamFailover(),
     IamAskingService(),
     Val13(),

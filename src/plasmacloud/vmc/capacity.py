@@ -34,6 +34,7 @@ def rooms(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[Room,
                 closed=host.closed,
                 tunnels=host.record.tunnels,
                 bridges=host.record.bridges,
+                ovn=host.record.ovn,
                 certificate=host.record.certificate,
             )
             found.append(room)

@@ -15,10 +15,12 @@ import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import OutcomeUnknown, RangeResult, Txn, get, missing, mod_revision, put, still_unknown
+from plasmacloud.networks.addresses import ATTEMPTS, Allocation, allocate, give_way
+from plasmacloud.networks.errors import NetworkError
 from plasmacloud.vmc import records
 from plasmacloud.vmc.cloud_init import check_size, digest
 from plasmacloud.vmc.inventory import Inventory, InventoryReader
-from plasmacloud.vmc.network.names import new_uuid, stored
+from plasmacloud.vmc.network.names import is_switched, new_uuid, stored
 from plasmacloud.vmc.records import CloudInit, Move, Owner, Phase, PoolRecord, VmSpec
 
 if TYPE_CHECKING:
@@ -155,18 +157,33 @@ async def launch(
     )
     await _check_image(client, image, pool)
     key, owner = records.VMS + name, records.OWNERS + name
-    txn = Txn().when(missing(key), missing(owner)).then(put(key, records.encode_record(wanted)))
-    if cloud_init is not None:
-        txn = txn.then(put(records.SEEDS + name, records.encode_record(cloud_init)))
-    try:
-        succeeded = (await client.txn(txn)).succeeded
-    except OutcomeUnknown as unknown:
-        with still_unknown(unknown):  # once more: at most one of the two can succeed
+    for attempt in range(ATTEMPTS):
+        await give_way(attempt)
+        segment, txn = await _allocate(client, name, card.segment)
+        wanted = msgspec.structs.replace(wanted, segment=segment)
+        txn = txn.when(missing(key), missing(owner)).then(put(key, records.encode_record(wanted)))
+        if cloud_init is not None:
+            txn = txn.then(put(records.SEEDS + name, records.encode_record(cloud_init)))
+        try:
             succeeded = (await client.txn(txn)).succeeded
-    there = None if succeeded else _legible((await _read(client, key, prefix=False)).get(key), VmSpec)
-    if succeeded or (there is not None and there.uuid == wanted.uuid):
-        return wanted
-    raise _taken(name, there)
+        except OutcomeUnknown as unknown:
+            with still_unknown(unknown):  # once more: at most one of the two can succeed
+                succeeded = (await client.txn(txn)).succeeded
+        view = {} if succeeded else await _read(client, key, owner, prefix=False)
+        there = _legible(view.get(key), VmSpec)
+        if succeeded or (there is not None and there.uuid == wanted.uuid):
+            return wanted
+        if view or not is_switched(card.segment):
+            raise _taken(name, there)
+    raise Busy(f"others take the addresses of {network} all the time", hint="try again")
+
+
+async def _allocate(client: "Client", vm: str, segment: str) -> Allocation:
+    """An address, if that is the name of a network with a subnet."""
+    try:
+        return await allocate(client, vm, segment) if is_switched(segment) else Allocation(segment, Txn())
+    except NetworkError as error:
+        raise VmError(str(error), hint=error.hint) from error
 
 
 async def start(client: "Client", name: str) -> VmSpec:
@@ -259,7 +276,7 @@ async def change(
     def changed(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         return msgspec.structs.replace(spec, **{field: value for field, value in wanted.items() if value is not None})
 
-    return await _change(client, name, changed)
+    return await _change(client, name, changed, joins=card.segment if card is not None else "")
 
 
 async def stop(client: "Client", name: str, *, force: bool = False) -> VmSpec:
@@ -290,8 +307,13 @@ async def delete(client: "Client", name: str, *, force: bool = False) -> VmSpec:
     return await _change(client, name, deleted)
 
 
-async def _change(client: "Client", name: str, change: Callable[[VmSpec, Owner | None], VmSpec]) -> VmSpec:
-    """Write another specification, if nobody else does meanwhile; else look again. Returns what is written."""
+async def _change(
+    client: "Client", name: str, change: Callable[[VmSpec, Owner | None], VmSpec], *, joins: str = ""
+) -> VmSpec:
+    """Write another specification, if nobody else does meanwhile; else look again. Returns what is written.
+
+    ``joins``: the network that it is to be on from now.
+    """
     key, owner_key = records.VMS + check_name(name), records.OWNERS + name
     sent: VmSpec | None = None
     unknown: OutcomeUnknown | None = None
@@ -308,7 +330,10 @@ async def _change(client: "Client", name: str, change: Callable[[VmSpec, Owner |
         if spec.deleted:
             raise NoSuchVm(f"{name} is being deleted")
         sent = change(spec, _legible(view.get(owner_key), Owner))
-        txn = Txn().when(mod_revision(key) == view[key].mod_revision).then(put(key, records.encode_record(sent)))
+        with still_unknown(unknown):
+            segment, txn = await _allocate(client, name, joins)
+        sent = msgspec.structs.replace(sent, segment=segment or sent.segment)
+        txn = txn.when(mod_revision(key) == view[key].mod_revision).then(put(key, records.encode_record(sent)))
         try:
             with still_unknown(unknown):
                 if (await client.txn(txn)).succeeded:

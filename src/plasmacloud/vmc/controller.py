@@ -12,6 +12,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.control.reconciler import Decision, View
+from plasmacloud.networks.cards import is_on_ovn
 from plasmacloud.vmc import returning_hosts
 from plasmacloud.vmc.capacity import demands, kept_room, rooms
 from plasmacloud.vmc.drains import next_departure
@@ -234,4 +235,5 @@ def _why_not(vm: Vm, free: Collection[Room], choice: Choice | None) -> str:
         return "all hosts that are alive are drained"
     bridge = bridge_of(vm.spec.segment)
     which = f"no host with the bridge {bridge}" if bridge else "no host"
+    which += " with OVN" if is_on_ovn(vm.spec.segment) else ""
     return f"{which} has room for {cpus_in_words(vm.spec.cpus)} and {vm.spec.memory_mib} MiB"

@@ -14,7 +14,8 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.network.names import bridge_of
+from plasmacloud.networks.cards import is_on_ovn
+from plasmacloud.vmc.network.names import bridge_of, network_of
 
 CPUS_SHARED: Final = 4
 _NAMED: Final = 5  # hosts in an explanation
@@ -34,6 +35,7 @@ class Room(msgspec.Struct, frozen=True, kw_only=True):
     """It is drained, and gets no VMs."""
     tunnels: bool = False
     bridges: tuple[str, ...] = ()
+    ovn: bool = False
     certificate: bool = False
 
 
@@ -113,9 +115,15 @@ def fits(demand: Demand, room: Room) -> bool:
 
 def _lacks_network(demand: Demand, room: Room) -> str:
     """Why the VM's card cannot be put there where it belongs; nothing: it can."""
+    if is_on_ovn(demand.segment):
+        return "" if room.ovn else "runs no OVN"
     if bridge := bridge_of(demand.segment):
         return "" if bridge in room.bridges else f"has no bridge {bridge}"
-    return f"has no way to other hosts for the network {demand.segment}" if demand.segment and not room.tunnels else ""
+    return (
+        f"has no way to other hosts for the network {network_of(demand.segment)}"
+        if demand.segment and not room.tunnels
+        else ""
+    )
 
 
 def _lack(demand: Demand, room: Room) -> str:

@@ -119,6 +119,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     console: str = ""  # host:port of the agent's consoles, as clients reach it
     tunnels: bool = False  # its VMs can be on networks that reach other hosts
     bridges: tuple[str, ...] = ()  # on which it can put cards of VMs
+    ovn: bool = False  # it can put them on OVN
     tls: bool = False  # it speaks TLS there, and takes the memory of guests that move so
     certificate: bool = False  # it has one, so it can reach others that speak TLS only
     started_ns: int = 0

@@ -1,4 +1,4 @@
-"""What VMs stand on: their disks, their networks, and the store."""
+"""What VMs stand on: their disks, and the store."""
 
 from plasmacloud.base.markup import Child, el
 from plasmacloud.base.units import format_size
@@ -7,9 +7,7 @@ from plasmacloud.console.web import parts
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.scene import Scene
-from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
 from plasmacloud.vmc.records import Copies
-from plasmacloud.vmc.state import state_of
 
 
 def storage_page(scene: Scene) -> Page:
@@ -40,28 +38,6 @@ def storage_page(scene: Scene) -> Page:
             {"pools": parts.panel("Pools", pool_table(scene.snapshot))},
             {"images": parts.listing("Images", ["image", "pool"], images, "No pool is served.")},
         ),
-    )
-
-
-def networks_page(scene: Scene) -> Page:
-    """Who is on which, and by which addresses."""
-    inventory = scene.snapshot.inventory
-    cards = [(wanted_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
-    cards = sorted((card for card in cards if card[0] != "none"), key=lambda card: (card[0], card[1].name))
-    rows: list[list[Child]] = [
-        [network, parts.link("vms", vm.name), ip_address(spec) or "–", mac_address(spec.uuid), state_of(vm, inventory)]
-        for network, vm, spec in cards
-    ]
-    said = f"{len(rows)} of {len(inventory.vms)} VMs are on a network"
-    nothing = ["A network is there as soon as a VM names it: ", el("code", "plasma vm set NAME --network lan")]
-    return Page(
-        title="Networks",
-        at="/networks",
-        said=said,
-        top={
-            "verdict": parts.sentence(Level.PASS, said, None),
-            "cards": parts.listing("Cards", ["network", "VM", "address", "MAC", "state"], rows, nothing),
-        },
     )
 
 

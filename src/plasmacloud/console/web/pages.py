@@ -8,8 +8,9 @@ from plasmacloud.console.web.activity_page import activity_page
 from plasmacloud.console.web.data_pages import objects_page, series_page
 from plasmacloud.console.web.host_pages import host_page, hosts_page
 from plasmacloud.console.web.incident_pages import incident_page, incidents_page
-from plasmacloud.console.web.infrastructure_pages import networks_page, storage_page, store_page
+from plasmacloud.console.web.infrastructure_pages import storage_page, store_page
 from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.networks_page import networks_page
 from plasmacloud.console.web.overview_page import overview_page
 from plasmacloud.console.web.scene import Scene
 from plasmacloud.console.web.vm_pages import vm_page, vms_page

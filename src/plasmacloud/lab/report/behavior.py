@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.lab.report.metrics import PARTS, in_order, metric_words
+from plasmacloud.lab.report.metrics import OF_FAULT, PARTS, in_order, metric_words
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.statistics import summarize
@@ -93,6 +93,14 @@ COMPONENTS: Final = (
         "[More](flaredb.md#bad-days)",
     ),
     Component(
+        "PrismNet, the networks",
+        ("prismnet",),
+        "**Not survived**: without a majority of the store or of OVN's databases, traffic goes on but nothing changes, "
+        "so a VM that starts or moves has no network. Connections through NAT may break with their gateway.\n\n"
+        "**To do**: start the machine again. Gone for good: `plasma network remove-host`; two of them: `plasma network "
+        "rebuild`. [Each fault by itself](network.md#what-survives-what)",
+    ),
+    Component(
         "Identities",
         ("iam-",),
         "**Not survived**: a service that starts while the store is away lets nobody in, and so does one that has not "
@@ -132,7 +140,8 @@ def encode_facts(report: RunReport) -> bytes:
     results = []
     for result in report.results:
         if not result.reference:
-            kept = {name: [round(value, 1) for value in result.distributions[name]] for name in _main(result)}
+            names = [*_main(result), *(name for name in result.distributions if OF_FAULT in name)]
+            kept = {name: [round(value, 1) for value in result.distributions[name]] for name in names}
             results.append(msgspec.structs.replace(result, distributions=kept))
     return msgspec.json.format(msgspec.json.encode(msgspec.structs.replace(report, results=results)), indent=1) + b"\n"
 
@@ -152,6 +161,22 @@ def render_page(report: RunReport) -> str:
         if own:
             text += f"\n## {component.title}\n\n{_table(own)}\n{component.limits}\n"
     return text
+
+
+def render_faults(report: RunReport) -> str:
+    """In Markdown: a row for each fault that has times of its own, with their median and the longest."""
+    faults: dict[str, dict[str, list[float]]] = {}
+    for result in report.results:
+        for name, values in result.distributions.items():
+            fault, _, metric = name.partition(OF_FAULT)
+            if metric:
+                faults.setdefault(fault, {}).setdefault(metric, []).extend(values)
+    metrics = in_order(metric for times in faults.values() for metric in times)
+    rows = [["fault", "trials", *map(metric_words, metrics)], ["---"] * (2 + len(metrics))]
+    for fault, times in faults.items():
+        cells = {metric: f"{summarize(each).p50:.0f} / {max(each):.0f}" for metric, each in times.items()}
+        rows.append([f"`{_plain(fault)}`", str(max(map(len, times.values()))), *(cells.get(it, "-") for it in metrics)])
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 
 def _component(result: Result) -> Component | None:

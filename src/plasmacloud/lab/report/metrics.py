@@ -20,6 +20,11 @@ _WORDS = {
     "takeover_partition_ms": "takeover, partition",
     "failover_term_ms": "log line, SIGTERM",
     "failover_kill_ms": "log line, SIGKILL",
+    "gateway_ms": "gateway failover",
+    "change_ms": "new rule effective",
+    "interruption_ms": "interruption",
+    "own_host_ms": "VMs of that host",
+    "return_ms": "gateway's return",
     "storm_gap_ms": "longest gap",
     "back_ms": "all works again",
     "gap_ms": "longest time without a tick",
@@ -47,6 +52,8 @@ _WORDS = {
 }
 PARTS = ("detect_ms", "fence_ms", "place_ms", "boot_ms", "elect_ms", "serve_ms")
 """Of an outage."""
+OF_FAULT = ":_"
+"""Between the name of a fault and that of a distribution which is of that fault alone."""
 
 
 def metric_words(metric: str) -> str:

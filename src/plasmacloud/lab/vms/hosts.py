@@ -20,6 +20,7 @@ from plasmacloud.lab.vms.facts import GuestProcess
 MEMBER = "member"
 HOST = "host"
 POOL = "pool"
+_COMMAND_S = 120.0
 _AGENT = " host agent"
 _GUEST = re.compile(r"guest=([^, ]+)")
 
@@ -139,6 +140,19 @@ class Hosts:
         """The processes on a machine that have these words in their command lines."""
         there = processes_of(pid_namespace(self.machines.pid(host)))
         return tuple(pid for pid in there if words in " ".join(command_line(pid)))
+
+    async def plasma(self, *arguments: str) -> str:
+        """Run `plasma` as an operator does, outside of the machines; returns the command, its output and status."""
+        output = self.data / "program.out"
+        output.unlink(missing_ok=True)
+        child = ManagedProcess(" ".join(arguments), [*PROGRAM, *arguments], log_path=output, env=environment())
+        child.start()
+        try:
+            status = await child.wait_async(_COMMAND_S)
+        finally:
+            child.kill()
+        printed = output.read_text(errors="replace").rstrip("\n")
+        return f"$ plasma {' '.join(arguments)}\n{printed}\nexit status {status}"
 
     def close(self) -> None:
         """End everything."""

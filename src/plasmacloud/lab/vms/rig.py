@@ -5,17 +5,15 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable
 
-from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
 from plasmacloud.client.errors import ClientError
 from plasmacloud.lab.network.machines import Machines
 from plasmacloud.lab.observed_load import ObservedLoad
 from plasmacloud.lab.plan import ScenarioPlan
 from plasmacloud.lab.recorder import Recorder
-from plasmacloud.lab.targets.chainfire import PROGRAM
 from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.facts import Processes, Situation, VmBefore
-from plasmacloud.lab.vms.hosts import Hosts, environment
+from plasmacloud.lab.vms.hosts import Hosts
 from plasmacloud.lab.vms.store_records import HostAlive, OwnerSeen, StoreWatch
 from plasmacloud.lab.vms.ticks import Ticks
 from plasmacloud.lab.watcher import WaitedTooLong
@@ -234,14 +232,5 @@ class VmRig(ObservedLoad):
             raise WaitedTooLong(f"not within {timeout:g} s: every guest ticks", hint=self._programs())
 
     async def plasma(self, *arguments: str) -> str:
-        """Run `plasma` as an operator does, outside of the machines; returns the command, its output and status."""
-        output = self.hosts.data / "program.out"
-        output.unlink(missing_ok=True)
-        child = ManagedProcess(" ".join(arguments), [*PROGRAM, *arguments], log_path=output, env=environment())
-        child.start()
-        try:
-            status = await child.wait_async(2 * START_S)
-        finally:
-            child.kill()
-        printed = output.read_text(errors="replace").rstrip("\n")
-        return f"$ plasma {' '.join(arguments)}\n{printed}\nexit status {status}"
+        """See `Hosts.plasma`."""
+        return await self.hosts.plasma(*arguments)

@@ -14,6 +14,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 from plasmacloud.identity.guard import OPEN, log_request, needs
 from plasmacloud.identity.verifier import Verifier
+from plasmacloud.networks.errors import NetworkError
+from plasmacloud.networks.routes import NETWORK_ROUTES, answer_network_refusal
 from plasmacloud.vmc import records
 from plasmacloud.vmc.api.callers import Callers
 from plasmacloud.vmc.api.events import list_events
@@ -76,12 +78,17 @@ def make_app(
     metrics = Metrics(verifier)
     app = make_application(
         title="PlasmaVMC",
-        description="Virtual machines, their hosts, and the pools of their disks.",
-        routes=[VmRoutes, HostRoutes, list_pools, list_tasks, list_events, livez, readyz, get_metrics],
+        description="Virtual machines, their hosts and networks, and the pools of their disks.",
+        routes=[VmRoutes, HostRoutes, *NETWORK_ROUTES, list_pools, list_tasks, list_events, livez, readyz, get_metrics],
         values={"client": client, "waits": waits, "metrics": metrics, "orders": Orders(client, waits)},
         max_body_bytes=MAX_BODY_BYTES,
         guards=[Callers(access, verifier).admit],
-        refusals={VmError: answer_refusal, ConfigError: answer_refusal, ClientError: answer_store_problem},
+        refusals={
+            VmError: answer_refusal,
+            NetworkError: answer_network_refusal,
+            ConfigError: answer_refusal,
+            ClientError: answer_store_problem,
+        },
         operation_id=name_of_handler,
     )
 

@@ -3,9 +3,11 @@
 A file for each says that it is this host's: there may be another host on the machine.
 """
 
+import contextlib
 from collections.abc import Collection
 from pathlib import Path
 
+from plasmacloud.networks.cards import is_on_ovn
 from plasmacloud.vmc.host.data_dir import file_stem
 from plasmacloud.vmc.network.bridges import add_tap, remove_tap
 from plasmacloud.vmc.network.names import bridge_of, tap_name
@@ -13,10 +15,14 @@ from plasmacloud.vmc.records import VmSpec
 
 
 def plug_in(vms: Path, spec: VmSpec) -> None:
-    """If the VM's card is to be on a bridge. ``vms``: the directory of the VMs' files. Raises `ConfigError`."""
-    if bridge := bridge_of(spec.segment):
-        (vms / f"{file_stem(spec.name, spec.uuid)}.tap").write_text(tap_name(spec.uuid))
-        add_tap(tap_name(spec.uuid), bridge)
+    """If the VM's card is to be on a bridge or on OVN. ``vms``: the directory of the VMs' files. Raises
+    `ConfigError`."""
+    if bridge_of(spec.segment) or is_on_ovn(spec.segment):
+        file, tap = vms / f"{file_stem(spec.name, spec.uuid)}.tap", tap_name(spec.uuid, spec.segment)
+        with contextlib.suppress(OSError):
+            remove_tap(file.read_text())  # of its last network
+        file.write_text(tap)
+        add_tap(tap, bridge_of(spec.segment))
 
 
 def unplug(vms: Path, here: Collection[str], starting: tuple[str, ...]) -> None:

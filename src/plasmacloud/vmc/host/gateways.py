@@ -14,11 +14,12 @@ from websockets.asyncio.server import ServerConnection
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.networks.cards import interface_address
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.host.relay import relay
 from plasmacloud.vmc.network.gateway import GatewayConfig
-from plasmacloud.vmc.network.names import bridge_of, ip_address
+from plasmacloud.vmc.network.names import ip_address, is_switched, network_of
 from plasmacloud.vmc.network.orders import Cable
 
 _ALONE: Final = ("unshare", "--user", "--map-root-user", "--net", "--")
@@ -50,7 +51,7 @@ class Gateways:
     def leads_to(self, vm: str) -> bool:
         """Whether it is here, and on a network of VMs."""
         guest = self._guests().get(vm)
-        return guest is not None and bool(guest.segment) and not bridge_of(guest.segment)
+        return guest is not None and is_switched(guest.segment)
 
     async def show(self, viewer: ServerConnection, vm: str, port: int) -> None:
         """One connection to a port of the guest."""
@@ -72,11 +73,12 @@ class Gateways:
             return
         await relay(viewer, reader, writer)
 
-    async def _reach(self, network: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def _reach(self, segment: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """The gateway. Raises `ProcessError` when it cannot run here."""
+        network = network_of(segment)
         process = self._running.get(network)
         if process is None or not process.running:
-            process = self._running[network] = self._start(network)
+            process = self._running[network] = self._start(network, interface_address(segment))
             self.changed.set()
         while True:
             try:
@@ -86,8 +88,8 @@ class Gateways:
                     raise ProcessError(f"{process.name} has ended: see {process.log_path}") from None
             await asyncio.sleep(_POLL_S)
 
-    def _start(self, network: str) -> ManagedProcess:
-        config = msgspec.json.encode(GatewayConfig(_path(network), os.getpid())).decode()
+    def _start(self, network: str, guest: str) -> ManagedProcess:
+        config = msgspec.json.encode(GatewayConfig(_path(network), os.getpid(), guest)).decode()
         process = ManagedProcess(
             f"the gateway to {network}",
             [*_ALONE, sys.executable, "-m", "plasmacloud", "host", "gateway", config],

@@ -14,6 +14,7 @@ import msgspec
 from plasmacloud.base.address import Address, is_loopback, parse_address
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, KeyValue, Txn, mod_revision, put
+from plasmacloud.networks.cards import interface_address
 from plasmacloud.vmc import records
 from plasmacloud.vmc.host.arriving import own_address
 from plasmacloud.vmc.host.config import AgentConfig
@@ -23,7 +24,7 @@ from plasmacloud.vmc.host.guest_monitor import MonitorError
 from plasmacloud.vmc.host.keeper_client import KeeperClient
 from plasmacloud.vmc.host.protocol import GuestState
 from plasmacloud.vmc.host.switch_client import SwitchClient, SwitchGone
-from plasmacloud.vmc.network.names import bridge_of
+from plasmacloud.vmc.network.names import is_switched, network_of
 from plasmacloud.vmc.network.orders import Cable, Cabling, OtherSwitch, SwitchConfig
 from plasmacloud.vmc.records import ALIVE, SWITCHES, HostLease, Switch
 
@@ -109,9 +110,13 @@ class Networks:
     def _guests(self) -> tuple[Cable, ...]:
         """All that are on a network of ours, those that are about to arrive included."""
         return tuple(
-            Cable(f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}", guest.segment)
+            Cable(
+                f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}",
+                network_of(guest.segment),
+                address=interface_address(guest.segment),
+            )
             for guest in self._keeper.guests.values()
-            if guest.segment and not bridge_of(guest.segment) and guest.state is not GuestState.ENDED
+            if is_switched(guest.segment) and guest.state is not GuestState.ENDED
         )
 
     def _others(self, view: Mapping[str, KeyValue]) -> dict[str, OtherSwitch]:

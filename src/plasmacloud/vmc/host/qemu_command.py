@@ -14,9 +14,10 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.networks.cards import is_on_ovn
 from plasmacloud.vmc.host import disk_way
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
-from plasmacloud.vmc.network.names import bridge_of, mac_address, stored, tap_name
+from plasmacloud.vmc.network.names import bridge_of, mac_address, network_of, stored, tap_name
 from plasmacloud.vmc.records import Export, VmSpec
 
 MACHINE: Final = "pc-q35-7.2"
@@ -101,6 +102,8 @@ def _network(spec: VmSpec, run: str) -> tuple[str, ...]:
     """
     if bridge_of(spec.segment):
         cable = f"tap,id=net0,ifname={tap_name(spec.uuid)},script=no,downscript=no"
+    elif is_on_ovn(spec.segment):  # without offloads: a switch in user space needs finished frames
+        cable = f"tap,id=net0,ifname={tap_name(spec.uuid, spec.segment)},script=no,downscript=no,vnet_hdr=off"
     elif spec.segment:
         ends = f"local.type=unix,local.path={run}.nic,remote.type=unix,remote.path={run}.port"
         cable = f"dgram,id=net0,{ends}"
@@ -131,7 +134,7 @@ def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
     if not 1 <= spec.cpus <= MAX_CPUS:
         raise UnusableSpecError(f"{spec.name}: {spec.cpus} processors are not possible", hint=f"1 to {MAX_CPUS}")
     try:
-        stored(spec.segment or "none")
+        stored(network_of(spec.segment) or "none")
     except ConfigError as error:
         raise UnusableSpecError(f"{spec.name}: {error}") from error
     if spec.memory_mib < 1:

@@ -8,7 +8,7 @@ from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.vmc.host.accelerator import boot_id, cpu_model
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.networks import tunnel_address
-from plasmacloud.vmc.network.bridges import usable_bridges
+from plasmacloud.vmc.network.bridges import has_ovn, usable_bridges
 from plasmacloud.vmc.programs import Qemu
 from plasmacloud.vmc.records import ALIVE, HOSTS, HostLease, HostRecord, decode_record, encode_record
 from plasmacloud.vmc.tls_credentials import is_complete
@@ -56,6 +56,7 @@ class Registration:
             certificate=is_complete(host.store.tls_files),
             tunnels=self._tunnels,
             bridges=usable_bridges(),
+            ovn=has_ovn(),
             started_ns=self._started_ns,
         )
 

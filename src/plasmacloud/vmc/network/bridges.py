@@ -13,6 +13,8 @@ import struct
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.networks.cards import INTEGRATION_BRIDGE
+from plasmacloud.networks.interfaces import interfaces, shield_host
 
 _TUN: Final = "/dev/net/tun"
 _TUNSETIFF, _TUNSETPERSIST = 0x400454CA, 0x400454CB
@@ -32,6 +34,11 @@ def usable_bridges() -> tuple[str, ...]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         found = tuple(sorted(name for _, name in socket.if_nameindex() if _is_bridge(control, name)))
     return found if found and _may_make_taps() else ()
+
+
+def has_ovn() -> bool:
+    """Whether this process can put cards on OVN."""
+    return INTEGRATION_BRIDGE in interfaces() and _may_make_taps()
 
 
 def _is_bridge(control: socket.socket, name: str) -> bool:
@@ -72,21 +79,26 @@ def set_up(control: socket.socket, name: str) -> None:
 
 
 def add_tap(name: str, bridge: str) -> None:
-    """A new interface on a bridge, which stays until `remove_tap`. Raises `ConfigError`."""
+    """A new interface, which stays until `remove_tap`. Without a bridge, PrismNet plugs it in. Raises `ConfigError`."""
     try:
         remove_tap(name)  # it may be on another bridge
         tap = open_tap(name)
         try:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
-                frame_bytes = _NUMBER.unpack(fcntl.ioctl(control, _SIOCGIFMTU, _NUMBER.pack(bridge.encode(), 0)))[1]
-                fcntl.ioctl(control, _SIOCSIFMTU, _NUMBER.pack(name.encode(), frame_bytes))
-                fcntl.ioctl(control, _SIOCBRADDIF, _NUMBER.pack(bridge.encode(), socket.if_nametoindex(name)))
+                if bridge:
+                    frame_bytes = _NUMBER.unpack(fcntl.ioctl(control, _SIOCGIFMTU, _NUMBER.pack(bridge.encode(), 0)))[1]
+                    fcntl.ioctl(control, _SIOCSIFMTU, _NUMBER.pack(name.encode(), frame_bytes))
+                    fcntl.ioctl(control, _SIOCBRADDIF, _NUMBER.pack(bridge.encode(), socket.if_nametoindex(name)))
+                else:
+                    shield_host(name)
                 set_up(control, name)
             fcntl.ioctl(tap, _TUNSETPERSIST, 1)
         finally:
             os.close(tap)
     except OSError as error:
-        raise ConfigError(f"its card cannot be put on the bridge {bridge}: {error.strerror}") from error
+        raise ConfigError(
+            f"its card cannot be put on the bridge {bridge or INTEGRATION_BRIDGE}: {error.strerror}"
+        ) from error
 
 
 def remove_tap(name: str) -> None:

@@ -2,7 +2,8 @@
 
 The address follows from that of the card: ``52:54:00:aa:bb:cc`` is ``10.aa.bb.cc``. So nobody has to remember anything,
 every host gives the same answer, and the answer stays true wherever the VM goes. Each switch answers its own guests. It
-names no router and no name server, since there are none.
+names no router and no name server, since there are none. On a network with a subnet of its own, the address is in the
+VM's record instead.
 """
 
 import ipaddress
@@ -17,7 +18,6 @@ VENDOR: Final = b"\x52\x54\x00"
 SERVER: Final = ipaddress.IPv4Address("10.255.255.254")
 """Nobody is there: answers have to come from somewhere."""
 SERVER_CARD: Final = b"\x02\x00\x00\xff\xff\xfe"
-NETMASK: Final = b"\xff\x00\x00\x00"
 _FOR_EVER: Final = b"\xff\xff\xff\xff"
 _EVERYBODY: Final = b"\xff" * 6
 
@@ -53,24 +53,32 @@ def is_from_server(frame: bytes) -> bool:
     return found is not None and found[0] == _SERVER_PORT
 
 
-def answer(frame: bytes) -> Answer | None:
-    """To a frame of a guest. None: it asks for nothing, or another server."""
+def server_of(address: str) -> ipaddress.IPv4Interface:
+    """Where answers come from, and the netmask. ``address``: as in `Cable`."""
+    if not address:
+        return ipaddress.IPv4Interface((SERVER, 8))
+    network = ipaddress.IPv4Interface(address).network
+    return ipaddress.IPv4Interface((network[1], network.prefixlen))
+
+
+def answer(frame: bytes, given: str = "") -> Answer | None:
+    """To a frame of a guest, which may have been ``given`` an address. None: it asks for nothing, or another server."""
     found = _udp(frame)
     if found is None or found[:2] != (_CLIENT_PORT, _SERVER_PORT) or len(found[2]) < _MESSAGE.size:
         return None
     message = _MESSAGE.unpack_from(found[2])
     kind, hardware, size, number, has, card, cookie = (message[at] for at in (0, 1, 2, 4, 7, 11, 14))
-    address = address_of(card[:6])
+    address, server = ipaddress.IPv4Interface(given).ip if given else address_of(card[:6]), server_of(given)
     if (kind, hardware, size, cookie, card[:6]) != (_REQUEST, 1, 6, _COOKIE, frame[6:12]) or address is None:
         return None
     options = dict(_options(found[2][_MESSAGE.size :]))
     chosen = options.get(_SERVER_ID)
     match options.get(_TYPE):
         case b"\x01":
-            return Answer(_reply(number, card, _OFFER, address), at_once=False)
-        case b"\x03" if chosen in (None, SERVER.packed):
+            return Answer(_reply(number, card, _OFFER, address, server), at_once=False)
+        case b"\x03" if chosen in (None, server.packed):
             right = options.get(_WANTED, has) == address.packed
-            return Answer(_reply(number, card, _ACK if right else _NAK, address), at_once=chosen is not None)
+            return Answer(_reply(number, card, _ACK if right else _NAK, address, server), at_once=chosen is not None)
         case _:
             return None
 
@@ -101,16 +109,18 @@ def _options(data: bytes) -> Iterator[tuple[int, bytes]]:
             return
 
 
-def _reply(number: int, card: bytes, kind: int, address: ipaddress.IPv4Address) -> bytes:
+def _reply(
+    number: int, card: bytes, kind: int, address: ipaddress.IPv4Address, server: ipaddress.IPv4Interface
+) -> bytes:
     """To everybody, as a guest without an address wants it."""
     given = b"" if kind == _NAK else address.packed
-    said = [(_TYPE, bytes((kind,))), (_SERVER_ID, SERVER.packed)]
+    said = [(_TYPE, bytes((kind,))), (_SERVER_ID, server.packed)]
     if given:
-        said += [(_LEASE, _FOR_EVER), (_NETMASK_OPTION, NETMASK)]
+        said += [(_LEASE, _FOR_EVER), (_NETMASK_OPTION, server.netmask.packed)]
     options = b"".join(bytes((option, len(value))) + value for option, value in said) + bytes((_END,))
     message = _MESSAGE.pack(_REPLY, 1, 6, 0, number, 0, 0x8000, b"", given, b"", b"", card, b"", b"", _COOKIE) + options
     packet = _UDP_HEAD.pack(_SERVER_PORT, _CLIENT_PORT, _UDP_HEAD.size + len(message), 0) + message
-    fields = (0x45, 0, _IP.size + len(packet), 0, 0, 64, _UDP, 0, SERVER.packed, b"\xff" * 4)
+    fields = (0x45, 0, _IP.size + len(packet), 0, 0, 64, _UDP, 0, server.packed, b"\xff" * 4)
     head = _IP.pack(*fields[:7], _checksum(_IP.pack(*fields)), *fields[8:])
     return _EVERYBODY + SERVER_CARD + b"\x08\x00" + head + packet
 

@@ -1,7 +1,7 @@
 """A way from a host into a network of VMs, for single TCP connections: `plasma host gateway`, which an agent starts.
 
 The process is in a network namespace of its own, with a card on the network, so it needs no rights on the host, and the
-host's kernel speaks TCP with the guests. Its address is that of `dhcp.SERVER`, the same on every host: its switch
+host's kernel speaks TCP with the guests. Its address is that of `dhcp.server_of`, the same on every host: its switch
 connects it with the guests of this host only.
 
 Whoever wants a connection says so on a unix socket, in one line such as ``10.11.75.170 22``. The answer is a line, too:
@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.network.bridges import open_tap, set_up
-from plasmacloud.vmc.network.dhcp import NETMASK, SERVER, SERVER_CARD
+from plasmacloud.vmc.network.dhcp import SERVER_CARD, server_of
 from plasmacloud.vmc.network.wire import MAX_FRAME
 
 _CARD: Final = "vms"
@@ -34,10 +34,12 @@ _READ_BYTES: Final = 1 << 16
 
 
 class GatewayConfig(msgspec.Struct, frozen=True):
-    """``path``: of its sockets, without their endings. ``agent``: the process that it ends with."""
+    """``path``: of its sockets, without their endings. ``agent``: the process that it ends with. ``guest``: the address
+    of any guest, as in `Cable`."""
 
     path: str
     agent: int
+    guest: str = ""
 
 
 def run_gateway(encoded: str) -> None:
@@ -47,26 +49,26 @@ def run_gateway(encoded: str) -> None:
         agent = os.pidfd_open(config.agent)
         for ending in ("nic", "gate"):
             Path(f"{config.path}.{ending}").unlink(missing_ok=True)
-        asyncio.run(_serve(config.path, agent))
+        asyncio.run(_serve(config.path, agent, _make_card(config.guest)))
 
 
-def _make_card() -> int:
+def _make_card(guest: str) -> int:
+    own = server_of(guest)
     card = open_tap(_CARD)
     name = _CARD.encode()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         fcntl.ioctl(control, _SIOCSIFHWADDR, _HARDWARE.pack(name, _ETHERNET, SERVER_CARD))
-        fcntl.ioctl(control, _SIOCSIFADDR, _ADDRESS.pack(name, socket.AF_INET, 0, SERVER.packed))
-        fcntl.ioctl(control, _SIOCSIFNETMASK, _ADDRESS.pack(name, socket.AF_INET, 0, NETMASK))
+        fcntl.ioctl(control, _SIOCSIFADDR, _ADDRESS.pack(name, socket.AF_INET, 0, own.packed))
+        fcntl.ioctl(control, _SIOCSIFNETMASK, _ADDRESS.pack(name, socket.AF_INET, 0, own.netmask.packed))
         set_up(control, _CARD)
     os.set_blocking(card, False)
     return card
 
 
-async def _serve(path: str, agent: int) -> None:
+async def _serve(path: str, agent: int, card: int) -> None:
     over = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.add_reader(agent, over.set)
-    card = _make_card()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as cable:
         cable.setblocking(False)
         cable.bind(f"{path}.nic")

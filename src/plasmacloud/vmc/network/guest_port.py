@@ -26,9 +26,13 @@ class GuestPort:
     """``path``: of both sockets, without their endings; relative, since a socket's name must be short.
 
     ``receive``: called with each frame of the guest. ``gateway``: it is none, but a way to this host's guests.
+    ``address``: as in `Cable`.
     """
 
-    def __init__(self, path: str, receive: Callable[[bytes, "GuestPort"], None], *, gateway: bool = False) -> None:
+    def __init__(
+        self, path: str, receive: Callable[[bytes, "GuestPort"], None], *, gateway: bool = False, address: str = ""
+    ) -> None:
+        self._address = address
         self.to_host = gateway
         self._guest, self._here = f"{path}.nic", Path(f"{path}.port")
         self._receive = receive
@@ -58,7 +62,7 @@ class GuestPort:
             except OSError:
                 return
             if len(frame) >= MIN_FRAME:
-                if frame[0] == 0xFF and (answer := dhcp.answer(frame)) is not None:
+                if frame[0] == 0xFF and (answer := dhcp.answer(frame, self._address)) is not None:
                     self._answer(answer)
                 self._receive(frame, self)
 

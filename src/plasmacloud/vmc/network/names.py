@@ -1,7 +1,8 @@
 """What a VM's card is on, as users say it, and as it is stored.
 
 ``none``, ``user``, the name of a network, or ``bridge:NAME``. Records have the first two in ``network`` and the others
-in ``segment``: hosts that know of no networks can read these records, too.
+in ``segment``: hosts that know of no networks can read these records, too. A network that is described in the store
+gives each VM a `Card`, which stands there in place of its name.
 """
 
 import re
@@ -12,6 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.networks.cards import card_of, is_on_ovn, vm_interface
+from plasmacloud.networks.cards import mac_address as mac_address
 from plasmacloud.vmc.network.dhcp import address_of
 
 if TYPE_CHECKING:
@@ -56,17 +59,24 @@ def stored(network: str) -> StoredNetwork:
 
 def wanted_network(spec: "VmSpec") -> str:
     """What its user wants."""
-    return str(StoredNetwork(spec.network, spec.segment))
+    return network_of(spec.segment) or spec.network
 
 
-def mac_address(vm_uuid: str) -> str:
-    """Of a VM's card, for good."""
-    return ":".join(("52:54:00", vm_uuid[:2], vm_uuid[2:4], vm_uuid[4:6]))
+def network_of(segment: str) -> str:
+    """As users say it: without the address that a VM has on a described network."""
+    return card.network if (card := card_of(segment)) else segment
+
+
+def is_switched(segment: str) -> bool:
+    """Whether its frames go through the switches of hosts, and not through a bridge or OVN."""
+    return bool(segment) and not bridge_of(segment) and not is_on_ovn(segment)
 
 
 def ip_address(spec: "VmSpec | GuestView") -> str:
     """That its guest gets by DHCP; nothing: it is on no network of VMs."""
-    if not spec.segment or bridge_of(spec.segment):
+    if card := card_of(spec.segment):
+        return card.address
+    if not is_switched(spec.segment):
         return ""
     return str(address_of(bytes.fromhex(mac_address(spec.uuid).replace(":", ""))) or "")
 
@@ -81,9 +91,9 @@ def new_uuid(taken: Collection[str]) -> str:
             return found
 
 
-def tap_name(vm_uuid: str) -> str:
-    """The interface through which a VM's card is on a bridge."""
-    return f"plasma-{vm_uuid[:8]}"
+def tap_name(vm_uuid: str, segment: str = "") -> str:
+    """The interface through which a VM's card is on a bridge, or on OVN."""
+    return vm_interface(vm_uuid) if is_on_ovn(segment) else f"plasma-{vm_uuid[:8]}"
 
 
 def bridge_of(segment: str) -> str:

@@ -14,12 +14,14 @@ MAX_LINE_BYTES: Final = 1 << 22
 class Cable(msgspec.Struct, frozen=True):
     """A guest's card. ``path``: of its sockets, without their endings ``.nic`` and ``.port``.
 
-    ``gateway``: it is one to the guests of this host, and has nothing to do with other hosts.
+    ``gateway``: it is one to the guests of this host, and has nothing to do with other hosts. ``address``: what
+    DHCP gives it, with the length of its prefix; empty: that follows from its card.
     """
 
     path: str
     network: str
     gateway: bool = False
+    address: str = ""
 
 
 class OtherSwitch(msgspec.Struct, frozen=True):

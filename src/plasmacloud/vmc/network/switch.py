@@ -86,7 +86,7 @@ class Switch:
         for cable in wanted - self._guests.keys():
             network = cable.network.encode()
             port = self._guests[cable] = GuestPort(
-                cable.path, functools.partial(self._pass, network), gateway=cable.gateway
+                cable.path, functools.partial(self._pass, network), gateway=cable.gateway, address=cable.address
             )
             self._segments.setdefault(network, Segment()).ports.add(port)
         here = {cable.network.encode() for cable in wanted}

@@ -1,0 +1,47 @@
+"""Networks: what is described, OVN's processes on each host, and which VM has which address."""
+
+import contextlib
+
+from plasmacloud.base.markup import Child, el
+from plasmacloud.console.verdict import Level
+from plasmacloud.console.web import parts
+from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.scene import Scene
+from plasmacloud.networks.errors import NetworkError
+from plasmacloud.networks.health import HOST_COLUMNS, host_rows, judge_networks
+from plasmacloud.networks.tables import topology_tables
+from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
+from plasmacloud.vmc.state import state_of
+
+
+def networks_page(scene: Scene) -> Page:
+    """Only those tables that have rows."""
+    inventory, state = scene.snapshot.inventory, scene.snapshot.networks
+    cards = [(wanted_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
+    cards = sorted((card for card in cards if card[0] != "none"), key=lambda card: (card[0], card[1].name))
+    rows: list[list[Child]] = [
+        [network, parts.link("vms", vm.name), ip_address(spec) or "–", mac_address(spec.uuid), state_of(vm, inventory)]
+        for network, vm, spec in cards
+    ]
+    health = judge_networks(state)
+    said = (
+        health.sentence
+        if state.hosts or not health.safe
+        else f"{len(rows)} of {len(inventory.vms)} VMs are on a network"
+    )
+    remarks = health.problems[1:] + ["The last change is on trial: `plasma network confirm` keeps it."] * state.on_trial
+    level = Level.PASS if health.safe else Level.WARN if health.serving else Level.FAIL
+    panels = [parts.listing("OVN on the hosts", HOST_COLUMNS, host_rows(state), "")] if state.hosts else []
+    with contextlib.suppress(NetworkError):  # the sentence says it
+        panels += [parts.listing(*table, "") for table in topology_tables(state).values() if table.rows]
+    nothing = ["A network is there as soon as a VM names it: ", el("code", "plasma vm set NAME --network lan")]
+    return Page(
+        title="Networks",
+        at="/networks",
+        said=said,
+        top={
+            "verdict": parts.sentence(level, said, None, [el("p", each, class_="why") for each in remarks]),
+            "described": el("div", panels),
+            "cards": parts.listing("Cards", ["network", "VM", "address", "MAC", "state"], rows, nothing),
+        },
+    )

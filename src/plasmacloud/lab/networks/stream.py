@@ -1,0 +1,41 @@
+"""One TCP connection whose other end echoes: ``stream.py FLOW [ADDRESS]``, with the standard library only.
+
+Without an address it waits to be called. It prints lines as `probe` does. There is no second connection: a reset, or
+an echo that is not what was sent, is silence for good.
+"""
+
+import socket
+import sys
+import time
+
+ECHO_PORT, CALLED_PORT = 7000, 7001
+_EVERY_S = 0.02
+_WITHIN_S = 180
+
+
+def _connect(address: str) -> socket.socket:
+    if not address:
+        return socket.create_server(("", CALLED_PORT)).accept()[0]
+    for _ in range(_WITHIN_S):
+        try:
+            return socket.create_connection((address, ECHO_PORT), timeout=0.5)
+        except OSError:
+            time.sleep(0.5)
+    raise TimeoutError(f"{address} does not answer")
+
+
+def main(flow: str, address: str = "") -> None:
+    """Until it is killed."""
+    socket.setdefaulttimeout(_WITHIN_S)
+    with _connect(address) as connection, connection.makefile("rb") as echoes:
+        connection.settimeout(_WITHIN_S)
+        while True:
+            connection.sendall(sent := b"%d\n" % time.monotonic_ns())
+            if echoes.readline() != sent:
+                sys.exit(f"{flow}: the connection has ended, or its echo is wrong")
+            print(flow, int(sent), time.monotonic_ns(), flush=True)
+            time.sleep(_EVERY_S)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,86 @@
+"""Security groups as OVN's port groups and ACLs, in the expressions of ovn-sb(5). Pure.
+
+Answers pass because the host has tracked their connection, and that knowledge does not migrate with a VM. So for a VM
+that has moved, each rule also lets TCP segments pass the other way which cannot open a connection.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from plasmacloud.networks.rules import ALL_PORTS, ANYWHERE, Rule, parse_rule
+from plasmacloud.networks.state import NetworkState
+from plasmacloud.networks.topology import SecurityGroup, Topology
+from plasmacloud.prismnet.rows import Ref, Rows
+
+_MOVED: Final = "moved"
+_MID_STREAM: Final = "tcp.flags == 0x010/0x012"  # ACK, and not SYN
+_FIRST_CLIENT_PORT: Final = 32768  # of Linux; Windows begins higher
+_IN, _OUT = "to-lport", "from-lport"
+
+
+def group_rows(state: NetworkState) -> Rows:
+    """Of all groups."""
+    rows: Rows = {}
+    members = {name: it for name, it in state.members.items() if state.topology.network[it.network].backend == "ovn"}
+
+    def port_group(name: str, names: Iterable[str], acls: list[Ref]) -> None:
+        ports = [Ref("Logical_Switch_Port", members[each].interface) for each in names if each in members]
+        rows[Ref("Port_Group", name)] = {"name": name, "ports": ports, "acls": acls}
+
+    for name, group in state.topology.group.items():
+        acls = []
+        for direction, action, packets in _acls(state.topology, group):
+            match = f"{'outport' if direction == _IN else 'inport'} == @{_identifier(name)} && {packets}"
+            acls.append(Ref("ACL", match))
+            priority = 1000 if action == "drop" else 1001
+            rows[acls[-1]] = {
+                "name": name,
+                "direction": direction,
+                "priority": priority,
+                "match": match,
+                "action": action,
+            }
+        port_group(_identifier(name), group.members, acls)
+    if rows:
+        port_group(_MOVED, (name for name, member in members.items() if member.moved), [])
+    return rows
+
+
+def _identifier(group: str) -> str:
+    return "group_" + group.replace("-", "_")
+
+
+def _acls(topology: Topology, group: SecurityGroup) -> Iterator[tuple[str, str, str]]:
+    yield _IN, "drop", "ip"
+    yield _OUT, "drop", "ip"
+    gateways = ", ".join(sorted(str(network.gateway) for network in topology.network.values()))
+    yield _OUT, "allow-related", f"ip4.dst == {{{gateways} 255.255.255.255}} && udp.dst == {{53, 67}}"
+    for text in group.allow:
+        rule = parse_rule(text, "from")
+        yield _IN, "allow-related", _match(topology, rule, peer="src", service="dst")
+        if rule.protocol in ("tcp", "any"):
+            back = _match(topology, rule, peer="dst", service="src")
+            yield _OUT, "allow-related", f"{back} && ip4.src == ${_MOVED}_ip4 && {_MID_STREAM}"
+    for text in group.allow_out:
+        rule = parse_rule(text, "to")
+        yield _OUT, "allow-related", _match(topology, rule, peer="dst", service="dst")
+        if rule.protocol in ("tcp", "any"):
+            back = f"{_match(topology, rule, peer='src', service='src')} && tcp.dst >= {_FIRST_CLIENT_PORT}"
+            yield _IN, "allow-related", f"{back} && ip4.dst == ${_MOVED}_ip4 && {_MID_STREAM}"
+
+
+def _match(topology: Topology, rule: Rule, *, peer: str, service: str) -> str:
+    """``peer``, ``service``: at which end of the packet they are."""
+    parts = ["ip4"]
+    if isinstance(rule.peer, str):
+        network = topology.network.get(rule.peer)
+        parts.append(f"ip4.{peer} == " + (f"${_identifier(rule.peer)}_ip4" if network is None else network.subnet))
+    elif rule.peer != ANYWHERE:
+        parts.append(f"ip4.{peer} == {rule.peer}")
+    if len(rule.ports) == 1:
+        parts.append(f"{rule.protocol}.{service} == {rule.ports[0]}")
+    elif rule.ports != ALL_PORTS:
+        parts.append(f"{rule.ports[0]} <= {rule.protocol}.{service} <= {rule.ports[-1]}")
+    elif rule.protocol != "any":
+        parts.append(rule.protocol)
+    return " && ".join(parts)

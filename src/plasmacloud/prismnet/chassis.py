@@ -1,0 +1,146 @@
+"""This host's switch: its processes, its bridges, the address of its tunnels, and the cards that are plugged in."""
+
+import contextlib
+import hashlib
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.networks.cards import INTEGRATION_BRIDGE, INTERFACE_PREFIX, derived_mac
+from plasmacloud.networks.interfaces import address_on, has_carrier, interfaces, shield_host, switch_off_offloads
+from plasmacloud.prismnet.config import SCHEMAS, HostConfig, run_tool, tls_flags
+from plasmacloud.prismnet.daemon import Daemon
+from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, as_map, select
+
+TUNNEL_BRIDGE: Final = "br-tunnel"
+_DATABASE: Final = "Open_vSwitch"
+_INDEX: Final = "plasma-ifindex"
+
+log = get_logger("network")
+
+
+class Chassis:
+    """``revision``, ``unreachable``: as in `HostStatus`. Its methods raise `OvnError`."""
+
+    def __init__(self, config: HostConfig) -> None:
+        self._config = config
+        self.conf, self.vswitchd, self.controller = (
+            Daemon(name, config.directory) for name in ("conf", "vswitchd", "controller")
+        )
+        self._database = JsonRpc(config.directory / "db.sock")
+        self._uplinks = {name: f"br-up-{hashlib.sha256(name.encode()).hexdigest()[:8]}" for name in config.uplinks}
+        self._cables = {self._uplinks[name]: interface for name, interface in config.uplinks.items()}
+        if config.tunnel_interface:
+            self._cables[TUNNEL_BRIDGE] = config.tunnel_interface
+        self._plugged: dict[str, int] | None = None
+        self.revision = 0
+        self.unreachable: tuple[str, ...] = ()
+
+    async def start(self) -> None:
+        """What runs already, and is as it should be, is not touched."""
+        file = self._config.directory / "conf.db"
+        if not (self.conf.pid or (self.vswitchd.pid and file.exists())):  # so it is of this release, and not damaged
+            file.unlink(missing_ok=True)
+            await self._run("ovsdb-tool", "create", file.name, SCHEMAS["conf"])
+        self.conf.want(("ovsdb-server", "conf.db", "--remote=punix:db.sock", "--unixctl=conf.ctl"))
+
+    async def step(self) -> None:
+        """One look, and what follows from it."""
+        if not self.conf.answers:
+            return
+        if not self.vswitchd.wanted:
+            await self._configure()
+            self.vswitchd.want(("ovs-vswitchd", "unix:db.sock", "--unixctl=vswitchd.ctl"))
+        there, address = interfaces(), self._config.tunnel_address
+        if TUNNEL_BRIDGE in self._cables and TUNNEL_BRIDGE in there and self.vswitchd.answers:
+            if address_on(TUNNEL_BRIDGE) != str(address.ip):
+                log.info("setting the address of the tunnels", address=str(address))
+                await self._run("ip", "-4", "address", "flush", "dev", TUNNEL_BRIDGE)
+                await self._run("ip", "address", "add", str(address), "dev", TUNNEL_BRIDGE)
+            if not has_carrier(TUNNEL_BRIDGE):
+                await self._run("ip", "link", "set", TUNNEL_BRIDGE, "up")
+        cards = {name: index for name, index in there.items() if name.startswith(INTERFACE_PREFIX)}
+        if cards != self._plugged:
+            await self._plug(cards)
+        reads = (
+            select("Bridge", "external_ids", name=INTEGRATION_BRIDGE),
+            select("Interface", "options", "bfd_status", type="geneve"),
+        )
+        bridges, tunnels = await self._database.transact(_DATABASE, *reads)
+        self.revision = sum(int(as_map(bridge["external_ids"]).get("ovn-nb-cfg", 0)) for bridge in bridges)
+        down = [tunnel for tunnel in tunnels if as_map(tunnel["bfd_status"]).get("state", "up") != "up"]
+        self.unreachable = tuple(sorted(as_map(tunnel["options"])["remote_ip"] for tunnel in down))
+
+    async def connect(self, remote: str) -> None:
+        """Have ovn-controller run, with this southbound server."""
+        changes = [
+            ["external_ids", "delete", "ovn-remote"],
+            ["external_ids", "insert", ["map", [["ovn-remote", remote]]]],
+        ]
+        await self._database.transact(
+            _DATABASE, {"op": "mutate", "table": _DATABASE, "where": [], "mutations": changes}
+        )
+        self.controller.want(("ovn-controller", "unix:db.sock", *tls_flags(self._config.tls)))
+
+    async def stop(self) -> None:
+        """With its bridges."""
+        await self.controller.stop()
+        with contextlib.suppress(OvnError):
+            await self._vsctl(
+                [("--if-exists", "del-br", each) for each in (INTEGRATION_BRIDGE, *self._cables)], wait=True
+            )
+        await self.vswitchd.stop()
+        await self.conf.stop()
+
+    async def _run(self, *words: str) -> str:
+        return await run_tool(self._config.directory, *words)
+
+    async def _vsctl(self, commands: Sequence[Sequence[str]], *, wait: bool = False) -> str:
+        """In one transaction."""
+        words = [word for command in commands for word in ("--", *command)]
+        return await self._run("ovs-vsctl", "--timeout=5", *(() if wait else ("--no-wait",)), *words)
+
+    async def _configure(self) -> None:
+        config, datapath = self._config, "netdev" if self._config.userspace else "system"
+        settings = {
+            "system-id": config.name,
+            "hostname": config.name,
+            "ovn-encap-type": "geneve",
+            "ovn-encap-ip": str(config.tunnel_address.ip),
+            "ovn-bridge-datapath-type": datapath,
+            "ovn-bridge-mappings": ",".join(f"{name}:{bridge}" for name, bridge in self._uplinks.items()),
+            "ovn-monitor-all": "true",  # a new ovn-controller knows everything before it replaces the flows
+        }
+        for bridge in {*(await self._vsctl([["init"], ["list-br"]])).split()} - {INTEGRATION_BRIDGE}:
+            if self._cables.get(bridge) not in (await self._vsctl([["list-ports", bridge]])).split():
+                await self._vsctl([["del-br", bridge]])
+        commands = [["set", _DATABASE, ".", *(f"external_ids:{key}={json.dumps(it)}" for key, it in settings.items())]]
+        for bridge in (INTEGRATION_BRIDGE, *self._cables):
+            commands += [["--may-exist", "add-br", bridge], ["set", "Bridge", bridge, f"datapath_type={datapath}"]]
+        commands.append(["set", "Bridge", INTEGRATION_BRIDGE, "fail_mode=secure", "other_config:disable-in-band=true"])
+        if config.tunnel_interface:  # the same for good: other switches remember it for a quarter of an hour
+            card = "0e" + derived_mac(config.tunnel_address.ip)[2:]
+            commands.append(["set", "Bridge", TUNNEL_BRIDGE, f'other_config:hwaddr="{card}"'])
+        for bridge, interface in self._cables.items():
+            shield_host(interface)
+            if config.userspace:
+                switch_off_offloads(interface)
+            await self._run("ip", "link", "set", "dev", interface, "up")
+            commands.append(["--may-exist", "add-port", bridge, interface])
+        await self._vsctl(commands)
+
+    async def _plug(self, cards: dict[str, int]) -> None:
+        """One that was made anew under its old name has to be taken out first."""
+        (rows,) = await self._database.transact(_DATABASE, select("Interface", "name", "external_ids"))
+        plugged = {row["name"]: int(ids[_INDEX]) for row in rows if _INDEX in (ids := as_map(row["external_ids"]))}
+        if gone := plugged.items() - cards.items():
+            await self._vsctl([["del-port", name] for name, _ in gone], wait=self.vswitchd.answers)
+        commands = []
+        for name, index in cards.items() - plugged.items():
+            shield_host(name)
+            marks = f"external_ids:iface-id={json.dumps(name)}", f"external_ids:{_INDEX}={index}"
+            commands += [["--may-exist", "add-port", INTEGRATION_BRIDGE, name], ["set", "Interface", name, *marks]]
+        if commands:
+            await self._vsctl(commands)
+        self._plugged = cards

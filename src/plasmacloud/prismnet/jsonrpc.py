@@ -1,0 +1,112 @@
+"""JSON-RPC 1.0 as OVSDB (RFC 7047) and the control sockets of OVN's daemons speak it.
+
+Every call has its own deadline and there is no back-off: how soon a dead server is left is what a failover takes.
+"""
+
+import asyncio
+import codecs
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tls import ClientTls, TlsFiles
+
+_MAX_CHARS: Final = 1 << 28
+_DECODER: Final = json.JSONDecoder()
+
+
+class OvnError(PlasmaError):
+    """One of OVN's programs has refused, or does not answer."""
+
+
+class JsonRpc:
+    """Connects when it has to. One call at a time is on the wire."""
+
+    def __init__(self, where: Path | Address, tls: TlsFiles | None = None) -> None:
+        self.where = where
+        self._tls = tls
+        self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+        self._turn = asyncio.Lock()
+        self._utf8 = codecs.getincrementaldecoder("utf-8")(errors="replace")
+        self._text = ""
+
+    async def call(self, method: str, *params: object, timeout: float = 1.0) -> Any:
+        """Raises `OvnError`."""
+        try:
+            async with asyncio.timeout(timeout), self._turn:
+                try:
+                    answer = await self._exchange({"id": 0, "method": method, "params": params})
+                except BaseException:
+                    self.close()  # a late answer must not be taken for the next one
+                    raise
+        except OSError as error:
+            raise OvnError(f"{self.where}: {error.strerror or str(error) or 'no answer'}") from error
+        if answer.get("error"):
+            raise OvnError(f"{self.where}: {method}: {answer['error']}")
+        return answer.get("result")
+
+    async def transact(self, database: str, *operations: Mapping[str, Any], timeout: float = 1.0) -> list[Any]:
+        """All or nothing; the rows of each operation. Raises `OvnError`."""
+        results = await self.call("transact", database, *operations, timeout=timeout)
+        for result in results:
+            if result and "error" in result:
+                raise OvnError(f"{database}: {result['error']}: {result.get('details', '')}")
+        return [result.get("rows", []) for result in results]
+
+    def close(self) -> None:
+        """The next call connects again."""
+        if self._streams is not None:
+            self._streams[1].transport.abort()
+        self._streams, self._text = None, ""
+        self._utf8.reset()
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        if isinstance(self.where, Address):
+            context = None if self._tls is None else ClientTls(self._tls, check_server_name=False).context
+            return await asyncio.open_connection(*self.where, ssl=context)
+        directory = os.open(self.where.parent, os.O_PATH)  # the path of a socket may have 107 bytes
+        try:
+            return await asyncio.open_unix_connection(f"/proc/self/fd/{directory}/{self.where.name}")
+        finally:
+            os.close(directory)
+
+    async def _exchange(self, request: object) -> Any:
+        if self._streams is None or self._streams[0].at_eof() or self._streams[1].is_closing():
+            self.close()
+            self._streams = await self._connect()
+        reader, writer = self._streams
+        writer.write(json.dumps(request).encode())
+        while "method" in (message := await self._receive(reader)):
+            if message["method"] == "echo" and not writer.is_closing():
+                writer.write(json.dumps({"id": message["id"], "result": message["params"], "error": None}).encode())
+        return message
+
+    async def _receive(self, reader: asyncio.StreamReader) -> Any:
+        """Nothing separates messages: one is complete when it parses."""
+        while True:
+            if self._text.endswith("}"):
+                try:
+                    message, end = _DECODER.raw_decode(self._text)
+                except ValueError:
+                    pass
+                else:
+                    self._text = self._text[end:]
+                    return message
+            if len(self._text) > _MAX_CHARS or not (data := await reader.read(1 << 20)):
+                raise ConnectionError("the connection has ended")
+            self._text += self._utf8.decode(data)
+
+
+def select(table: str, *columns: str, **equal: object) -> dict[str, Any]:
+    """An operation that reads these columns, or all, of the rows with these values."""
+    where = [[column, "==", value] for column, value in equal.items()]
+    return {"op": "select", "table": table, "where": where} | ({"columns": columns} if columns else {})
+
+
+def as_map(value: Any) -> dict[str, str]:
+    """A column of pairs."""
+    return dict(value[1])

@@ -1,0 +1,100 @@
+"""Which hosts keep OVN's databases: the first three, as one record in the store says.
+
+A host writes the ids of its new files there before it serves them, and leaders remove every server that is not
+written there. So a host that has lost its files never votes as the one it was, and nobody has to be told about it.
+"""
+
+import contextlib
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.durable_file import write_durably
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.networks import records
+from plasmacloud.networks.records import DATABASES, RAFT_PORTS, VOTERS, Central, Voter
+from plasmacloud.networks.state import NetworkState, read_state
+from plasmacloud.prismnet.config import SCHEMAS, HostConfig, run_tool
+from plasmacloud.prismnet.databases import Databases
+from plasmacloud.prismnet.jsonrpc import OvnError, select
+
+_ELECTION_MS: Final = 200
+"""ovsdb-server adds up to a second at random."""
+
+log = get_logger("network")
+
+
+class Membership:
+    """``central``: as last seen, also by an earlier supervisor: a host starts without the store."""
+
+    def __init__(self, config: HostConfig, client: Client, databases: Databases) -> None:
+        self._config = config
+        self._client = client
+        self._databases = databases
+        self._file = config.directory / "central.json"
+        self._own = Voter(config.address, config.tls is not None)
+        self.central = Central()
+        self.is_registered = True  # not if it was removed while it was cut off
+        with contextlib.suppress(OSError, ValueError):
+            self.central = msgspec.json.decode(self._file.read_bytes(), type=Central)
+
+    async def resume(self) -> None:
+        """Serve the files that are here."""
+        with contextlib.suppress(OvnError):
+            await self._read_ids()
+        if self.central.voters.get(self._config.name) == self._own:
+            self._databases.serve()
+
+    async def step(self) -> None:
+        """One look at the store. Raises `PlasmaError`."""
+        leading = {name: status for name, status in self._databases.status.items() if status.leads}
+        chassis = await self._chassis() if "sb" in leading else set()
+        state = await read_state(self._client, records.CENTRAL, records.HOSTS)  # newer than both
+        self.is_registered = self._config.name in state.hosts
+        if state.central != self.central:
+            self.central = state.central
+            write_durably(self._file, msgspec.json.encode(self.central))
+        voters = self.central.voters
+        if voters.get(self._config.name) != self._own:
+            await self._databases.discard()
+            self._own = msgspec.structs.replace(self._own, servers={})
+            if self._config.name in voters or len(voters) < VOTERS:
+                await self._join(state)
+            return
+        self._databases.serve()
+        for name, status in leading.items():
+            for server, address in status.servers:
+                if not any(voter.servers[name].startswith(server) for voter in voters.values()):
+                    log.info("removing a server that is gone for good", database=name, server=address)
+                    await self._databases.servers[name].control.call("cluster/kick", DATABASES[name], server)
+        for gone in chassis - state.hosts.keys():
+            where = [["name", "==", gone]]
+            deletions = ({"op": "delete", "table": table, "where": where} for table in ("Chassis", "Chassis_Private"))
+            await self._databases.clients["sb"].transact(DATABASES["sb"], *deletions)
+
+    async def _chassis(self) -> set[str]:
+        (rows,) = await self._databases.clients["sb"].transact(DATABASES["sb"], select("Chassis", "name"))
+        return {row["name"] for row in rows}
+
+    async def _read_ids(self) -> None:
+        ids = {name: await run_tool(self._config.directory, "ovsdb-tool", "db-sid", f"{name}.db") for name in DATABASES}
+        self._own = msgspec.structs.replace(self._own, servers=ids)
+
+    async def _join(self, state: NetworkState) -> None:
+        """Or begin, if nobody else has. Whether it is written, the next step finds out."""
+        others = {name: voter for name, voter in self.central.voters.items() if name != self._config.name}
+        for name, title in DATABASES.items():
+            addresses = [voter.remote(RAFT_PORTS[name]) for voter in (self._own, *others.values())]
+            begin = (f"--election-timer={_ELECTION_MS}", "create-cluster", f"{name}.db", SCHEMAS[name])
+            how = ("join-cluster", f"{name}.db", title) if others else begin
+            await run_tool(self._config.directory, "ovsdb-tool", *how, *addresses)
+        await self._read_ids()
+        central = Central(
+            self.central.cluster if others else self._own.servers["sb"], others | {self._config.name: self._own}
+        )
+        same = mod_revision(records.CENTRAL) == state.written_at(records.CENTRAL)
+        if (
+            await self._client.txn(Txn().when(same).then(put(records.CENTRAL, msgspec.json.encode(central))))
+        ).succeeded:
+            log.info("keeps OVN's databases", others=",".join(others))

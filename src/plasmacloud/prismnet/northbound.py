@@ -1,0 +1,164 @@
+"""The rows of OVN's northbound database (ovn-nb(5)) that follow from the store. Pure."""
+
+import hashlib
+from ipaddress import IPv4Address
+from typing import Any, Final
+
+from plasmacloud.networks.cards import derived_mac
+from plasmacloud.networks.state import NetworkState
+from plasmacloud.networks.topology import LoadBalancer, Network, Router
+from plasmacloud.prismnet.acls import group_rows
+from plasmacloud.prismnet.rows import Ref, Rows
+
+DOMAIN: Final = "internal"
+OPTIONS: Final = {"bfd-min-rx": "100", "bfd-min-tx": "100", "bfd-mult": "3"}
+"""Of NB_Global: a gateway is given up after 300 ms of silence."""
+_LEASE_S: Final = 86400
+_MOST_GATEWAYS: Final = 5
+_NO_HOST: Final = "-"
+_HEALTH_CHECK: Final = {"interval": "1", "timeout": "1", "success_count": "1", "failure_count": "2"}
+
+
+def wanted_rows(state: NetworkState) -> Rows:
+    """Raises `NetworkError` if the topology cannot be read."""
+    builder = _Builder(state)
+    for name, network in state.topology.network.items():
+        if network.backend == "ovn":
+            builder.network(name, network)
+    for name, router in state.topology.router.items():
+        builder.router(name, router)
+    for floating in state.topology.floating.values():
+        behind, members = state.behind(floating.address, [floating.to])
+        for member in members.values():
+            builder.nat(behind, "dnat_and_snat", floating.address, member.address)
+    for name, balancer in state.topology.balancer.items():
+        builder.balancer(name, balancer)
+    return builder.rows | group_rows(state)
+
+
+def uplink_port(router: str) -> str:
+    """The name of a router's port towards the outside."""
+    return f"{router}.uplink.port"
+
+
+def gateway_order(state: NetworkState, name: str) -> list[str]:
+    """The hosts for a router's uplink, the best first. Routers spread, and most stay when a host is added."""
+    hosts = [each for each, host in state.hosts.items() if state.topology.router[name].uplink in host.uplinks]
+    return sorted(hosts, key=lambda host: hashlib.sha256(f"{name} {host}".encode()).digest())[:_MOST_GATEWAYS]
+
+
+class _Builder:
+    """Names of users have no dots, so those made here with dots are nobody's."""
+
+    def __init__(self, state: NetworkState) -> None:
+        self._state = state
+        self.rows: Rows = {}
+
+    def _add(self, table: str, key: str, **columns: Any) -> Ref:
+        self.rows[Ref(table, key)] = columns
+        return Ref(table, key)
+
+    def _switch(self, name: str) -> dict[str, Any]:
+        lists = ("ports", "acls", "qos_rules", "load_balancer", "dns_records")
+        return self.rows.setdefault(Ref("Logical_Switch", name), {"name": name} | {each: [] for each in lists})
+
+    def _router(self, name: str) -> dict[str, Any]:
+        lists = ("ports", "nat", "static_routes", "policies", "load_balancer", "enabled")
+        return self.rows.setdefault(Ref("Logical_Router", name), {"name": name} | {each: [] for each in lists})
+
+    def _port(self, switch: str, name: str, kind: str, address: str, **more: Any) -> None:
+        columns = {"options": {}, "enabled": [], "port_security": [], "dhcpv4_options": []} | more
+        port = self._add("Logical_Switch_Port", name, name=name, type=kind, addresses=[address], **columns)
+        self._switch(switch)["ports"].append(port)
+
+    def network(self, name: str, network: Network) -> None:
+        """With its members, DHCP and names."""
+        gateway, router = str(network.gateway), self._state.topology.router_of(name)
+        options = {
+            "server_id": gateway,
+            "server_mac": derived_mac(gateway),
+            "router": gateway,
+            "lease_time": str(_LEASE_S),
+            "mtu": str(network.mtu),
+            "dns_server": "{" + ", ".join(network.dns or [gateway]) + "}",
+            "domain_name": f'"{DOMAIN}"',
+        }
+        dhcp = self._add("DHCP_Options", name, cidr=network.subnet, options=options)
+        names = Ref("DNS", f"{router}.router" if router else name)
+        records = self.rows.setdefault(names, {"records": {}})["records"]
+        self._switch(name)["dns_records"].append(names)
+        if not router:  # OVN answers a query wherever it is sent, but a guest sends none before ARP is answered
+            self._port(name, f"{name}.gateway", "localport", f"{derived_mac(gateway)} {gateway}")
+        for called, member in self._state.members.items():
+            if member.network == name:
+                both = f"{member.mac} {member.address}"
+                self._port(
+                    *(name, member.interface, "", both),
+                    port_security=[both],
+                    dhcpv4_options=[dhcp],
+                    options={"requested-chassis": ",".join(member.hosts) or _NO_HOST, "hostname": f'"{called}"'},
+                    external_ids={"neutron:port_name": called},  # the one alias that ovn-nbctl and ovn-trace show
+                )
+                records |= _names(called, member.address)
+
+    def router(self, name: str, router: Router) -> None:
+        """Between networks it works on every host; outwards on one at a time."""
+        row, networks = self._router(name), self._state.topology.network
+        for each in router.networks:
+            self._attach(
+                name, each, f"{name}.to.{each}", f"{networks[each].gateway}/{networks[each].addresses.prefixlen}"
+            )
+        if router.outside is None:
+            return
+        switch, chassis = f"{router.uplink}.uplink", []
+        self._port(switch, f"{switch}.cable", "localnet", "unknown", options={"network_name": router.uplink})
+        for rank, host in enumerate(gateway_order(self._state, name) or [_NO_HOST]):
+            key = f"{name}.{host}"
+            chassis.append(self._add("Gateway_Chassis", key, name=key, chassis_name=host, priority=100 - rank))
+        port = self._attach(name, switch, uplink_port(name), str(router.outside), {"nat-addresses": "router"})
+        self.rows[port]["gateway_chassis"] = chassis
+        for each in router.networks:
+            self.nat(name, "snat", str(router.outside.ip), networks[each].subnet)
+            match = f'inport == "{switch}.cable" && ip4.dst == {networks[each].subnet}'  # NAT alone would route it
+            closed = self._add("ACL", match, direction="from-lport", priority=1000, match=match, action="drop")
+            self._switch(switch)["acls"].append(closed)
+        if router.via:
+            route = self._add("Logical_Router_Static_Route", name, ip_prefix="0.0.0.0/0", nexthop=router.via)
+            row["static_routes"].append(route)
+
+    def _attach(self, router: str, switch: str, name: str, address: str, options: dict[str, str] | None = None) -> Ref:
+        mac = derived_mac(address.partition("/")[0])
+        port = self._add(
+            "Logical_Router_Port", name, name=name, mac=mac, networks=[address], enabled=[], gateway_chassis=[]
+        )
+        self._router(router)["ports"].append(port)
+        self._port(switch, f"{name}.peer", "router", "router", options={"router-port": name, **(options or {})})
+        return port
+
+    def nat(self, router: str, kind: str, outside: str, inside: str) -> None:
+        """On the router's gateway."""
+        self._router(router)["nat"].append(self._add("NAT", inside, type=kind, external_ip=outside, logical_ip=inside))
+
+    def balancer(self, name: str, balancer: LoadBalancer) -> None:
+        """For VMs on their own hosts, for others on the gateway."""
+        topology = self._state.topology
+        router, members = self._state.behind(balancer.address, balancer.members)
+        if not router:
+            return
+        running = [member for member in members.values() if member.hosts]
+        front, port = f"{balancer.address}:{balancer.port}", balancer.member_port or balancer.port
+        row = self._add(
+            *("Load_Balancer", name),
+            name=name,
+            protocol=balancer.protocol,
+            vips={front: ",".join(f"{member.address}:{port}" for member in running)},
+            health_check=[self._add("Load_Balancer_Health_Check", name, vip=front, options=_HEALTH_CHECK)],
+            ip_port_mappings={it.address: f"{it.interface}:{topology.network[it.network].prober}" for it in running},
+        )
+        for user in (self._router(router), *map(self._switch, topology.router[router].networks)):
+            user["load_balancer"].append(row)
+        self.rows[Ref("DNS", f"{router}.router")]["records"] |= _names(name, balancer.address)
+
+
+def _names(name: str, address: str) -> dict[str, str]:
+    return {name: address, f"{name}.{DOMAIN}": address, IPv4Address(address).reverse_pointer: f"{name}.{DOMAIN}"}

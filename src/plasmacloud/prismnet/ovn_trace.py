@@ -1,0 +1,38 @@
+"""What OVN's own logical flows do with a packet, by ovn-trace(8): a second opinion on `networks.trace`."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.networks.cards import derived_mac
+from plasmacloud.networks.state import NetworkState
+from plasmacloud.networks.trace import Packet, member_at
+from plasmacloud.prismnet.config import run_tool, tls_flags
+
+
+class Flows(NamedTuple):
+    """``text``: each table that the packet meets."""
+
+    delivered: bool
+    text: str
+
+
+async def trace_flows(state: NetworkState, packet: Packet, tls: TlsFiles | None) -> Flows | None:
+    """None: it is not between two members that run on OVN. Raises `OvnError`."""
+    remotes = state.central.remotes("sb")
+    sender, receiver = (state.members.get(member_at(state, each)) for each in (packet.source, packet.destination))
+    if sender is None or receiver is None or sender == receiver or not (remotes and sender.hosts and receiver.hosts):
+        return None
+    network = state.topology.network[sender.network]
+    if network.backend != "ovn":
+        return None
+    ports = f"{packet.protocol}.src == 40000 && {packet.protocol}.dst == {packet.port}"
+    flow = (
+        f'inport == "{sender.interface}" && eth.src == {sender.mac} && ip.ttl == 64 && '
+        f"eth.dst == {receiver.mac if receiver.network == sender.network else derived_mac(network.gateway)} && "
+        f"ip4.src == {sender.address} && ip4.dst == {receiver.address} && "
+        + ("icmp4.type == 8" if packet.protocol == "icmp" else ports)
+    )
+    flags = (f"--db={remotes}", "--no-friendly-names", *["--ct=new"] * 8, *tls_flags(tls))
+    text = await run_tool(Path("/"), "ovn-trace", *flags, flow, timeout=5.0)
+    return Flows(f'output to "{receiver.interface}"' in text, text)

@@ -1,0 +1,135 @@
+"""`plasma network serve`: all that one host does for the networks. Its parts do not wait for each other."""
+
+import asyncio
+import contextlib
+import fcntl
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.address import is_loopback
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import run_until_first_ends
+from plasmacloud.client import Client, ClientError, Txn, mod_revision, put
+from plasmacloud.control.duties import announce, repeat
+from plasmacloud.networks import records
+from plasmacloud.networks.cards import VM_INTERFACE_PREFIX
+from plasmacloud.networks.interfaces import has_carrier, interfaces
+from plasmacloud.networks.records import Host, HostStatus, Piece
+from plasmacloud.networks.state import NetworkState, read_state
+from plasmacloud.prismnet.chassis import Chassis
+from plasmacloud.prismnet.config import HostConfig
+from plasmacloud.prismnet.controller import Controller
+from plasmacloud.prismnet.databases import Databases
+from plasmacloud.prismnet.membership import Membership
+from plasmacloud.prismnet.steering import Steering
+
+_TURN_S: Final = 0.1
+_SLOW_TURN_S: Final = 0.5
+
+log = get_logger("network")
+
+
+async def serve(client: Client, config: HostConfig) -> None:
+    """Until cancelled. Raises `PlasmaError` if it cannot begin."""
+    with contextlib.ExitStack() as stack:
+        try:
+            config.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            fcntl.flock(stack.enter_context((config.directory / "lock").open("a")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(f"another `plasma network serve` uses {config.directory}") from None
+        except OSError as error:
+            raise ConfigError(f"cannot use {config.directory}: {error.strerror}") from None
+        await _Supervisor(client, config).run()
+
+
+def check_newcomer(config: HostConfig, state: NetworkState) -> None:
+    """Whether it fits to the other hosts. Raises `ConfigError`."""
+    for name, other in state.hosts.items():
+        hint = f"if that one is gone for good: `plasma network remove-host {name}`"
+        if name == config.name:
+            if other.address != config.address:
+                raise ConfigError(f"the host at {other.address} is called {name} already", hint=hint)
+        elif is_loopback(other.address) or is_loopback(config.address):
+            raise ConfigError(
+                f"{name} is there too, and on loopback a host can only be alone: see --address", hint=hint
+            )
+        elif other.address == config.address or other.tunnel_address == str(config.tunnel_address.ip):
+            raise ConfigError(f"{name} has the same address, or the same for its tunnels", hint=hint)
+        elif name in state.central.voters and state.central.voters[name].tls != (config.tls is not None):
+            raise ConfigError(f"of this host and {name} only one has a certificate", hint=hint)
+
+
+class _Supervisor:
+    def __init__(self, client: Client, config: HostConfig) -> None:
+        self._client = client
+        self._config = config
+        self._chassis = Chassis(config)
+        self._databases = Databases(config)
+        self._membership = Membership(config, client, self._databases)
+        self._steering = Steering(config, self._chassis, self._membership.central)
+        self._local = self._chassis.conf, self._chassis.vswitchd, self._chassis.controller
+        self._central = self._databases.northd, *self._databases.servers.values()
+        self._registered: Host | None = None
+
+    async def run(self) -> None:
+        """A host that was never part of the networks starts nothing before the store has taken it."""
+        if not self._membership.central.voters:
+            await self._enter()
+        await self._membership.resume()
+        await self._chassis.start()
+        log.info("serving", host=self._config.name, datapath="userspace" if self._config.userspace else "kernel")
+        try:
+            await run_until_first_ends(
+                *(repeat(f"running {each.name}", each.run, 1.0) for each in (*self._local, *self._central)),
+                repeat("setting up the switch", self._chassis.step, _TURN_S),
+                repeat("following the leaders", self._databases.follow_leaders, _TURN_S / 2),
+                repeat("finding the gateways", self._databases.find_gateways, _SLOW_TURN_S),
+                repeat("steering ovn-controller", lambda: self._steering.step(self._membership.central), _TURN_S),
+                self._with_store(),
+            )
+        finally:
+            for daemon in self._central:
+                await daemon.stop()
+            if cards := [name for name in interfaces() if name.startswith(VM_INTERFACE_PREFIX) and has_carrier(name)]:
+                log.warning("the switch goes on for the VMs that run here; the next start adopts it", vms=len(cards))
+            else:
+                await self._chassis.stop()
+
+    async def _with_store(self) -> None:
+        await self._enter()
+        controller = Controller(self._client, self._databases.clients["nb"], lambda: self._databases.status["nb"])
+        await run_until_first_ends(
+            repeat("registering", self._register, _TURN_S),
+            repeat("taking part in the databases", self._membership.step, _SLOW_TURN_S),
+            repeat("writing the northbound database", controller.run, _TURN_S / 2),
+            announce(self._client, records.STATUS + self._config.name, self._status, every_s=_TURN_S),
+        )
+
+    async def _enter(self) -> None:
+        """Whenever the store is there. Raises `ConfigError`."""
+        while self._registered is None:
+            try:
+                await self._register()
+            except ClientError as error:
+                log.warning("waits for the store", problem=str(error))
+                await asyncio.sleep(_SLOW_TURN_S)
+
+    async def _register(self) -> None:
+        config, key = self._config, records.HOSTS + self._config.name
+        uplinks = tuple(name for name, interface in config.uplinks.items() if has_carrier(interface))
+        host = Host(config.address, str(config.tunnel_address.ip), uplinks)
+        if host != self._registered or not self._membership.is_registered:
+            state = await read_state(self._client, records.HOSTS, records.CENTRAL)
+            check_newcomer(config, state)
+            txn = Txn().when(mod_revision(key) == state.written_at(key)).then(put(key, msgspec.json.encode(host)))
+            if state.hosts.get(config.name) == host or (await self._client.txn(txn)).succeeded:
+                self._registered = host
+
+    def _status(self) -> bytes:
+        pieces = self._databases.pieces() | {daemon.name: daemon.piece for daemon in self._local}
+        if pieces["controller"].works and not self._steering.connected:
+            pieces["controller"] = Piece("not connected", pieces["controller"].restarts)
+        chassis = self._chassis
+        return msgspec.json.encode(HostStatus(pieces, chassis.revision, chassis.unreachable, self._databases.gateways))
