@@ -18,7 +18,7 @@ from plasmacloud.networks.health import gateways
 from plasmacloud.networks.state import NetworkState
 from plasmacloud.networks.topology import Topology
 from plasmacloud.prismnet.controller import EPOCH, read_northbound
-from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError
+from plasmacloud.prismnet.jsonrpc import JsonRpc, NotNow
 from served_cluster import PLASMA, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -163,6 +163,14 @@ def test_dhcp_and_names_work_whatever_a_group_forbids(cloud):
         assert f"Address: {address}" in cloud.on("c", "busybox", "nslookup", "-type=a", name, "10.0.2.1").stdout
 
 
+def test_who_sends_more_than_a_tunnel_takes_is_told_so(cloud):
+    def told():
+        cloud.on(OUTSIDE, "bash", "-c", "head -c 1470 /dev/zero >/dev/udp/192.0.2.20/9")
+        return "mtu 1442" in cloud.on(OUTSIDE, "ip", "route", "get", "192.0.2.20").stdout
+
+    eventually("the sender knows the MTU", told, 30)
+
+
 def test_a_balancer_shares_connections_among_those_that_answer(cloud):
     def answers():
         return {cloud.fetch(OUTSIDE, "192.0.2.30", 8080) for _ in range(12)}
@@ -208,7 +216,7 @@ def test_a_controller_that_wakes_up_late_writes_nothing(cloud):
         finally:
             database.close()
 
-    with pytest.raises(OvnError, match="timed out"):  # OVSDB's word for a condition that does not hold
+    with pytest.raises(NotNow):
         asyncio.run(late())
     assert "(lan)" in cloud.nbctl("ls-list")
 

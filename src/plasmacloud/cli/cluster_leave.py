@@ -1,5 +1,6 @@
 """`plasma cluster leave`: one machine less."""
 
+import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -98,12 +99,16 @@ def _stop(machine: "MachineConfig") -> None:
 async def _forget(client: "Client", name: str) -> None:
     """The machine is stopped."""
     from plasmacloud.cluster.leaving import forget
+    from plasmacloud.networks.changes import remove_host
+    from plasmacloud.networks.errors import UnknownName
     from plasmacloud.vmc import host_orders
 
     try:
         await host_orders.remove(client, name)
     except host_orders.NoSuchHost:
         pass  # it was none, or has been forgotten already
+    with contextlib.suppress(UnknownName):
+        await remove_host(client, name)
     await forget(client, name)
 
 

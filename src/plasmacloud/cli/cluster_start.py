@@ -34,7 +34,9 @@ def machine_options(command: Command) -> Command:
             "--address", help="Where the other machines reach this one, without a port.  [default: found out]"
         ),
         click.option(
-            "--roles", metavar="ROLE,…", help="What it runs: store, pool, host, api, identity, console, backup."
+            "--roles",
+            metavar="ROLE,…",
+            help="What it runs, such as store,pool,host,network; `plasma server --example` has all.",
         ),
         click.option(
             "--config",

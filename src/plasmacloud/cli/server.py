@@ -46,6 +46,9 @@ bootstrap = true                # found a cluster; or: join = ["10.0.0.2:2379"]
 
 [identity]                      # plasma iam serve
 
+#[network]                      # plasma network serve; needs OVN
+#uplink = ["eth2"]
+
 [objects]                       # plasma s3 serve
 #data-dir = ["/mnt/a", "/mnt/b"]
 

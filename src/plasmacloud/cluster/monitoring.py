@@ -66,6 +66,14 @@ ALERTS: Final = (
         "plasma vm list",
     ),
     Alert(
+        "PlasmaNetworksUnsafe",
+        "max(plasma_network_safe) == 0",
+        "5m",
+        False,
+        "the networks cannot spare a host",
+        "plasma network status",
+    ),
+    Alert(
         "PlasmaObjectsLackCopies",
         "max(plasma_s3_safe) == 0",
         "15m",

@@ -161,6 +161,7 @@ FULL = Preset(
         "iam-failover",
         "prismnet-ovn-leader",
         "prismnet-partition",
+        "prismnet-link",
         "prismnet-gateway",
         "prismnet-processes",
         "prismnet-store-lost",

@@ -8,6 +8,7 @@ The controller beside the database's leader goes first, and mends drift. The oth
 """
 
 import asyncio
+import contextlib
 import secrets
 import time
 from collections.abc import Callable
@@ -17,7 +18,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, Mirror
 from plasmacloud.networks.records import DATABASES, TOPOLOGY
 from plasmacloud.networks.state import WANTED, NetworkState
-from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, as_map, select
+from plasmacloud.prismnet.jsonrpc import JsonRpc, NotNow, as_map, select
 from plasmacloud.prismnet.northbound import OPTIONS, wanted_rows
 from plasmacloud.prismnet.raft_status import RaftStatus
 from plasmacloud.prismnet.rows import TABLES, operations
@@ -33,11 +34,11 @@ log = get_logger("network")
 
 
 class Northbound:
-    """The database as of one moment. Raises `OvnError` if northd has not begun it yet."""
+    """The database as of one moment. Raises `NotNow` if northd has not begun it yet."""
 
     def __init__(self, tables: list[Any]) -> None:
         if not tables[0]:
-            raise OvnError("the northbound database is still empty")
+            raise NotNow("the northbound database is still empty")
         self._global = tables[0][0]
         self._found = dict(zip(TABLES, tables[1:], strict=True))
         written = as_map(self._global["external_ids"]).get(EPOCH, "")
@@ -90,8 +91,9 @@ class Controller:
                     if not status.leads:
                         await asyncio.sleep(_STEP_IN_S)
                     view = mirror.view
-                    if await self.reconcile(mirror):
-                        done, index, looked_s = view, status.log, time.monotonic()
+                    with contextlib.suppress(NotNow):
+                        if await self.reconcile(mirror):
+                            done, index, looked_s = view, status.log, time.monotonic()
                 await mirror.changed(mirror.revision, _TURN_S)
 
     async def reconcile(self, mirror: Mirror) -> bool:

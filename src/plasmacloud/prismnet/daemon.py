@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.restarts import describe_ending
 from plasmacloud.networks.records import Piece
 from plasmacloud.prismnet.config import environment
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError
@@ -89,10 +90,11 @@ class Daemon:
         while True:
             self._news.clear()
             if self.pid and self._has_ended():
+                how = describe_ending(self._child.wait(_START_S)) if self._child is not None else "has ended"
                 self._forget()
                 self._restarts += 1
                 self._failures = self._failures + 1 if time.monotonic() < self._started_s + _STEADY_S else 0
-                log.warning("a process has ended", process=self.name, log=str(self._file("log")))
+                log.warning(f"a process {how}", process=self.name, log=str(self._file("log")))
                 await asyncio.sleep(min(5.0, 0.1 * self._failures**2))
             if self._wanted not in (None, self._running):
                 await self._kill()

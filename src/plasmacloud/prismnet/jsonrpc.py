@@ -23,6 +23,10 @@ class OvnError(PlasmaError):
     """One of OVN's programs has refused, or does not answer."""
 
 
+class NotNow(OvnError):
+    """The database is not as a transaction needs it; nothing is written."""
+
+
 class JsonRpc:
     """Connects when it has to. One call at a time is on the wire."""
 
@@ -54,7 +58,8 @@ class JsonRpc:
         results = await self.call("transact", database, *operations, timeout=timeout)
         for result in results:
             if result and "error" in result:
-                raise OvnError(f"{database}: {result['error']}: {result.get('details', '')}")
+                kind = NotNow if result["error"] == "timed out" else OvnError  # of the operation "wait"
+                raise kind(f"{database}: {result['error']}: {result.get('details', '')}")
         return [result.get("rows", []) for result in results]
 
     def close(self) -> None:

@@ -117,6 +117,8 @@ class _Builder:
             chassis.append(self._add("Gateway_Chassis", key, name=key, chassis_name=host, priority=100 - rank))
         port = self._attach(name, switch, uplink_port(name), str(router.outside), {"nat-addresses": "router"})
         self.rows[port]["gateway_chassis"] = chassis
+        mtu = min((networks[each].mtu for each in router.networks), default=1500)
+        self.rows[port]["options"] = {"gateway_mtu": str(mtu)}  # who sends more than a tunnel takes is told so
         for each in router.networks:
             self.nat(name, "snat", str(router.outside.ip), networks[each].subnet)
             match = f'inport == "{switch}.cable" && ip4.dst == {networks[each].subnet}'  # NAT alone would route it

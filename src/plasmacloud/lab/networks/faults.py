@@ -5,7 +5,7 @@ import signal
 from abc import ABC, abstractmethod
 from typing import Literal
 
-from plasmacloud.lab.network.base import Way
+from plasmacloud.lab.network.base import Way, both
 from plasmacloud.lab.network.processes import none_runs, thread_states
 from plasmacloud.lab.networks.cloud import SUPERVISOR
 from plasmacloud.lab.networks.rig import ROUTER, NetworkRig
@@ -111,6 +111,19 @@ class Cut(NetworkFault):
 
     async def undo(self, rig: NetworkRig, host: str) -> None:
         await (rig.site.cut_data(()) if self.stops_packets else rig.site.heal())
+
+
+class CutLink(Cut):
+    """Two hosts do not hear each other on the management network; the third hears both."""
+
+    stops_changes = False
+
+    def __init__(self, role: Role) -> None:
+        super().__init__("management", "both", role)
+        self.name = f"cut-one-link-{role}"
+
+    async def inject(self, rig: NetworkRig, host: str) -> None:
+        await rig.site.cut(both(host, max(GUESTS.keys() - {host})))  # changes are entered on the first of the others
 
 
 class LoseQuorum(NetworkFault):

@@ -10,7 +10,7 @@ from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.checks import Case, bad_if, check_completed, check_fault_landed, check_longest, check_traffic
 from plasmacloud.lab.networks.course import drive
-from plasmacloud.lab.networks.faults import Cut, HitProcess, LoseQuorum, NetworkFault, PowerCut, Role
+from plasmacloud.lab.networks.faults import Cut, CutLink, HitProcess, LoseQuorum, NetworkFault, PowerCut, Role
 from plasmacloud.lab.networks.measures import measure
 from plasmacloud.lab.networks.probe import EVERY_S
 from plasmacloud.lab.networks.rig import STEADY, NetworkRig
@@ -110,6 +110,12 @@ class NetworkSuite(Suite):
         return {}
 
 
+class LinkSuite(NetworkSuite):
+    """Leaders may be chosen several times, until they hear each other."""
+
+    thresholds: ClassVar[dict[str, float]] = {"interruption_max_ms": 300, "change_max_ms": 15_000}
+
+
 def _kill_and_freeze(**pieces: Role) -> list[NetworkFault]:
     return [HitProcess(piece, role, how) for how in (SIGKILL, SIGSTOP) for piece, role in pieces.items()]
 
@@ -128,6 +134,11 @@ NETWORK_SUITES: Final = (
             *(Cut("management", "out", "nb"), Cut("data", "out", "gateway")),
             *(Cut("management", "in", "sb"), Cut("data", "in", "gateway")),
         ],
+    ),
+    LinkSuite(
+        "prismnet-link",
+        "a leader loses half of its links: traffic goes on, and all hosts take new rules",
+        [CutLink("nb"), CutLink("sb")],
     ),
     NetworkSuite(
         "prismnet-gateway",

@@ -15,7 +15,9 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.identity.guard import OPEN, log_request, needs
 from plasmacloud.identity.verifier import Verifier
 from plasmacloud.networks.errors import NetworkError
+from plasmacloud.networks.health import judge_networks
 from plasmacloud.networks.routes import NETWORK_ROUTES, answer_network_refusal
+from plasmacloud.networks.state import read_state
 from plasmacloud.vmc import records
 from plasmacloud.vmc.api.callers import Callers
 from plasmacloud.vmc.api.events import list_events
@@ -67,7 +69,9 @@ async def readyz(client: Client) -> Response[str]:
 async def get_metrics(client: Client, metrics: Metrics) -> Response[bytes]:
     """Of all hosts and VMs: one of these servers is enough to ask."""
     inventory, silent = await read_inventory(client), await missing_members(client)
-    text = metrics.render(inventory, outlook(inventory, inventory.hosts, silent))
+    text = metrics.render(
+        inventory, outlook(inventory, inventory.hosts, silent), judge_networks(await read_state(client))
+    )
     return Response(text, media_type=CONTENT_TYPE)
 
 

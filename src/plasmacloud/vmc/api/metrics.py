@@ -11,6 +11,7 @@ from prometheus_client.registry import Collector
 
 from plasmacloud.identity.metrics import render_staleness
 from plasmacloud.identity.verifier import Verifier
+from plasmacloud.networks.health import NetworkHealth
 from plasmacloud.vmc.host_status import HOST_STATES, host_statuses
 from plasmacloud.vmc.inventory import Inventory
 from plasmacloud.vmc.state import VM_STATES, state_of
@@ -46,10 +47,12 @@ class Metrics:
         path = str(scope.get("path_template") or "other")
         self._requests.labels(method if path != "other" else "other", path, str(status)).inc()
 
-    def render(self, inventory: Inventory, outlook: Outlook) -> bytes:
+    def render(self, inventory: Inventory, outlook: Outlook, networks: NetworkHealth) -> bytes:
         """The text of this moment."""
         plane = CollectorRegistry()
         plane.register(_Once(plane_metrics(inventory, outlook)))
+        safe = GaugeMetricFamily("plasma_network_safe", "1 if the networks could spare any one host", networks.safe)
+        plane.register(_Once([safe]))
         identities = render_staleness(self._verifier) if self._verifier is not None else b""
         return generate_latest(plane) + generate_latest(self._own) + identities
 
