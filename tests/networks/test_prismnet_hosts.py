@@ -191,7 +191,7 @@ def test_a_trial_holds_and_ends_by_itself(cloud):
 def test_drift_is_mended_and_rows_of_others_stay(cloud):
     def shown():
         lists = ("lr-nat-list", "gw", "--", "acl-list", "group_db", "--", "acl-list", "lan", "--", "lb-list", "inner")
-        return cloud.nbctl(*lists), cloud.nbctl(
+        return sorted(cloud.nbctl(*lists).splitlines()), cloud.nbctl(
             "--bare", "--columns=name", "find", "logical_switch_port", "enabled=false"
         )
 

@@ -13,7 +13,7 @@ import msgspec
 from plasmacloud.console.dangers import Danger, Kind, named
 from plasmacloud.console.incidents import Incident, Way
 from plasmacloud.console.snapshot import Snapshot
-from plasmacloud.console.verdict import is_down
+from plasmacloud.console.verdict import is_down, unsafe_services
 from plasmacloud.vmc.capacity import rooms
 from plasmacloud.vmc.inventory import Inventory, Vm
 from plasmacloud.vmc.migration import can_go
@@ -24,6 +24,7 @@ from plasmacloud.vmc.state import reason_of, state_of
 
 _WORK: Final = 5_000
 """So many VMs are placed in search of a cure, all trials together: a page waits for it."""
+_SERVICES: Final = {"s3": "LightningStor", "flaredb": "FlareDB", "network": "PrismNet"}
 _SAID: Final = 5
 """Of one sort. Who has more problems than that begins with these."""
 
@@ -51,8 +52,15 @@ def advise(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident])
         *_of_store(snapshot),
         *_of_room(snapshot.inventory, [danger for danger in dangers if danger.kind is Kind.HOST]),
         *_of_disks(snapshot, [danger for danger in dangers if danger.kind is Kind.DISKS]),
+        *_of_services(snapshot),
         *(each for each in hosts if not each.down),
     ]
+
+
+def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
+    for name, (serving, _) in unsafe_services(snapshot).items():
+        says = "cannot spare a machine" if serving else "does not work as it should"
+        yield Advice(subject=_SERVICES[name], says=says, command=f"plasma {name} status", down=not serving)
 
 
 def cure(inventory: Inventory) -> tuple[str, str]:

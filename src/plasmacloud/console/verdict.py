@@ -104,15 +104,20 @@ def _say(
     return Level.PASS, "Any one host may die", "", 0
 
 
-def unsafe_data(snapshot: Snapshot) -> list[tuple[bool, str]]:
-    """Of objects, metrics and networks that cannot spare a machine: whether they serve, and why. The worst first."""
+def unsafe_services(snapshot: Snapshot) -> dict[str, tuple[bool, str]]:
+    """Objects, metrics and networks that cannot spare a machine, by their commands: whether they serve, and why."""
     objects, metrics = snapshot.objects, snapshot.metrics
     used = (
-        (judge_objects(objects), objects.disks),
-        (judge_metrics(metrics), metrics.tenants),
-        (judge_networks(snapshot.networks), True),
+        ("s3", judge_objects(objects), objects.disks),
+        ("flaredb", judge_metrics(metrics), metrics.tenants),
+        ("network", judge_networks(snapshot.networks), True),
     )
-    return sorted((health.serving, health.sentence) for health, there in used if there and not health.safe)
+    return {name: (health.serving, health.sentence) for name, health, there in used if there and not health.safe}
+
+
+def unsafe_data(snapshot: Snapshot) -> list[tuple[bool, str]]:
+    """The same, the worst first."""
+    return sorted(unsafe_services(snapshot).values())
 
 
 def _without_majority(store: StoreHealth) -> tuple[str, str]:

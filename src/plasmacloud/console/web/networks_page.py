@@ -41,7 +41,7 @@ def networks_page(scene: Scene) -> Page:
         said=said,
         top={
             "verdict": parts.sentence(level, said, None, [el("p", each, class_="why") for each in remarks]),
-            "described": el("div", panels),
+            "described": el("div", [el("div", panel) for panel in panels], class_="stack"),
             "cards": parts.listing("Cards", ["network", "VM", "address", "MAC", "state"], rows, nothing),
         },
     )

@@ -68,6 +68,9 @@ def _stand_for(child: int) -> None:
     for signum in _PASSED_ON:
         signal.signal(signum, lambda number, _frame: os.kill(child, number))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)  # not reaped yet: a late signal still finds it
+    for signum in _PASSED_ON:
+        signal.signal(signum, lambda _number, _frame: None)
     status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     if status < 0:
         if -status not in (signal.SIGKILL, signal.SIGSTOP):
