@@ -79,7 +79,7 @@ async def _leave(client: "Client", machine: "MachineConfig") -> None:
         raise PlasmaError(f"{machine.name} has VMs: {', '.join(vms)}", hint=f"plasma host drain {machine.name}")
     places = await read_places(client)
     here = {server.name for server in places.servers.values() if parse_address(server.address).host == machine.address}
-    alone = [disk for disk, copies in places.copies.items() if copies.server in here and not copies.in_sync]
+    alone = [disk for disk, copies in places.copies.items() if copies.server in here and not places.is_safe(copies)]
     if alone:
         raise PlasmaError(
             f"{machine.name} has the only good copy of {', '.join(sorted(alone))}",

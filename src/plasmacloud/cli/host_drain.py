@@ -49,6 +49,7 @@ class _Wait(Duration):
 )
 @click.argument("name", shell_complete=suggestions.hosts)
 @click.option("--reason", default="", metavar="TEXT", help="Why, for everybody who looks at the host.")
+@click.option("--keep-disks", is_flag=True, help="For a short absence: copy no disks elsewhere beforehand.")
 @click.option("--dry-run", is_flag=True, help="Only say where each VM would go.")
 @click.option(
     "--wait",
@@ -60,18 +61,18 @@ class _Wait(Duration):
     help="How long to wait until it is empty.",
 )
 @cluster_command
-def drain(settings: Settings, name: str, reason: str, dry_run: bool, wait_s: float) -> int:
+def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run: bool, wait_s: float) -> int:
     """Empty a host: it gets no VMs any more, and those that it has go elsewhere.
 
     One after the other moves while it runs; one that cannot is shut down, and starts anew on another host.
-    A VM that no other host has room for
+    Then the disks leave that it serves. A VM that no other host has room for
     stays and runs on; the exit code is then 9. The drain is in force until `plasma host undrain`, also when this
     command is interrupted.
     """
     if dry_run:
-        return _say_plan(settings, name)
+        return _say_plan(settings, name, keep_disks=keep_disks)
     if wait_s == 0:
-        settings.run(lambda client: _order(client, name, reason))
+        settings.run(lambda client: _order(client, name, reason, keep_disks=keep_disks))
         if settings.output == "table":
             click.echo(f"{name}: ordered")
         else:
@@ -79,7 +80,7 @@ def drain(settings: Settings, name: str, reason: str, dry_run: bool, wait_s: flo
         return ExitCode.OK
     following = _Following(name)
     try:
-        progress = settings.run(lambda client: following.run(client, reason, wait_s))
+        progress = settings.run(lambda client: following.run(client, reason, wait_s, keep_disks=keep_disks))
     except KeyboardInterrupt:
         if following.ordered:
             errors.say(f"{name} stays drained, and its VMs go on leaving; `plasma host undrain {name}` ends that")
@@ -87,14 +88,16 @@ def drain(settings: Settings, name: str, reason: str, dry_run: bool, wait_s: flo
     return _say_end(settings, name, progress, following.passed_s)
 
 
-async def _order(client: "Client", name: str, reason: str) -> None:
+async def _order(client: "Client", name: str, reason: str, *, keep_disks: bool) -> None:
     from plasmacloud.vmc import host_orders
 
-    await host_orders.drain(client, name, reason=reason)
+    await host_orders.drain(client, name, reason=reason, disks=not keep_disks)
 
 
-def _say_plan(settings: Settings, name: str) -> int:
+def _say_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
     from plasmacloud.vmc.catalogue import read_inventory
+    from plasmacloud.vmc.copies import read_places
+    from plasmacloud.vmc.disk_moves import DiskMoves
     from plasmacloud.vmc.drains import departures
     from plasmacloud.vmc.host_orders import no_such_host
 
@@ -102,6 +105,7 @@ def _say_plan(settings: Settings, name: str) -> int:
     if name not in inventory.hosts:
         raise no_such_host(name, inventory.hosts)
     choices = departures(inventory, name)
+    disks = sorted(DiskMoves(inventory, settings.run(read_places)).on_host(name))
     staying = sum(not choice.host for choice in choices.values())
     if settings.output != "table":
         emit({"name": name, "empty": not staying, "vms": choices_plain(choices)}, settings.output)
@@ -109,6 +113,8 @@ def _say_plan(settings: Settings, name: str) -> int:
         click.echo(f"{name} has no VMs")
     else:
         table(["VM", "GOES TO", "WHY"], choice_cells(choices, nowhere="stays"))
+    if disks and not keep_disks and settings.output == "table":
+        click.echo(f"these disks leave it as far as their pools have other servers: {', '.join(map(safe, disks))}")
     return ExitCode.INCOMPLETE if staying else ExitCode.OK
 
 
@@ -140,8 +146,9 @@ class _Following:
         self.ordered = False
         self.passed_s = 0.0
 
-    async def run(self, client: "Client", reason: str, wait_s: float) -> "Progress":
+    async def run(self, client: "Client", reason: str, wait_s: float, *, keep_disks: bool) -> "Progress":
         """How it ends. Raises `NotYet`."""
+        from plasmacloud.cli.disk_wait import empty_of_disks
         from plasmacloud.vmc.catalogue import PREFIXES
         from plasmacloud.vmc.drains import progress
         from plasmacloud.vmc.inventory import InventoryReader
@@ -153,7 +160,7 @@ class _Following:
         async with client.mirror(PREFIXES) as mirror:
             before = reader.read(mirror.view)
             self.ordered = True  # it may be, from here on
-            await _order(client, self._name, reason)
+            await _order(client, self._name, reason, keep_disks=keep_disks)
             while True:
                 revision, now = mirror.revision, reader.read(mirror.view)
                 self.passed_s = clock() - began_s
@@ -167,6 +174,9 @@ class _Following:
                     self._say(self._name, f"gets no VMs any more; to leave: {', '.join(so_far.leaving) or 'none'}")
                 in_force = drained
                 if in_force and not so_far.leaving:
+                    if needed := await empty_of_disks(client, self._name, wait_s - self.passed_s):
+                        self._say(self._name, f"must stay on: only it can serve the disks of {', '.join(needed)}")
+                    self.passed_s = clock() - began_s
                     return so_far
                 if self.passed_s >= wait_s:
                     raise NotYet(

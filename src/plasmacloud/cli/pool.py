@@ -58,6 +58,12 @@ def pool() -> None:
     is_flag=True,
     help="Serve disks in plain text, also where other machines reach them: the network between them is safe.",
 )
+@click.option("--host", default="", metavar="NAME", help="The host of VMs on this machine: its drain moves disks, too.")
+@click.option(
+    "--shared",
+    is_flag=True,
+    help="Other servers have the same directory (NFSv4, CephFS): one serves, the others stand by.",
+)
 @cluster_command
 def serve(
     settings: Settings,
@@ -68,6 +74,8 @@ def serve(
     image_port: int | None,
     advertise_images: str | None,
     insecure: bool,
+    host: str,
+    shared: bool,
 ) -> None:
     """Make disks from images, and open each to one generation of its VM at a time.
 
@@ -86,6 +94,8 @@ def serve(
         insecure=insecure,
         image_port=image_port or 0,
         advertise_images=advertise_images,
+        host=host,
+        shared=shared,
         files=settings.tls,
     )
     settings.run(lambda client: run(config, client), service=True)
@@ -123,7 +133,7 @@ def list_pools(settings: Settings) -> None:
         free = format_size(found.free_bytes)
         rows.append([found.name, found.address, free, ", ".join(servers), count, ", ".join(found.images)])
     table(["NAME", "ADDRESS", "FREE", "SERVERS", "DISKS", "IMAGES"], rows)
-    alone = {disk: copies for disk, copies in sorted(places.copies.items()) if not copies.in_sync}
+    alone = {disk: copies for disk, copies in sorted(places.copies.items()) if not places.is_safe(copies)}
     if alone and len(places.servers) > len(pools):
         click.echo("\nWithout a second copy:")
         for disk, copies in alone.items():

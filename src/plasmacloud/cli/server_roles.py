@@ -96,6 +96,7 @@ def _pool(machine: MachineConfig, _given: Flags) -> Flags:
     return {
         "data-dir": machine.directory / "pool",
         "listen": _at(machine, DISK_PORT),
+        "host": machine.name,
         "image-port": IMAGE_PORT,
         "insecure": machine.insecure,
         **_as_client(machine),

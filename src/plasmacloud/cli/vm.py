@@ -249,10 +249,11 @@ def delete(settings: Settings, name: str, force: bool, within: float, wait: bool
 )
 @click.argument("name", shell_complete=suggestions.vms)
 @click.option("--to", default="", metavar="HOST", shell_complete=suggestions.hosts, help="The host to move to.")
+@click.option("--with-disk", is_flag=True, help="Its disk follows it from now on, where hosts serve disks.")
 @click.option("--cancel", is_flag=True, help="Break its move off.")
 @_waits
 @cluster_command
-def migrate(settings: Settings, name: str, to: str, cancel: bool, within: float, wait: bool) -> None:
+def migrate(settings: Settings, name: str, to: str, with_disk: bool, cancel: bool, within: float, wait: bool) -> None:
     """Move a VM to another host while it runs.
 
     Its memory is copied; then the guest stands still for a moment, and goes on over there. If anything goes wrong
@@ -266,7 +267,18 @@ def migrate(settings: Settings, name: str, to: str, cancel: bool, within: float,
     if cancel:
         _carry_out(settings, name, lambda client: catalogue.stay(client, name), within, wait=wait, arrived=has_stayed)
         return
-    _carry_out(settings, name, lambda client: catalogue.migrate(client, name, to), within, wait=wait, arrived=has_moved)
+    _carry_out(
+        settings,
+        name,
+        lambda client: catalogue.migrate(client, name, to, with_disk=with_disk),
+        within,
+        wait=wait,
+        arrived=has_moved,
+    )
+    if with_disk and wait:
+        from plasmacloud.cli.disk_wait import follow_disk
+
+        settings.run(lambda client: follow_disk(client, name, within))
 
 
 @vm.command(hidden=True, context_settings={"ignore_unknown_options": True, "help_option_names": []})

@@ -124,6 +124,7 @@ def _wanted(spec: "VmSpec") -> str:
 async def _watch(client: "Client", output: str, host: str | None) -> None:
     """The list, and then each change as a line of its own."""
     from plasmacloud.vmc.catalogue import PREFIXES
+    from plasmacloud.vmc.copies import read_places
     from plasmacloud.vmc.inventory import InventoryReader
     from plasmacloud.vmc.news import news
     from plasmacloud.vmc.protection import Protections
@@ -133,7 +134,7 @@ async def _watch(client: "Client", output: str, host: str | None) -> None:
     async with client.mirror(PREFIXES) as mirror:
         before = reader.read(mirror.view)
         if output == "table":
-            _show(Protections(before, await missing_members(client)), output, host)
+            _show(Protections(before, await missing_members(client), await read_places(client)), output, host)
         while True:
             revision = mirror.revision
             now = reader.read(mirror.view)

@@ -47,8 +47,7 @@ def _of_disks(snapshot: Snapshot) -> list[Danger]:
         vm = snapshot.inventory.vms.get(copies.vm)
         if vm is None or vm.spec is None or vm.spec.uuid != copies.uuid or not vm.spec.running:
             continue
-        both = copies.in_sync and {copies.server, copies.replica} <= snapshot.disks.servers.keys()
-        if not both:
+        if not snapshot.disks.is_safe(copies):
             holds = copies.server if copies.server in snapshot.disks.servers else copies.replica
             if holds in snapshot.disks.servers:
                 alone[holds].append(copies.vm)

@@ -186,8 +186,9 @@ def _of_failovers(incidents: list[Incident]) -> Figure:
 def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
     names = {(vm.name, vm.spec.uuid) for vm in wanted if vm.spec is not None}
     disks = [copies for copies in snapshot.disks.copies.values() if (copies.vm, copies.uuid) in names]
-    servers = snapshot.disks.servers.keys()
-    safe = sum(copies.in_sync and {copies.server, copies.replica} <= servers for copies in disks)
+    safe = sum(map(snapshot.disks.is_safe, disks))
+    if any(server.stands_in_for for server in snapshot.disks.servers.values()):
+        return Figure(f"{safe} of {len(disks)}", "disks have a second server")
     return Figure(f"{safe} of {len(disks)}", "disks are on two servers, each write on both before it counts")
 
 

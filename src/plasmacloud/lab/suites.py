@@ -14,6 +14,7 @@ from plasmacloud.lab.networks.suites import NETWORK_SUITES
 from plasmacloud.lab.patroni.suite import PatroniEtcdSuite, PatroniSuite
 from plasmacloud.lab.report.facts import difference
 from plasmacloud.lab.suite import Suite
+from plasmacloud.lab.vms.disk_suites import VmSharedDirectory, VmStoragelessMigration, VmStorageLost, VmThreeMachines
 from plasmacloud.lab.vms.infrastructure_suites import (
     ServiceRestart,
     VmControlPlaneRestart,
@@ -53,6 +54,10 @@ _ALL: tuple[Suite, ...] = (
     VmStoreLost(),
     VmControlPlaneRestart(),
     VmReplicaFailover(),
+    VmThreeMachines(),
+    VmStoragelessMigration(),
+    VmSharedDirectory(),
+    VmStorageLost(),
     ServiceRestart(),
     VmSecondCopy(),
     *NETWORK_SUITES,

@@ -89,7 +89,7 @@ class Upgrade:
         if host is None:
             return ""
         if not host.closed:
-            await host_orders.drain(site.client, site.name, reason=REASON)
+            await host_orders.drain(site.client, site.name, reason=REASON, disks=False)
         site.say(f"moving away: {named(vms) or 'no VMs'}")
 
         def leaving() -> str:

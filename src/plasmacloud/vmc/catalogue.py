@@ -217,10 +217,10 @@ async def restart(client: "Client", name: str) -> VmSpec:
     return await _change(client, name, restarted)
 
 
-async def migrate(client: "Client", name: str, to: str = "") -> VmSpec:
+async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool = False) -> VmSpec:
     """Have a running VM move to another host, or to the one named, without a pause that its guest notices.
 
-    Where it is under way to another one, that is broken off. Raises `VmError`.
+    Where it is under way to another one, that is broken off. ``with_disk``: as `VmSpec.local_disk`. Raises `VmError`.
     """
     if to and to not in (hosts := (await read_inventory(client)).hosts):
         raise no_such_host(to, hosts)
@@ -229,7 +229,7 @@ async def migrate(client: "Client", name: str, to: str = "") -> VmSpec:
         if not spec.running or owner is None or owner.phase not in (Phase.RUNNING, Phase.MIGRATING):
             state = owner.phase.value if owner is not None else Phase.STOPPED.value
             raise VmStopped(f"{name} is {state}, and only a VM that runs can move", hint=f"see `plasma vm show {name}`")
-        return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=to)
+        return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=to, local_disk=with_disk)
 
     return await _change(client, name, migrated)
 

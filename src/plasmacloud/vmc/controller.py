@@ -10,11 +10,14 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
 from plasmacloud.base.logging import get_logger
 from plasmacloud.control.reconciler import Decision, View
 from plasmacloud.networks.cards import is_on_ovn
 from plasmacloud.vmc import returning_hosts
 from plasmacloud.vmc.capacity import demands, kept_room, rooms
+from plasmacloud.vmc.cut_off import cut_off_vms
 from plasmacloud.vmc.drains import next_departure
 from plasmacloud.vmc.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.lifecycle import Cause, Event
@@ -74,6 +77,7 @@ class Controller:
         self._missing: FirstSeen[str] = FirstSeen()
         self._many_s: float | None = None  # when more hosts were missing than alive
         self._phases: FirstSeen[_PhaseOf] = FirstSeen()
+        self._cut_off: FirstSeen[_PhaseOf] = FirstSeen()
         self._illegible: FirstSeen[str] = FirstSeen()
 
     def decide(self, view: View, now_s: float) -> Decision:
@@ -114,6 +118,8 @@ class Controller:
             elif isinstance(step, Wait):
                 settled.add(vm.name)
                 again += [] if step.again_in_s is None else [step.again_in_s]
+        rescues, due_s = self._rescues(inventory, settled, now)
+        needs, again = needs | rescues, again + due_s
         others_s = returning_hosts.wait_s(inventory, self._here_s()) if needs else 0.0
         if others_s:
             return Decision(tuple(transactions(edits)), min([*again, others_s]))
@@ -122,6 +128,21 @@ class Controller:
         if not placed and len(lost) == len(missing):  # who has no host comes first
             edits += _drain(inventory, settled, editor, now)
         return Decision(tuple(transactions(edits)), min(again, default=None))
+
+    def _rescues(
+        self, inventory: Inventory, settled: Collection[str], now: Moment
+    ) -> tuple[dict[str, NeedHost], list[float]]:
+        """The next VM that has waited long enough for its disk and has room elsewhere; when others will have waited."""
+        cut_off = cut_off_vms(inventory)
+        since = self._cut_off.look((_phase_of(inventory.vms[name]) for name in cut_off), now)
+        left_s = {phase[0]: seen.s + self._rules.cut_off_s - now.s for phase, seen in since.items()}
+        due = {name: "" for name, wait_s in left_s.items() if wait_s <= 0 and name in settled}
+        asked = [replace(demand, among=cut_off[demand.vm]) for demand in demands(inventory, due)]
+        choices = place(asked, rooms(inventory)) if due else {}
+        held = held_back(inventory, choices, self._rules.starts_at_once) if due else {}
+        going = [name for name, choice in choices.items() if choice.host and name not in held]
+        rescues = {name: NeedHost(cause=Cause.CUT_OFF, keep_host=True, among=cut_off[name]) for name in going[:1]}
+        return rescues, [wait_s for wait_s in left_s.values() if wait_s > 0]
 
     def _lost_at(self, missing: Mapping[str, Moment], alive: int, now: Moment) -> dict[str, float]:
         """From when on the VMs of each missing host may go elsewhere."""
@@ -196,7 +217,8 @@ def _place(
     kept = {name: choice for name in needs if (choice := kept_room(inventory, name)) is not None}
     avoid = {name: need.avoid for name, need in needs.items() if name not in kept}
     free = rooms(inventory, without=avoid)
-    choices = {**place(demands(inventory, avoid), free), **kept}
+    asked = (replace(demand, among=needs[demand.vm].among) for demand in demands(inventory, avoid))
+    choices = {**place(asked, free), **kept}
     held = held_back(inventory, {name: each for name, each in choices.items() if name not in kept}, starts_at_once)
     for name, need in needs.items():
         vm = inventory.vms[name]

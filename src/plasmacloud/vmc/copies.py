@@ -1,12 +1,13 @@
 """Where the disks are, and whether each has a second copy: for people."""
 
+import functools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from plasmacloud.client import RangeResult, Txn, get
-from plasmacloud.vmc.records import COPIES, SERVERS, Copies, DiskServer, Record, decode_record, disk_name
+from plasmacloud.client import KeyValue, RangeResult, Txn, get
+from plasmacloud.vmc.records import COPIES, SERVERS, Copies, DiskServer, decode_record, disk_name
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -22,9 +23,21 @@ class DiskPlaces(msgspec.Struct, frozen=True):
         """The disks of one pool."""
         return {disk: copies for disk, copies in self.copies.items() if copies.pool == pool}
 
+    def stand_ins(self, server: str) -> list[DiskServer]:
+        """Those that wait for its shared directory."""
+        return [other for other in self.servers.values() if other.stands_in_for == server]
+
+    def is_safe(self, copies: Copies) -> bool:
+        """Whether the disk is served, and would be if its server died."""
+        spare = (copies.in_sync and copies.replica in self.servers) or bool(self.stand_ins(copies.server))
+        return spare and copies.server in self.servers
+
     def say(self, copies: Copies) -> str:
         """Whether a disk survives the death of its server; if not, why."""
         server, replica = copies.server, copies.replica
+        if not copies.in_sync and (waiting := self.stand_ins(server)):
+            how = "stands by" if server in self.servers else "waits for its lock"
+            return f"in the shared directory of {server}; the server at {waiting[0].address} {how}"
         if server not in self.servers:
             if copies.in_sync:
                 return f"{replica} takes the place of {server}"
@@ -45,15 +58,23 @@ class DiskPlaces(msgspec.Struct, frozen=True):
 async def read_places(client: "Client") -> DiskPlaces:
     """As of one revision. What cannot be read is left out."""
     answer = await client.txn(Txn().then(get(SERVERS, prefix=True), get(COPIES, prefix=True)))
-    found = [kv.value for result in answer.responses if isinstance(result, RangeResult) for kv in result]
-    servers = [server for value in found if (server := _read(value, DiskServer)) is not None]
-    copies = [each for value in found if (each := _read(value, Copies)) is not None and not each.deleted]
+    found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
+    return places_in({kv.key.decode(errors="replace"): kv for kv in found})
+
+
+def places_in(view: Mapping[str, KeyValue]) -> DiskPlaces:
+    """What cannot be read is left out."""
+    servers = [it for key, kv in view.items() if key.startswith(SERVERS) and (it := _read(kv.value, DiskServer))]
+    copies = [
+        it for key, kv in view.items() if key.startswith(COPIES) and (it := _read(kv.value, Copies)) and not it.deleted
+    ]
     return DiskPlaces(
         {server.name: server for server in servers}, {disk_name(each.vm, each.uuid): each for each in copies}
     )
 
 
-def _read(value: bytes, kind: type[Record]) -> Record | None:
+@functools.lru_cache(maxsize=10_000)
+def _read(value: bytes, kind: Any) -> Any:
     try:
         return decode_record(value, kind)
     except msgspec.MsgspecError:

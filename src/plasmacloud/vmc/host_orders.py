@@ -19,18 +19,23 @@ class HostInUse(VmError):
     """It is alive, or VMs belong to it."""
 
 
-async def drain(client: "Client", host: str, *, reason: str = "") -> bool:
+async def drain(client: "Client", host: str, *, reason: str = "", disks: bool = True) -> bool:
     """It gets no VMs, and those that it has go elsewhere. One that is drained already may get another reason.
 
-    Returns whether it was.
+    ``disks``: as in `Drain`. Returns whether it was.
     """
     inventory = await read_inventory(client)
     if host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
     before = inventory.hosts[host].drain
-    if before is None or reason not in ("", before.reason):
+    if before is None or reason not in ("", before.reason) or (disks and not before.disks):
         since_ns = time.time_ns() if before is None else before.since_ns
-        await client.put(records.DRAINS + host, records.encode_record(Drain(reason=reason, since_ns=since_ns)))
+        await client.put(
+            records.DRAINS + host,
+            records.encode_record(
+                Drain(reason=reason or (before.reason if before else ""), disks=disks, since_ns=since_ns)
+            ),
+        )
     return inventory.hosts[host].closed
 
 

@@ -38,6 +38,8 @@ class Cause(Enum):
     MIGRATED = "migrated"  # while it ran
     ENDED = "ended by itself"
     STORE_RESTORED = "store restored"  # from a time before the VM's present generation
+    WRITES_LOST = "disk lost power"  # and with it what the guest had not flushed
+    CUT_OFF = "cut off from its disk"
     NOT_STARTED = "could not be started"  # by the host or the pool that were to do it
 
 

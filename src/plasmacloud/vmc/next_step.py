@@ -24,6 +24,8 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """A VM that has run so long starts with a clean record."""
     start_within_s: float = 60.0
     """A host that has not said by then that the VM runs does not get it started."""
+    cut_off_s: float = 30.0
+    """A VM whose host does not reach its disk for so long is started on one that does."""
     starts_at_once: int = 8
     """By one host: the others wait for their turn, those with the lowest priority for the longest."""
 
@@ -65,6 +67,7 @@ class NeedHost(msgspec.Struct, frozen=True, kw_only=True):
     cause: Cause
     keep_host: bool = False
     avoid: str = ""
+    among: frozenset[str] | None = None  # the only hosts that will do
     failures: int = 0
 
 
@@ -98,7 +101,8 @@ def next_step(vm: Vm, host: HostState, age_s: float, rules: Rules, *, target_gon
         return NOTHING
     owner = vm.owner or new_owner(vm)
     if owner.phase in _HAS_HOST and vm.highest_generation > owner.generation and _wanted(vm, owner):
-        return NeedHost(cause=Cause.STORE_RESTORED, failures=owner.failures)
+        lost = vm.export is not None and vm.export.writes_lost
+        return NeedHost(cause=Cause.WRITES_LOST if lost else Cause.STORE_RESTORED, failures=owner.failures)
     if owner.phase is Phase.MIGRATING:
         return _migrating(vm, owner, host, age_s, rules, target_gone)
     return _STEPS[owner.phase](vm, owner, host, age_s, rules)

@@ -54,6 +54,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     spread: str = ""
     segment: str = ""
     tls: bool = False
+    among: frozenset[str] | None = None  # the hosts that reach its disk, if not all do
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,6 +116,8 @@ def fits(demand: Demand, room: Room) -> bool:
 
 def _lacks_network(demand: Demand, room: Room) -> str:
     """Why the VM's card cannot be put there where it belongs; nothing: it can."""
+    if demand.among is not None and room.host not in demand.among:
+        return "does not reach its disk"
     if is_on_ovn(demand.segment):
         return "" if room.ovn else "runs no OVN"
     if bridge := bridge_of(demand.segment):

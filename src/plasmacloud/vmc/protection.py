@@ -13,11 +13,12 @@ import msgspec
 
 from plasmacloud.vmc.capacity import demands, rooms
 from plasmacloud.vmc.catalogue import read_inventory
+from plasmacloud.vmc.copies import DiskPlaces, read_places
 from plasmacloud.vmc.drains import elsewhere
 from plasmacloud.vmc.inventory import Inventory, Vm
 from plasmacloud.vmc.next_step import HostState, NeedHost, Rules, next_step
 from plasmacloud.vmc.placement import Choice, place
-from plasmacloud.vmc.records import Owner, Phase
+from plasmacloud.vmc.records import Owner, Phase, disk_name
 from plasmacloud.vmc.what_if import missing_members
 
 if TYPE_CHECKING:
@@ -39,7 +40,8 @@ class Protections:
     ``silent``: members of a store that cannot lose another one (`missing_members`).
     """
 
-    def __init__(self, inventory: Inventory, silent: Iterable[str] = ()) -> None:
+    def __init__(self, inventory: Inventory, silent: Iterable[str] = (), disks: DiskPlaces | None = None) -> None:
+        self._disks = disks or DiskPlaces({}, {})
         self.inventory = inventory
         self._silent = tuple(silent)
         self._elsewhere: dict[str, Mapping[str, Choice]] = {}
@@ -56,6 +58,10 @@ class Protections:
         choice = self._elsewhere[host].get(vm.name)
         if choice is None or not choice.host:
             return Protection(False, choice.why if choice is not None else "its records contradict each other")
+        copies = self._disks.copies.get(disk_name(vm.name, vm.spec.uuid))
+        server = self._disks.servers.get(copies.server) if copies and not self._disks.is_safe(copies) else None
+        if server is not None and server.host == host:
+            return Protection(False, f"the only complete copy of its disk is on {host}, too")
         if self._silent:
             return Protection(False, f"the store has no member to spare while {', '.join(self._silent)} is missing")
         return Protection(True)
@@ -63,7 +69,7 @@ class Protections:
 
 async def read_protections(client: "Client") -> Protections:
     """With everything there is."""
-    return Protections(*await asyncio.gather(read_inventory(client), missing_members(client)))
+    return Protections(*await asyncio.gather(read_inventory(client), missing_members(client), read_places(client)))
 
 
 def homeless(inventory: Inventory) -> dict[str, list[str]]:

@@ -119,6 +119,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     console: str = ""  # host:port of the agent's consoles, as clients reach it
     tunnels: bool = False  # its VMs can be on networks that reach other hosts
     bridges: tuple[str, ...] = ()  # on which it can put cards of VMs
+    reaches: dict[str, bool] = {}  # by the address of each server of disks: whether it answers this host
     ovn: bool = False  # it can put them on OVN
     tls: bool = False  # it speaks TLS there, and takes the memory of guests that move so
     certificate: bool = False  # it has one, so it can reach others that speak TLS only
@@ -144,6 +145,7 @@ class Drain(msgspec.Struct, frozen=True, kw_only=True):
     """The host gets no VM any more, and those that it has go elsewhere. As long as the record is there."""
 
     reason: str = ""
+    disks: bool = False  # those that it serves leave it, too
     since_ns: int = 0
 
 
@@ -171,6 +173,8 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # for good: it lies in the server's directory
     pool: str
     address: str  # host:port of its NBD server, as hosts and the other servers reach it
+    host: str = ""  # of VMs, on the same machine
+    stands_in_for: str = ""  # it serves nothing, and waits for the shared directory of this server
     free_bytes: int = 0
     tls: bool = False  # it speaks TLS there
 
@@ -230,6 +234,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Counts `plasma vm migrate`: while it runs, a higher number has it move."""
     migrate_to: str = ""
     """The host that the last of these wants. Empty: any."""
+    local_disk: bool = False
+    """Its disk follows it, to hosts that have a server of its pool."""
     priority: Annotated[int, msgspec.Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
     """The VMs with the highest get room, and are started, first."""
     after: tuple[str, ...] = ()
@@ -297,6 +303,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     closed_ns: int = 0
     opened_ns: int = 0
     problem: str = ""  # why there is none, such as an image that does not exist
+    writes_lost: bool = False  # by a power cut of the server, so the generation before this one must not go on
     disk_removed: bool = False  # the VM was deleted, and nothing of its disk is left
 
 

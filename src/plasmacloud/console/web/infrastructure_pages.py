@@ -7,19 +7,15 @@ from plasmacloud.console.web import parts
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.scene import Scene
-from plasmacloud.vmc.records import Copies
 
 
 def storage_page(scene: Scene) -> Page:
     """Disks with one copy first."""
     disks = scene.snapshot.disks
-
-    def is_safe(copies: Copies) -> bool:
-        return copies.in_sync and {copies.server, copies.replica} <= disks.servers.keys()
-
-    found = sorted(disks.copies.values(), key=lambda copies: (is_safe(copies), copies.vm))
-    safe = sum(map(is_safe, found))
+    found = sorted(disks.copies.values(), key=lambda copies: (disks.is_safe(copies), copies.vm))
+    safe = sum(map(disks.is_safe, found))
     said = f"{safe} of {len(found)} disks have two copies"
+    said += ", or two servers" * any(server.stands_in_for for server in disks.servers.values())
     rows: list[list[Child]] = [
         [parts.link("vms", each.vm), each.pool, format_size(each.size_bytes), disks.say(each)] for each in found
     ]

@@ -180,7 +180,7 @@ def _needs(scene: Scene, vm: Vm, protection: Protection | None) -> Markup:
         ["votes", _holds(spare, "the store can lose a member" if spare else "the store can lose no member")],
     ]
     if copies is not None:
-        rows.append(["second copy", _holds(copies.in_sync, scene.snapshot.disks.say(copies))])
+        rows.append(["second copy", _holds(scene.snapshot.disks.is_safe(copies), scene.snapshot.disks.say(copies))])
     return parts.table([], rows, label="What protection needs")
 
 

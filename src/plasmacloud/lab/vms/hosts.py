@@ -5,7 +5,7 @@ Three hosts have a member of ChainFire and `plasma host run` each; the machine `
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from plasmacloud.base.address import Address
@@ -32,6 +32,10 @@ class Hosts:
         self.machines = machines
         self.ports = dict(ports)
         self.data = data
+        self.storages: Sequence[str] = [host for host in names.STORAGES if host in machines.hosts]
+        """The machines that serve disks."""
+        self.shared = False
+        """They have one directory."""
         self._store = store
         self._logs = logs
         self.programs: dict[tuple[str, str], ManagedProcess] = {}
@@ -53,20 +57,21 @@ class Hosts:
     @property
     def disks(self) -> tuple[Path, ...]:
         """Where each server of the pool keeps the VMs' disks."""
-        return tuple(self._pool(host) / "disks" for host in names.STORAGES if host in self.machines.hosts)
+        return tuple(self._pool(host) / "disks" for host in self.storages)
 
     def _pool(self, host: str) -> Path:
-        return self.data / (POOL if host == names.STORAGE else f"{POOL}-{host}")
+        return self.data / (POOL if host == names.STORAGE or self.shared else f"{POOL}-{host}")
 
     def start(self, host: str) -> None:
         """Start everything that a machine has. Must be called on the main thread: children die with their thread."""
-        if host in names.STORAGES:
+        if host in self.storages:
             listen = f"{self.machines.address(host)}:{names.DISKS_PORT}"
             words = ["pool", "serve", "--name", names.POOL, "--data-dir", str(self._pool(host)), "--listen", listen]
+            words += ["--host", host] * (host in names.HOSTS) + ["--shared"] * self.shared
             self._run(host, POOL, [*PROGRAM, *words, "--insecure", "--endpoints", self._inside(host)])
-            return
-        self.start_member(host)
-        self.start_keeper(host)
+        if host in names.HOSTS:
+            self.start_member(host)
+            self.start_keeper(host)
 
     def start_keeper(self, host: str) -> None:
         """`plasma host run`; also again, when it has ended."""

@@ -28,8 +28,12 @@ class StorageDeath(HostFault):
     def __init__(self) -> None:
         self._off = ""
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def spare_is_ready(self, rig: VmRig) -> None:
+        """Wait until another machine could take over."""
         await all_in_sync(rig)
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        await self.spare_is_ready(rig)
         self._off = serving(rig, vms[0])
         pid = rig.machines.pid(self._off)
         proof = await rig.hosts.power_off(self._off)
@@ -45,7 +49,7 @@ class StorageDeath(HostFault):
         old = rig.machines.pid(self._off)
         await rig.hosts.power_on(self._off)
         rig.record(NodeRestarted, node=self._off, old_pid=old, new_pid=rig.machines.pid(self._off))
-        await all_in_sync(rig)
+        await self.spare_is_ready(rig)
 
 
 class StorageCutOff(HostFault):
@@ -101,7 +105,7 @@ def serving(rig: VmRig, vm: str) -> str:
     """The machine that serves the disk of a VM."""
     export = rig.store.newest("exports", vm, ExportSeen)
     address = export.address.rpartition(":")[0] if export is not None else ""
-    return next((each for each in names.STORAGES if rig.machines.address(each) == address), names.STORAGE)
+    return next((each for each in rig.hosts.storages if rig.machines.address(each) == address), names.STORAGE)
 
 
 async def all_in_sync(rig: VmRig) -> None:

@@ -80,6 +80,7 @@ class VmHostDeath(Suite):
 
     storages: tuple[str, ...] = (names.STORAGE,)
     """Machines that serve disks."""
+    shared = False
 
     def fault(self) -> HostFault:
         """What befalls the hosts."""
@@ -114,10 +115,11 @@ class VmHostDeath(Suite):
         logs.mkdir(exist_ok=True)
         ports = dict(zip(names.HOSTS, free_ports(len(names.HOSTS)), strict=True))
         services = {host: {port: names.STORE_PORT} for host, port in ports.items()}
-        machines = Machines((*names.HOSTS, *self.storages), logs, services)
+        machines = Machines([*dict.fromkeys((*names.HOSTS, *self.storages))], logs, services)
         machines.open()
         try:
             hosts = Hosts(machines, find_target(plan.options["store"]), ports, data, logs)
+            hosts.storages, hosts.shared = self.storages, self.shared
             return VmRig(plan, recorder, machines, hosts)
         except BaseException:
             machines.close()

@@ -33,6 +33,7 @@ IdempotencyKey = Annotated[
     str, HeaderParameter(name="Idempotency-Key", required=False, description="The same call twice is done once.")
 ]
 Force = Annotated[bool, QueryParameter(name="force", description="Cut the power instead of asking the guest.")]
+WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Its disk follows, which is not waited for.")]
 Target = Annotated[str, QueryParameter(name="to", description="The host; without it, the one with most room.")]
 
 _REFUSALS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, KEY_REUSED, OUTCOME_UNKNOWN, STORE)
@@ -174,11 +175,20 @@ class VmRoutes(Controller):
         opt=needs("vm.migrate"),
     )
     async def migrate_vm(
-        self, name: str, client: Client, orders: Orders, to: Target = "", key: IdempotencyKey = "", wait: Wait = ""
+        self,
+        name: str,
+        client: Client,
+        orders: Orders,
+        to: Target = "",
+        with_disk: WithDisk = False,
+        key: IdempotencyKey = "",
+        wait: Wait = "",
     ) -> Response[VmAnswer]:
         """If that is not possible it runs on where it is, and its status says why."""
-        what = f"migrate to {to}"
-        return await orders.once(key, what, name, lambda: catalogue.migrate(client, name, to), wait, has_moved)
+        what = f"migrate to {to} {with_disk}"
+        return await orders.once(
+            key, what, name, lambda: catalogue.migrate(client, name, to, with_disk=with_disk), wait, has_moved
+        )
 
 
 async def _find(client: Client, name: str) -> tuple[Vm, Protections]:

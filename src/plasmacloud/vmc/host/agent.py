@@ -18,12 +18,15 @@ from plasmacloud.vmc.controller_task import run_controller
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.console_server import ConsoleServer
 from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.disk_reach import DiskReach
 from plasmacloud.vmc.host.gateways import Gateways
 from plasmacloud.vmc.host.guest_loop import GuestLoop
+from plasmacloud.vmc.host.host_tls import host_tls
 from plasmacloud.vmc.host.keeper_client import KeeperClient
 from plasmacloud.vmc.host.keeper_watch import KeeperWatch
 from plasmacloud.vmc.host.networks import Networks
 from plasmacloud.vmc.host.registration import Registration
+from plasmacloud.vmc.pool.pool_tls import PoolTls
 from plasmacloud.vmc.programs import find_qemu
 
 _STORE_AGAIN_S = 0.3
@@ -48,7 +51,8 @@ async def run_agent(config: AgentConfig) -> None:
         consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls)
         guests = GuestLoop(config, qemu, client, keeper, data_dir, changed, listener.getsockname()[0])
 
-        registration = Registration(config, qemu, client, listener.getsockname()[0])
+        reach = DiskReach(client, PoolTls(host_tls(config.host, data_dir.path / "tls").credentials))
+        registration = Registration(config, qemu, client, listener.getsockname()[0], reach)
         networks = Networks(config, client, keeper, gateways, data_dir, listener.getsockname()[0])
 
         async def look_after_guests() -> None:
@@ -59,6 +63,7 @@ async def run_agent(config: AgentConfig) -> None:
             "the watch over the keeper": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
             "consoles": lambda: consoles.run(listener.dup()),
             "registration": registration.run,
+            "the ways to the disks": reach.run,
             "guests": look_after_guests,
             "networks": networks.run,
             "the controller": lambda: run_controller(

@@ -24,23 +24,23 @@ class HostTls:
 
     def __init__(self, host: str, credentials: TlsCredentials | None, *, required: bool) -> None:
         self._host = host
-        self._credentials = credentials
+        self.credentials = credentials
         self.required = required
 
     def stamp(self, *, needed: bool) -> str:
         """Of the certificate, if one is needed: another one after a renewal."""
         if not needed:
             return ""
-        return "missing" if self._credentials is None else str(self._credentials.as_client()["id"])
+        return "missing" if self.credentials is None else str(self.credentials.as_client()["id"])
 
     def as_client(self) -> dict[str, object]:
         """For a connection from here, as QEMU's command line wants it. Raises `NoCertificate`."""
-        if self._credentials is None:
+        if self.credentials is None:
             raise NoCertificate(
                 f"{self._host} has no certificate, and the other side speaks TLS only: "
                 f"start its `plasma host run` with {FLAGS}"
             )
-        return self._credentials.as_client()
+        return self.credentials.as_client()
 
     async def for_connecting(self, monitor: "GuestMonitor", *, needed: bool) -> str:
         """Name of what a running QEMU has to use; empty: plain text. Raises `NoCertificate` and `MonitorError`."""
@@ -50,8 +50,8 @@ class HostTls:
         """The same for what comes to this host. Raises `MonitorError`."""
         if not self.required:
             return ""
-        assert self._credentials is not None
-        return await add_credentials(monitor.execute, self._credentials.as_server())
+        assert self.credentials is not None
+        return await add_credentials(monitor.execute, self.credentials.as_server())
 
 
 def host_tls(config: HostConfig, directory: Path) -> HostTls:

@@ -7,6 +7,7 @@ from typing import Final
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.vmc.host.accelerator import boot_id, cpu_model
 from plasmacloud.vmc.host.config import AgentConfig
+from plasmacloud.vmc.host.disk_reach import DiskReach
 from plasmacloud.vmc.host.networks import tunnel_address
 from plasmacloud.vmc.network.bridges import has_ovn, usable_bridges
 from plasmacloud.vmc.programs import Qemu
@@ -20,7 +21,8 @@ _LOOK_EVERY_S: Final = 5.0
 class Registration:
     """``done``: the host is registered. ``listen``: the address of its consoles."""
 
-    def __init__(self, config: AgentConfig, qemu: Qemu, client: Client, listen: str) -> None:
+    def __init__(self, config: AgentConfig, qemu: Qemu, client: Client, listen: str, reach: DiskReach) -> None:
+        self._reach = reach
         self._config = config
         self._qemu = qemu
         self._client = client
@@ -56,6 +58,7 @@ class Registration:
             certificate=is_complete(host.store.tls_files),
             tunnels=self._tunnels,
             bridges=usable_bridges(),
+            reaches=self._reach.answers(),
             ovn=has_ovn(),
             started_ns=self._started_ns,
         )

@@ -140,7 +140,7 @@ class Copy:
     async def _open_incoming(self, epoch: int, size_bytes: int) -> None:
         notes, path = self._files.notes, self._files.path
         kept = notes.copied and notes.boot_id in ("", _BOOT_ID) and path.exists()
-        await self._files.note(epoch=epoch, boot_id=_BOOT_ID, copied=True, shared=True)
+        await self._files.note(epoch=epoch, boot_id=_BOOT_ID, copied=True, shared=True, unflushed=None)
         self._shared = True
         self._mirrors.forget_changes(self._files.name)
         await asyncio.to_thread(_make_room, path, size_bytes)

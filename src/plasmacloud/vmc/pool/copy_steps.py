@@ -21,6 +21,7 @@ from enum import Enum
 
 import msgspec
 
+from plasmacloud.vmc.disk_moves import Rank
 from plasmacloud.vmc.pool import steps
 from plasmacloud.vmc.pool.steps import Close, DiskState, Note, Remove, Vm
 from plasmacloud.vmc.records import Copies
@@ -78,6 +79,14 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """It has been here for so long that the others would be, too, if they had all been started at once."""
     copying: bool = False
     """As many disks are being copied as is good for the guests."""
+    ranks: Mapping[str, Rank] = {}
+    """Of all servers, for this disk."""
+    may_move: bool = False
+    """It is this disk's turn to go to better servers."""
+
+    def rank(self, name: str) -> Rank:
+        """Of this server or another."""
+        return self.ranks.get(name, Rank.ANY)
 
 
 class Commit(msgspec.Struct, frozen=True):
@@ -240,6 +249,10 @@ def _replicate(copies: Copies, copy: CopyState, server: PoolView) -> Step | None
             return Share(shared=True)
         case MirrorState.READY if not copies.in_sync:
             return Commit(msgspec.structs.replace(copies, in_sync=True))
+        case MirrorState.READY if server.may_move and any(
+            server.rank(name) < server.rank(copies.replica) for name in server.linked
+        ):
+            return Commit(_begin_copy(copies, copy, server))
         case MirrorState.NONE if server.linked and not copy.pausing and not server.copying:
             if copy.fresh == copies.epoch and copies.replica in server.linked:
                 return Attach(copies.epoch, copies.replica, server.alive[copies.replica])
@@ -250,7 +263,7 @@ def _replicate(copies: Copies, copy: CopyState, server: PoolView) -> Step | None
 
 def _begin_copy(copies: Copies, copy: CopyState, server: PoolView) -> Copies:
     """There is no second copy now. The next one begins when there is a server for it: preferably where one was."""
-    others = sorted(server.linked, key=lambda name: (name != copies.replica, name))
+    others = sorted(server.linked, key=lambda name: (server.rank(name), name != copies.replica, name))
     replica = others[0] if others else ""
     return msgspec.structs.replace(
         copies,
@@ -278,7 +291,12 @@ def _stand_by(copies: Copies, disk: DiskState, copy: CopyState, server: PoolView
         return None
     if copies.in_sync:
         complete = disk.exists and copy.epoch == copies.epoch and copy.intact
-        if complete and _is_lost(copies, server):
+        best = (
+            min(map(server.rank, (server.name, *server.linked)))
+            == server.rank(server.name)
+            < server.rank(copies.server)
+        )
+        if complete and (_is_lost(copies, server) or (server.may_move and best)):
             return Commit(_take_over(copies, server.name), takes_over=True)
         return None
     if copies.epoch > copy.epoch and not copy.pausing:

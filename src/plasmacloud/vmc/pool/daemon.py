@@ -158,11 +158,11 @@ class StorageDaemon:
             self._leaving = asyncio.ensure_future(_leave(self._monitor, self._noticing))
             self._monitor = None
 
-    async def open(self, disk: str, generation: int, name: str, path: Path) -> None:
+    async def open(self, disk: str, generation: int, name: str, path: Path, *, write_through: bool = False) -> None:
         """Open the export ``name`` of a disk for one generation. Raises `DaemonError`."""
         assert not self.exports.get(disk), "one generation at a time"
         assert not self.incoming.get(disk), "nobody else writes"
-        await self._open(self.exports, disk, generation, f"g{generation}", name, path)
+        await self._open(self.exports, disk, generation, f"g{generation}", name, path, write_through=write_through)
 
     async def open_incoming(self, disk: str, epoch: int, name: str, path: Path, about: str) -> None:
         """Open the export ``name`` for the writes of the disk's server. ``about``: it can ask. Raises `DaemonError`."""
@@ -179,13 +179,15 @@ class StorageDaemon:
         name: str,
         path: Path,
         about: str = "",
+        *,
+        write_through: bool = False,
     ) -> None:
         node = await self.node(disk, path)
         identifier = f"{node}.{ending}"
         table.setdefault(disk, {})[number] = identifier
         above = self._filters.get(disk, node)
         arguments = {"type": "nbd", "id": identifier, "node-name": above, "name": name, "writable": True}
-        arguments["description"] = about
+        arguments |= {"description": about, "writethrough": write_through}
         try:
             await self.execute("block-export-add", arguments)
         except Refused:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.host.accelerator import boot_id
 from plasmacloud.vmc.pool import steps
 from plasmacloud.vmc.pool.copy import Copy
 from plasmacloud.vmc.pool.copy_steps import Commit, Step
@@ -25,6 +26,7 @@ RETRY_S = 2.0
 _QUICK_S = 0.5
 """A disk that is made within this time is ready before anybody has read how far it is."""
 _DAEMON_S = 5.0
+_BOOT_ID = boot_id()
 
 log = get_logger("pool")
 
@@ -69,6 +71,7 @@ class Disk:
             exists=self._path.exists(),
             generation=self._files.notes.generation,
             open=frozenset(self._pool.daemon.exports.get(self.name, ())),
+            lost_generation=self._lost_generation(),
             opened_ns=self._opened_ns,
             closed=self._closed,
             closed_ns=self._closed_ns,
@@ -76,6 +79,17 @@ class Disk:
             problem=self._problem if time.monotonic() < self._retry_at else "",
             problem_of=self._problem_of,
         )
+
+    def _lost_generation(self) -> int:
+        boot, generation = self._files.notes.unflushed or (_BOOT_ID, 0)
+        return 0 if boot == _BOOT_ID else generation
+
+    async def flush(self) -> None:
+        """When nobody writes any more: its guest may go on after a restart of this machine. Raises ``OSError``."""
+        await self.copy.flush()
+        if self._files.notes.unflushed and not self._lost_generation() and self._path.exists():
+            await asyncio.to_thread(sync_file, self._path)
+            await self._files.note(unflushed=None)
 
     async def do(self, step: Step, generation: int) -> None:
         """Do a step for the owner's ``generation``; what fails is noted, and tried again later."""
@@ -115,12 +129,13 @@ class Disk:
             if (
                 was_open
                 and not self.copy.shared
+                and not self._lost_generation()
                 and self._path.exists()
                 and not self._pool.daemon.exports.get(self.name)
             ):
                 try:
                     await self._open(self._serving)
-                except DaemonError as error:
+                except (DaemonError, OSError) as error:
                     log.warning("an export was not opened again", disk=self.name, problem=str(error))
 
     async def copy_to(self, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
@@ -162,6 +177,8 @@ class Disk:
     async def _open(self, generation: int) -> None:
         assert generation == self._files.notes.generation, "an export is opened for the highest generation only"
         self._serving = generation
+        shared = self._pool.files.shared  # there nothing stays in memory: guests go on with another machine
+        await self._files.note(unflushed=None if shared else (_BOOT_ID, generation))
         export = export_name(self._vm, self._uuid, generation)
         deadline = time.monotonic() + _DAEMON_S
         while True:
@@ -171,7 +188,7 @@ class Disk:
             except TimeoutError:
                 raise DaemonError("the storage daemon does not run") from None
             try:
-                await self._pool.daemon.open(self.name, generation, export, self._path)
+                await self._pool.daemon.open(self.name, generation, export, self._path, write_through=shared)
                 break
             except Ended:
                 if time.monotonic() > deadline:

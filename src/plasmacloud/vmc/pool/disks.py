@@ -12,6 +12,7 @@ A disk has its name only when it is complete: while it is made it is called ``.n
 """
 
 import asyncio
+import errno
 import fcntl
 import os
 import re
@@ -45,22 +46,34 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
     """Nobody but the other server has written to it since that copy began."""
     shared: bool = False
     """Another server may have taken the disk over: it is opened only when the store says that it is ours."""
+    unflushed: tuple[str, int] | None = None
+    """In which boot of this machine, and for which generation, writes may be in memory only."""
+
+
+def open_lock(directory: Path) -> int:
+    """Not taken yet; the directory is made. Raises `ConfigError`."""
+    try:
+        for made in ("disks", "images"):
+            (directory / made).mkdir(parents=True, exist_ok=True)
+        return os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    except OSError as error:
+        raise ConfigError(f"cannot use the directory {directory}: {error.strerror}") from error
 
 
 class Disks:
-    """The files of a pool. Holds the directory until `close`. Raises `ConfigError` when another server has it."""
+    """The files of a pool. Holds the directory until `close`. Raises `ConfigError` when another server has it.
 
-    def __init__(self, directory: Path) -> None:
+    ``shared_lock``: other machines have the directory too, and its lock is taken already.
+    """
+
+    def __init__(self, directory: Path, shared_lock: int | None = None) -> None:
         self.directory = directory.absolute()
         self.images = self.directory / "images"
         self._disks = self.directory / "disks"
-        try:
-            for made in (self._disks, self.images):
-                made.mkdir(parents=True, exist_ok=True)
-            self.lock = os.open(self.directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise ConfigError(f"cannot use the directory {directory}: {error.strerror}") from error
-        self._lock()
+        self.shared = shared_lock is not None
+        self.lock = open_lock(self.directory) if shared_lock is None else shared_lock
+        if not self.shared:
+            self._lock()
         for unfinished in self._disks.glob("*.new"):
             unfinished.unlink()
 
@@ -75,9 +88,20 @@ class Disks:
                 if time.monotonic() > deadline:
                     os.close(self.lock)
                     raise ConfigError(
-                        f"another server of disks uses {self.directory}", hint="stop it, or choose another --data-dir"
+                        f"another server of disks uses {self.directory}",
+                        hint="stop it, choose another --data-dir, or give both --shared",
                     ) from error
             time.sleep(0.01)
+
+    def check_lock(self) -> None:
+        """Raises ``OSError`` if a shared file system has taken it away."""
+        if self.shared:
+            try:
+                os.pwrite(self.lock, b"\n", 0)
+                os.fdatasync(self.lock)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
 
     def close(self) -> None:
         """Give the directory free."""
@@ -127,6 +151,7 @@ class Disks:
 
         Replaced in place, in one sector: a failover must not need space on a disk that is full.
         """
+        self.check_lock()
         data = (msgspec.json.encode(notes) + b"\n").ljust(_NOTES_BYTES)
         assert len(data) == _NOTES_BYTES
         path = self.path(disk).with_suffix(".json")
@@ -145,6 +170,7 @@ class Disks:
 
     def remove(self, disk: str) -> None:
         """The disk first: without it its notes are not needed. Raises ``OSError``."""
+        self.check_lock()
         path = self.path(disk)
         for gone in (path, path.with_suffix(".new"), path.with_suffix(".json")):
             gone.unlink(missing_ok=True)

@@ -22,7 +22,8 @@ log = get_logger("pool")
 class Links:
     """To all of them. ``changed`` is told the name of a server that begins or ceases to answer."""
 
-    def __init__(self, changed: Callable[[str, bool], None], tls: PoolTls) -> None:
+    def __init__(self, changed: Callable[[str, bool], None], tls: PoolTls, every_s: float = _EVERY_S) -> None:
+        self._every_s = every_s
         self._changed = changed
         self._tls = tls
         self._links: dict[str, tuple[_Link, asyncio.Task[None]]] = {}
@@ -46,7 +47,7 @@ class Links:
                 link.hang_up()
         for name in addresses.keys() - self._links.keys():
             link = _Link(name, addresses[name], self._changed, self._tls)
-            self._links[name] = link, asyncio.create_task(link.run())
+            self._links[name] = link, asyncio.create_task(link.run(self._every_s))
 
     async def close(self) -> None:
         """Follow none any more."""
@@ -69,26 +70,26 @@ class _Link:
         """It is not followed any more."""
         self._is_up(False)
 
-    async def run(self) -> None:
+    async def run(self, every_s: float) -> None:
         """Until cancelled."""
         while True:
             try:
-                await self._ask_on()
+                await self._ask_on(every_s)
             except (OSError, EOFError, TimeoutError) as error:
                 missing = isinstance(error, TlsMissing | ssl.SSLError)
                 if self.up or (missing and not self._refused):
                     self._refused = missing
-                    log.warning("another server does not answer", server=self.name, problem=str(error) or "timeout")
+                    log.warning("a server of disks does not answer", server=self.name, problem=str(error) or "timeout")
             finally:
                 self._is_up(False)
-            await asyncio.sleep(_RETRY_S)
+            await asyncio.sleep(max(_RETRY_S, every_s))
 
-    async def _ask_on(self) -> None:
+    async def _ask_on(self, every_s: float) -> None:
         async with connect(self.address, PULSE, self._tls) as reader:
             while True:
                 await reader.read()
                 self._is_up(True)
-                await asyncio.sleep(_EVERY_S)
+                await asyncio.sleep(every_s)
 
     def _is_up(self, up: bool) -> None:
         if up != self.up:

@@ -1,8 +1,10 @@
 """`plasma pool serve` from its flags to its end."""
 
 import asyncio
+import contextlib
 import os
 import re
+import tempfile
 from pathlib import Path
 
 import msgspec
@@ -17,7 +19,9 @@ from plasmacloud.vmc.pool.disks import Disks
 from plasmacloud.vmc.pool.image_server import receiving_images
 from plasmacloud.vmc.pool.pool_tls import PoolTls
 from plasmacloud.vmc.pool.server import PoolServer, log
+from plasmacloud.vmc.pool.shared_directory import take_directory
 from plasmacloud.vmc.programs import find_qemu
+from plasmacloud.vmc.records import DiskServer
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete, speaks_tls
 
 _NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
@@ -38,6 +42,8 @@ class PoolConfig(msgspec.Struct, frozen=True, kw_only=True):
     """This server's certificate."""
     tls: bool = False
     """It speaks TLS only."""
+    host: str = ""
+    shared: bool = False
 
 
 def make_config(
@@ -50,6 +56,8 @@ def make_config(
     image_port: int = 0,
     advertise_images: str | None = None,
     files: TlsFiles | None = None,
+    host: str = "",
+    shared: bool = False,
 ) -> PoolConfig:
     """From the flags. Raises `ConfigError`."""
     if not _NAME.fullmatch(name):
@@ -71,19 +79,34 @@ def make_config(
         advertise_images=images_at or Address(reached.host, image_port),
         files=files if is_complete(files) else None,
         tls=tls,
+        host=host,
+        shared=shared,
     )
 
 
 async def run(config: PoolConfig, client: Client) -> None:
     """Serve until a signal says stop. Raises `PlasmaError` when it cannot begin."""
+    serving = asyncio.ensure_future(_serve(config, client))
+    stop_on_signals(serving.cancel, log=log)
+    try:
+        await serving
+    except asyncio.CancelledError:
+        log.info("stopped")
+    except BaseExceptionGroup as group:
+        raise group.exceptions[0] from group
+
+
+async def _serve(config: PoolConfig, client: Client) -> None:
     qemu = find_qemu()
     os.umask(0o077)  # the disks are the guests'
-    files = Disks(config.data_dir)
-    try:
-        credentials = None if config.files is None else TlsCredentials(config.files, files.directory / "tls")
+    own = DiskServer(name="", pool=config.name, address=str(config.advertise), host=config.host)
+    files = await take_directory(client, config.data_dir, own) if config.shared else Disks(config.data_dir)
+    with contextlib.closing(files), contextlib.ExitStack() as stack:
+        private = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.shared else files.directory
+        credentials = None if config.files is None else TlsCredentials(config.files, private / "tls")
         tls = PoolTls(credentials, required=config.tls)
         daemon = StorageDaemon(qemu, config.listen, files.directory / "storage-daemon.log", files.lock, tls)
-        server = PoolServer(client, config.name, str(config.advertise), files, qemu, daemon)
+        server = PoolServer(client, config.name, str(config.advertise), files, qemu, daemon, config.host)
         images = ServerTls(config.files, require_client=True, protocols=()) if config.tls and config.files else None
         async with receiving_images(
             client,
@@ -95,17 +118,4 @@ async def run(config: PoolConfig, client: Client) -> None:
             tls=images,
             copy_disk=server.copy_disk,
         ):
-            await _serve(server)
-    finally:
-        files.close()
-
-
-async def _serve(server: PoolServer) -> None:
-    serving = asyncio.ensure_future(server.run())
-    stop_on_signals(serving.cancel, log=log)
-    try:
-        await serving
-    except asyncio.CancelledError:
-        log.info("stopped")
-    except BaseExceptionGroup as group:
-        raise group.exceptions[0] from group
+            await server.run()

@@ -32,7 +32,10 @@ class Registration:
     ``held``: the others know of it. ``leads``: the pool's record is its own.
     """
 
-    def __init__(self, client: Client, name: str, server: str, address: str, disks: Disks, *, tls: bool) -> None:
+    def __init__(
+        self, client: Client, name: str, server: str, address: str, disks: Disks, *, tls: bool, host: str
+    ) -> None:
+        self._host = host
         self._tls = tls
         self.held = asyncio.Event()
         self.leads = False
@@ -89,7 +92,9 @@ class Registration:
     def _records(self) -> tuple[DiskServer, PoolRecord]:
         free = self._disks.free_bytes()
         free = free if free < _STEP_BYTES else free // _STEP_BYTES * _STEP_BYTES
-        server = DiskServer(name=self._server, pool=self._name, address=self._address, free_bytes=free, tls=self._tls)
+        server = DiskServer(
+            name=self._server, pool=self._name, address=self._address, host=self._host, free_bytes=free, tls=self._tls
+        )
         images = list_images(self._disks.images)
         return server, PoolRecord(name=self._name, address=self._address, free_bytes=free, images=images, tls=self._tls)
 

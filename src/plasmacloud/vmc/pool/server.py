@@ -19,6 +19,9 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare, Txn, delete, mod_revision, put
 from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.copies import places_in
+from plasmacloud.vmc.disk_moves import DiskMoves
+from plasmacloud.vmc.inventory import InventoryReader
 from plasmacloud.vmc.pool.copy_steps import Commit, PoolView, Step, next_step
 from plasmacloud.vmc.pool.daemon import DaemonError, StorageDaemon
 from plasmacloud.vmc.pool.disk import Disk, Pool
@@ -26,11 +29,13 @@ from plasmacloud.vmc.pool.disks import Disks, Notes
 from plasmacloud.vmc.pool.links import Links
 from plasmacloud.vmc.pool.pool_tls import address_of, name_hosts_without
 from plasmacloud.vmc.pool.registration import Registration
+from plasmacloud.vmc.pool.shared_directory import watch_lock
 from plasmacloud.vmc.pool.steps import Vm, Write
 from plasmacloud.vmc.pool.trouble import Trouble
 from plasmacloud.vmc.programs import Qemu
 from plasmacloud.vmc.records import (
     COPIES,
+    DRAINS,
     EXPORTS,
     OWNERS,
     SERVERS,
@@ -62,7 +67,7 @@ class PoolServer:
     """Serves the pool ``name`` from its directory. ``address``: of the NBD server, as hosts reach it."""
 
     def __init__(
-        self, client: Client, name: str, address: str, files: Disks, qemu: Qemu, daemon: StorageDaemon
+        self, client: Client, name: str, address: str, files: Disks, qemu: Qemu, daemon: StorageDaemon, host: str = ""
     ) -> None:
         self._client = client
         self._name = name
@@ -71,7 +76,9 @@ class PoolServer:
         self._wake = asyncio.Event()
         self._pool = Pool(files, qemu, daemon, self._has_news)
         self._server = files.server_name()
-        self._registration = Registration(client, name, self._server, address, files, tls=daemon.tls.required)
+        self._registration = Registration(
+            client, name, self._server, address, files, tls=daemon.tls.required, host=host
+        )
         self._servers = f"{SERVERS}{name}/"
         self._links = Links(self._link_changed, daemon.tls)
         self._trouble = Trouble("read the store")
@@ -82,6 +89,9 @@ class PoolServer:
         self._due: set[str] = set()  # VMs to look at next
         self._deleted: dict[str, list[str]] = {}  # by VM: keys of disks that are not gone everywhere
         self._looked_at: Mapping[str, KeyValue] = {}
+        self._reader = InventoryReader()
+        self._moves = DiskMoves(self._reader.read({}), places_in({}))
+        self._moving = ""  # the disk whose turn it is
         self._all_at = 0.0  # when to look at all of them
 
     async def run(self) -> None:
@@ -102,6 +112,8 @@ class PoolServer:
                 tasks.create_task(self._follow())
                 tasks.create_task(self._forget_old_changes())
                 tasks.create_task(self._flush_copies())
+                if self._pool.files.shared:
+                    tasks.create_task(watch_lock(self._pool.files))
                 if self._daemon.tls.required:
                     tasks.create_task(name_hosts_without(self._client))
                     tasks.create_task(self._renew_certificate())
@@ -117,7 +129,7 @@ class PoolServer:
             else:
                 await self._daemon.stop()
             for problem in await asyncio.gather(
-                *(disk.copy.flush() for disk in self._disks.values()), return_exceptions=True
+                *(disk.flush() for disk in self._disks.values()), return_exceptions=True
             ):
                 if problem is not None:
                     log.warning("a copy was not flushed", problem=str(problem))
@@ -184,7 +196,7 @@ class PoolServer:
         """Look at every VM whenever something has changed."""
         while True:
             try:
-                async with self._client.mirror([VMS, OWNERS, EXPORTS, COPIES, self._servers]) as mirror:
+                async with self._client.mirror([VMS, OWNERS, EXPORTS, COPIES, DRAINS, self._servers]) as mirror:
                     self._mirror = mirror
                     self._trouble.is_over()
                     while True:
@@ -226,6 +238,8 @@ class PoolServer:
             self._due.update(_vm_of(key) for key, kv in view.items() if self._looked_at.get(key) is not kv)
         if view is not self._looked_at:
             self._deleted = _deleted(view)
+            self._moves = DiskMoves(self._reader.read(view), places_in(view))
+            self._moving = self._moves.turn(self._name)
         due, self._due, self._looked_at = self._due, set(), view
         for name in due:
             if name not in self._working and any(self._next(vm) is not None for vm in self._vms(name)):
@@ -254,7 +268,7 @@ class PoolServer:
         view = self._mirror.view if self._mirror is not None else {}
         found = (_decode(kv.value, DiskServer) for key, kv in view.items() if key.startswith(self._servers))
         others = (other for other in found if isinstance(other, DiskServer) and other.name != self._server)
-        return {other.name: address_of(other) for other in others}
+        return {other.name: address_of(other) for other in others if not other.stands_in_for}
 
     def _vms(self, name: str) -> list[Vm]:
         """The VM, and earlier ones of the same name whose disks are not gone everywhere."""
@@ -308,9 +322,9 @@ class PoolServer:
 
     def _next(self, vm: Vm) -> Step | None:
         disk = self._disk(vm)
-        return None if disk is None else next_step(vm, disk.state(), disk.copy.state(), self._view())
+        return None if disk is None else next_step(vm, disk.state(), disk.copy.state(), self._view(vm))
 
-    def _view(self) -> PoolView:
+    def _view(self, vm: Vm) -> PoolView:
         return PoolView(
             name=self._server,
             pool=self._name,
@@ -321,6 +335,10 @@ class PoolServer:
             linked=self._links.up,
             settled=self._registration.held_s >= _SETTLE_S,
             copying=self._pool.mirrors.copying >= _COPIES_AT_ONCE,
+            ranks=self._moves.ranks(vm.copies)
+            if vm.copies and (vm.disk == self._moving or not vm.copies.in_sync)
+            else {},
+            may_move=vm.disk == self._moving,
         )
 
     async def _work(self, name: str) -> None:

@@ -47,6 +47,8 @@ class DiskState(msgspec.Struct, frozen=True, kw_only=True):
     """The highest one seen, as noted beside the disk."""
     open: frozenset[int] = frozenset()
     """Generations that have an export."""
+    lost_generation: int = 0
+    """Had the disk when this machine lost its power: its guest believes in writes that may be gone."""
     opened_ns: int = 0
     closed: int = 0
     """The generation whose export was closed last."""
@@ -119,6 +121,8 @@ def next_step(vm: Vm, disk: DiskState, *, pool: str, address: str, tls: bool = F
         return _remove(vm, owner, disk)
     if owner.generation > disk.generation:
         return Note(owner.generation)
+    if wanted and owner.generation == disk.lost_generation:
+        return Note(owner.generation + 1)  # as after a restored store, the controller goes on above that
     if disk.open - wanted:
         return Close(disk.open - wanted, rest=not wanted)
     if not wanted:
@@ -140,7 +144,8 @@ def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, *, tls: bool
         return None  # the first rule: it is on its way
     latest = msgspec.structs.replace(owner, generation=disk.generation)
     if not disk.open:
-        return _write(vm, _export(vm, latest, disk))
+        lost = owner.generation == disk.lost_generation
+        return _write(vm, msgspec.structs.replace(_export(vm, latest, disk), writes_lost=lost))
     name = export_name(vm.name, owner.uuid, disk.generation)
     return _write(vm, _export(vm, latest, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns))
 
