@@ -202,3 +202,26 @@ def regions(seeds: range) -> None:
             raise PlasmaError(f"seed {seed}: {error!r}", hint=f"plasma sim regions --seeds {seed}..{seed}") from error
         counts += simulation.counts
     click.echo(f"all rules hold in {len(seeds)} runs: {', '.join(f'{n} {what}' for what, n in counts.most_common())}")
+
+
+@sim.command(epilog=examples("plasma sim vms --seeds 1..10000", "plasma sim vms --mutant uses-generation-again"))
+@click.option("--seeds", type=SeedRange(), default="1..1000", show_default=True, help="These runs.")
+@click.option("--mutant", default="", metavar="NAME", help="With a mistake on purpose; `list` names them.")
+def vms(seeds: range, mutant: str) -> None:
+    """Run failovers, migrations and second copies through crashes and delays. Exit code 1: a rule is broken."""
+    from plasmacloud.sim.vms.walks import MUTANTS, walks
+
+    if mutant == "list":
+        click.echo("\n".join(MUTANTS))
+        return
+    if mutant and mutant not in MUTANTS:
+        raise click.BadParameter(f"there are {', '.join(MUTANTS)}", param_hint="--mutant")
+    steps = 0
+    for seed in seeds:
+        for walk in walks(seed, mutant):
+            steps += len(walk.steps)
+            if walk.problem:
+                click.echo("\n".join(walk.steps))
+                again = f"plasma sim vms --seeds {seed}..{seed}" + f" --mutant {mutant}" * bool(mutant)
+                raise PlasmaError(f"seed {seed}: {walk.problem}", hint=again)
+    click.echo(f"one generation, one writer, and no lost write in {len(seeds)} runs of {steps} steps")

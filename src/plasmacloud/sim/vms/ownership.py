@@ -475,7 +475,7 @@ class Calm:
             return (
                 f"it should be gone, and there are {spec}, {owner}, {can_write}" if spec or owner or can_write else ""
             )
-        if not spec.running:
+        if not spec.running or (owner is not None and owner.phase is Phase.FAILED):  # as a crash loop ends
             return f"it should be stopped, and these run: {can_write}" if can_write else ""
         takers = [name for name in HOSTS if name != self._dead and not is_drained(world, name)]
         if not takers:  # it stays where it is, or waits

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
+from plasmacloud.vmc.disk_moves import Rank
 from plasmacloud.vmc.pool import steps
 from plasmacloud.vmc.pool.copy_steps import (
     Adopt,
@@ -45,6 +46,7 @@ class Store(NamedTuple):
     version: int
     generation: int
     export: tuple[int, int]  # generation, and the server that has opened it
+    drained: str = ""  # the server that the disk is to leave
 
 
 class Server(NamedTuple):
@@ -80,9 +82,10 @@ class World(NamedTuple):
     acknowledged: frozenset[int] = NOTHING
     faults: int = 0  # how many may still happen
     moves: int = 0  # how often the VM may still get another host
+    drains: int = 0  # how often it may still have to leave its server
 
 
-def first_world(*, faults: int, moves: int) -> World:
+def first_world(*, faults: int, moves: int, drains: int = 0) -> World:
     """A guest runs, and its disk is in sync."""
     copies = Copies(
         vm="web",
@@ -100,7 +103,9 @@ def first_world(*, faults: int, moves: int) -> World:
         store, exists=True, generation=1, noted_shared=True, shared=True, open=frozenset({1}), mirror_epoch=1
     )
     copying = Server(store, exists=True, epoch=1, copied=True, noted_shared=True, shared=True, incoming=frozenset({1}))
-    return World(store, (serving._replace(mirror=MirrorState.READY), copying), faults=faults, moves=moves)
+    return World(
+        store, (serving._replace(mirror=MirrorState.READY), copying), faults=faults, moves=moves, drains=drains
+    )
 
 
 def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, World]]:
@@ -113,6 +118,9 @@ def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, 
         yield "the servers cannot reach each other", world._replace(link=False, faults=world.faults - 1)
     if not world.link:
         yield "they can again", world._replace(link=True)
+    if world.drains:
+        drained = world.store._replace(drained=world.store.copies.server)
+        yield f"{drained.drained} is drained", world._replace(store=drained, drains=world.drains - 1)
     if world.moves:
         generation = world.store.generation + 1
         yield (
@@ -173,6 +181,8 @@ def _decided(decide: Decide, number: int, server: Server, alive: bool, linked: b
             address=NAMES[number],
             alive={other: other} if alive else {},
             linked=frozenset({other} if alive and linked else ()),
+            ranks={seen.drained: Rank.DRAINED},
+            may_move=True,
         ),
     )
 
@@ -338,4 +348,6 @@ def missing_at_rest(world: World, decide: Decide = next_step) -> str:
         return "hosts are not told where the disk is"
     if world.servers[at].open != {store.generation}:
         return "the disk is not open"
+    if store.copies.server == store.drained:
+        return "the disk has not left a server that is drained"
     return "" if store.copies.in_sync else "there is no second copy"

@@ -1,0 +1,92 @@
+"""Long runs through both worlds, each chosen by a seed, with more faults than a search of all orders can afford.
+
+Any step that is possible may be the next. So messages are late by any time, a crash comes between any two steps, and a
+host's clock may be so slow that it never notices the end of its lease.
+"""
+
+import random
+import re
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple, TypeVar
+
+from plasmacloud.control.reconciler import Reconciler
+from plasmacloud.sim.vms import controllers, ownership, pool_mutants, replication
+from plasmacloud.vmc.pool.copy_steps import next_step
+
+W = TypeVar("W", ownership.World, replication.World)
+_STEPS: Final = 300
+_CALM_STEPS: Final = 2000
+
+_OF_CONTROLLERS: Final[dict[str, Callable[[], Reconciler]]] = {
+    re.sub(r"\B(?=[A-Z])", "-", each.__name__).lower(): each for each in controllers.Mutant.__subclasses__()
+}
+_OF_POOLS: Final = {each.__name__.replace("_", "-"): each for each, _ in pool_mutants.MUTANTS}
+MUTANTS: Final = (*_OF_CONTROLLERS, *_OF_POOLS)
+
+
+class Walk(NamedTuple):
+    """``problem``: the promise that its last step broke; empty: all held."""
+
+    steps: list[str]
+    problem: str = ""
+
+
+def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
+    """One through each world; with one of the `MUTANTS`, through its own."""
+    if mutant not in _OF_POOLS:
+        yield _of_ownership(random.Random(seed), _OF_CONTROLLERS.get(mutant))
+    if mutant not in _OF_CONTROLLERS:
+        yield _of_replication(random.Random(seed), _OF_POOLS.get(mutant, next_step))
+
+
+class _Scheduler:
+    """Each kind of step has its own speed in a run: some are nearly always last."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._speeds: dict[str, float] = {}
+        self.steps: list[str] = []
+
+    def choose(self, world: W, possible: Iterable[tuple[str, W]]) -> W:
+        """The same world, if nothing can happen."""
+        options = [(name, after) for name, after in possible if after != world]
+        if not options:
+            return world
+        weights = [
+            self._speeds.setdefault(name, self._rng.choice((1.0, 1.0, 0.03)))
+            * (1.0 if after.faults == world.faults else 0.02)
+            for name, after in options
+        ]
+        name, after = self._rng.choices(options, weights)[0]
+        self.steps.append(name)
+        return after
+
+
+def _of_ownership(rng: random.Random, mutant: Callable[[], Reconciler] | None) -> Walk:
+    faults = ownership.Faults(*(rng.choice((0, 2, 6)) for _ in ownership.Faults._fields))
+    world = ownership.new_world(faults._replace(deletions=int(rng.random() < 0.1)))
+    second = rng.choice((controllers.patient, controllers.impatient))
+    if rng.random() < 0.3:  # among all other faults, few migrations come far
+        world, second = ownership.new_world(ownership.Faults(migrations=30, lost_leases=10)), controllers.patient
+    deciding, scheduler = ownership.Controllers(mutant or controllers.patient, mutant or second), _Scheduler(rng)
+    for _ in range(_STEPS):
+        before, world = world, scheduler.choose(world, ownership.steps(world, deciding))
+        if problem := ownership.wrong_step(before, world) or ownership.wrong(world):
+            return Walk(scheduler.steps, problem)
+        if world is before:
+            break
+    dead = rng.choice(("", *ownership.HOSTS))
+    end = "the faults end" + f", and {dead} is gone for good" * bool(dead)
+    return Walk([*scheduler.steps, end], ownership.Calm(deciding, dead).ends_in(world))
+
+
+def _of_replication(rng: random.Random, decide: replication.Decide) -> Walk:
+    world = replication.first_world(faults=rng.randint(2, 8), moves=1, drains=rng.choice((0, 2)))
+    scheduler = _Scheduler(rng)
+    for _ in range(_CALM_STEPS):
+        before, world = world, scheduler.choose(world, replication.successors(world, decide))
+        if world is before:
+            return Walk(scheduler.steps, replication.missing_at_rest(world, decide))
+        if problem := replication.wrong(before, scheduler.steps[-1], world):
+            return Walk(scheduler.steps, problem)
+    return Walk(scheduler.steps, "it never comes to an end")

@@ -1,0 +1,21 @@
+"""`plasma sim vms`: the real decisions keep their promises, and each mutant is found."""
+
+import pytest
+from click.testing import CliRunner
+
+from plasmacloud.cli.main import cli
+from plasmacloud.sim.vms.walks import MUTANTS, walks
+
+FIRST_SEED = {"does-not-note-that-it-may-be-replaced": 584, "takes-over-with-an-old-owner": 688}
+"""Of the rare ones; if the worlds change, the search goes on from there."""
+
+
+def test_all_promises_hold_and_a_seed_is_the_same_run_again():
+    assert CliRunner().invoke(cli, ["sim", "vms", "--seeds", "90..130"]).exit_code == 0
+    assert [*walks(7)] == [*walks(7)] != [*walks(8)]
+
+
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_a_mutant_is_found(mutant):
+    done = CliRunner().invoke(cli, ["sim", "vms", "--seeds", f"{FIRST_SEED.get(mutant, 1)}..20000", "--mutant", mutant])
+    assert (done.exit_code, f"--mutant {mutant}" in done.stderr) == (1, True)
