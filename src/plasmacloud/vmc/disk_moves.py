@@ -10,7 +10,7 @@ from typing import Final
 
 from plasmacloud.vmc.copies import DiskPlaces
 from plasmacloud.vmc.inventory import Inventory
-from plasmacloud.vmc.records import Copies, Phase
+from plasmacloud.vmc.records import Copies, Phase, RunState
 
 _ON_ITS_WAY: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
 
@@ -47,7 +47,8 @@ class DiskMoves:
         vm = self._vms.get(copies.vm)
         if vm is None or vm.spec is None or vm.owner is None or not (self._drained or vm.spec.local_disk):
             return False
-        if vm.owner.phase in _ON_ITS_WAY or vm.owner.host in self._closed:
+        ordered = vm.owner.phase is Phase.RUNNING and vm.spec.migrations != vm.owner.migrations
+        if vm.owner.phase in _ON_ITS_WAY or vm.owner.host in self._closed or ordered:
             return False
         ranks = self.ranks(copies)
         now = [ranks[name] for name in (copies.server, copies.replica) if name in ranks]
@@ -63,6 +64,12 @@ class DiskMoves:
         if any(self.is_copied(copies) and copies.size_bytes for copies in disks.values()):
             return ""
         return min((disk for disk, copies in disks.items() if copies.in_sync and self.is_misplaced(copies)), default="")
+
+    def is_still(self, name: str) -> bool:
+        """Whether a VM's guest has no requests under way, which would wait seconds for the server that is left."""
+        vm = self._vms.get(name)
+        report = vm.current_report if vm is not None and vm.owner is not None and vm.owner.host else None
+        return report is None or report.state is not RunState.RUNNING
 
     def on_host(self, host: str) -> Mapping[str, Copies]:
         """The disks that have a copy there."""

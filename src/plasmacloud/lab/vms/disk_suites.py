@@ -51,7 +51,8 @@ class VmStoragelessMigration(VmLiveMigration):
     name = "vm-storageless-migration"
     must_hold = "disks lie on the hosts: VMs migrate with theirs, drains empty a host of both, no counter has a hole"
     default_trials = 4
-    thresholds: ClassVar[dict[str, float]] = dict.fromkeys(VmLiveMigration.thresholds, 5000)
+    thresholds: ClassVar[dict[str, float]] = {"gap_p50_ms": 300, "gap_max_ms": 5000}
+    """A guest that was not paused in time waits three seconds for the server that its disk has left."""
     storages = names.HOSTS
 
     def fault(self) -> HostFault:

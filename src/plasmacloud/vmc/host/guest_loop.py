@@ -183,7 +183,7 @@ class GuestLoop:
                 case Step.START if owner is not None:
                     await self._start(vm, wanted, owner)
                 case Step.PAUSE if guest is not None:
-                    log.info("pausing a guest, as its user wants it", vm=vm, generation=guest.generation)
+                    log.info("pausing a guest, for its user or its disk", vm=vm, generation=guest.generation)
                     await self._order(protocol.Pause, guest)
                     await self._keeper.news_of(guest, LOOK_EVERY_S)
                 case Step.PREPARE if owner is not None:

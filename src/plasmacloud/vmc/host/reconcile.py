@@ -105,7 +105,7 @@ def plan(
     )
     if behind and may_follow and guest.state is not GuestState.STARTING:
         return ReconcilePlan(Step.FOLLOW, report_of(host, guest, said))
-    to_pause = wanted.spec is not None and wanted.spec.paused
+    to_pause = (wanted.spec is not None and wanted.spec.paused) or (wanted.export is not None and wanted.export.moving)
     match owner.phase, guest.state:
         case Phase.MIGRATING, _:
             return _departing(owner, wanted, report_of(host, guest, said), to_pause=to_pause)

@@ -7,7 +7,7 @@ that was seen, so of two servers that disagree one is refused. No acknowledged w
 - **Alone:** a server that loses its replica commits "not in sync" first, and then ends the mirror. Until then the
   guest's writes wait. A server that cannot commit it has been replaced: its writes are never acknowledged.
 - **Taking over:** a replica commits itself as the server, only while it is in sync, then closes the way on which the
-  old server's writes come, flushes, and then opens the disk.
+  old server's writes come, flushes, and then opens the disk. A server may commit the same for its replica.
 - **In sync** is committed when the copy is complete, and before that it is noted beside the disk that another server
   may have taken over: a server that starts again serves such a disk only after a commit.
 - Each copy goes through a way with a name of its own, after the ``epoch`` of the record, that is opened once: what an
@@ -83,6 +83,8 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """Of all servers, for this disk."""
     may_move: bool = False
     """It is this disk's turn to go to better servers."""
+    guest_is_still: bool = True
+    """Or it was waited for long enough. That only shortens its pause: no promise depends on it."""
 
     def rank(self, name: str) -> Rank:
         """Of this server or another."""
@@ -210,14 +212,24 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: Poo
     told = vm.export
     if told is not None and disk.exists and told.uuid == copies.uuid and told.generation > disk.generation:
         return Note(told.generation)  # the server before this one has closed the disk for all lower ones
-    step = steps.next_step(vm, disk, pool=server.pool, address=server.address, tls=server.tls)
+    leaves = _leaves(copies, server)
+    moving = leaves and (not server.guest_is_still or (told is not None and told.moving))
+    step = steps.next_step(vm, disk, pool=server.pool, address=server.address, tls=server.tls, moving=moving)
     if isinstance(step, Remove) and not copies.deleted:
         return Commit(_delete(copies))
     if isinstance(step, Close) and mirrored:
         return Close(step.generations)  # the mirror goes on, and so the file stays open
     if step is not None or copies.deleted or not disk.exists:
         return step
+    if leaves and server.guest_is_still:
+        return Commit(_take_over(copies, copies.replica), takes_over=True)
     return _replicate(copies, copy, server)
+
+
+def _leaves(copies: Copies, server: PoolView) -> bool:
+    """Whether the replica is to serve the disk: it is better than this server, and nobody is better still."""
+    ready = server.may_move and copies.in_sync and copies.replica in server.linked
+    return ready and min(map(server.rank, server.linked)) == server.rank(copies.replica) < server.rank(server.name)
 
 
 def _delete(copies: Copies) -> Copies:
@@ -291,12 +303,7 @@ def _stand_by(copies: Copies, disk: DiskState, copy: CopyState, server: PoolView
         return None
     if copies.in_sync:
         complete = disk.exists and copy.epoch == copies.epoch and copy.intact
-        best = (
-            min(map(server.rank, (server.name, *server.linked)))
-            == server.rank(server.name)
-            < server.rank(copies.server)
-        )
-        if complete and (_is_lost(copies, server) or (server.may_move and best)):
+        if complete and _is_lost(copies, server):
             return Commit(_take_over(copies, server.name), takes_over=True)
         return None
     if copies.epoch > copy.epoch and not copy.pausing:

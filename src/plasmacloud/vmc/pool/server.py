@@ -38,6 +38,7 @@ from plasmacloud.vmc.records import (
     DRAINS,
     EXPORTS,
     OWNERS,
+    REPORTS,
     SERVERS,
     VMS,
     Copies,
@@ -52,6 +53,7 @@ from plasmacloud.vmc.records import (
 
 _STORE_RETRY_S = 0.2
 _LOOK_S = 1.0
+_PAUSE_WITHIN_S = 2.0
 _SETTLE_S = 5.0
 _COPIES_AT_ONCE = 8
 _FLUSH_S = 5.0
@@ -92,6 +94,7 @@ class PoolServer:
         self._reader = InventoryReader()
         self._moves = DiskMoves(self._reader.read({}), places_in({}))
         self._moving = ""  # the disk whose turn it is
+        self._moves_at = 0.0  # also if its guest has not paused
         self._all_at = 0.0  # when to look at all of them
 
     async def run(self) -> None:
@@ -196,7 +199,9 @@ class PoolServer:
         """Look at every VM whenever something has changed."""
         while True:
             try:
-                async with self._client.mirror([VMS, OWNERS, EXPORTS, COPIES, DRAINS, self._servers]) as mirror:
+                async with self._client.mirror(
+                    [VMS, OWNERS, EXPORTS, COPIES, DRAINS, REPORTS, self._servers]
+                ) as mirror:
                     self._mirror = mirror
                     self._trouble.is_over()
                     while True:
@@ -239,7 +244,9 @@ class PoolServer:
         if view is not self._looked_at:
             self._deleted = _deleted(view)
             self._moves = DiskMoves(self._reader.read(view), places_in(view))
-            self._moving = self._moves.turn(self._name)
+            if (turn := self._moves.turn(self._name)) != self._moving:
+                self._due.update(_vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
+                self._moving, self._moves_at = turn, now + _PAUSE_WITHIN_S
         due, self._due, self._looked_at = self._due, set(), view
         for name in due:
             if name not in self._working and any(self._next(vm) is not None for vm in self._vms(name)):
@@ -339,6 +346,7 @@ class PoolServer:
             if vm.copies and (vm.disk == self._moving or not vm.copies.in_sync)
             else {},
             may_move=vm.disk == self._moving,
+            guest_is_still=self._moves.is_still(vm.name) or time.monotonic() > self._moves_at,
         )
 
     async def _work(self, name: str) -> None:
@@ -375,6 +383,8 @@ class PoolServer:
         disk.copy.committed(copies, mine=copies.server == self._server)
         if copies.server == self._server and step.takes_over:
             log.warning("taking a disk over", disk=disk.name, epoch=copies.epoch, before=copies.before)
+        elif step.takes_over:
+            log.info("handing a disk over", disk=disk.name, epoch=copies.epoch, to=copies.server)
         elif copies.in_sync:
             log.info("a disk has a second copy", disk=disk.name, epoch=copies.epoch, server=copies.replica)
 

@@ -103,7 +103,9 @@ class Remove(msgspec.Struct, frozen=True):
 Step = Note | Close | Make | Open | Write | Remove
 
 
-def next_step(vm: Vm, disk: DiskState, *, pool: str, address: str, tls: bool = False) -> Step | None:
+def next_step(
+    vm: Vm, disk: DiskState, *, pool: str, address: str, tls: bool = False, moving: bool = False
+) -> Step | None:
     """The next step, or None when there is nothing to do. ``pool``, ``address``, ``tls``: of the server that asks."""
     owner = vm.owner
     if owner is None or owner.generation < 1:
@@ -135,7 +137,8 @@ def next_step(vm: Vm, disk: DiskState, *, pool: str, address: str, tls: bool = F
     if not disk.open:
         return Open(owner.generation)
     name = export_name(vm.name, owner.uuid, owner.generation)
-    return _write(vm, _export(vm, owner, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns))
+    export = _export(vm, owner, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns)
+    return _write(vm, msgspec.structs.replace(export, moving=moving))
 
 
 def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, *, tls: bool) -> Step | None:
@@ -194,5 +197,5 @@ def _write(vm: Vm, export: Export) -> Write | None:
 
 
 def _substance(export: Export) -> tuple[object, ...]:
-    where = export.name, export.address, export.tls
+    where = export.name, export.address, export.tls, export.moving
     return (export.uuid, export.generation, *where, export.problem, export.disk_removed)
