@@ -4,7 +4,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from plasmacloud.lab.report.behavior import RunFacts, RunReport, read_report, render_page, with_later
+from plasmacloud.lab.report.behavior import RunFacts, RunReport, read_report, render_faults, render_page, with_later
 from plasmacloud.verify.checks import Verdict
 
 PAGE = Path(__file__).parents[2] / "docs" / "ha-behavior.md"
@@ -22,3 +22,9 @@ def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
     assert f"`{again.scenario}` is of the run of 2030-01-02 on abc." in page
     (row,) = [line for line in page.splitlines() if line.startswith(f"| `{again.scenario}` |")]
     assert "**FAIL**" in row
+
+
+def test_the_table_of_the_networks_is_made_of_it_too() -> None:
+    assert render_faults(read_report(FACTS)) in PAGE.with_name("network.md").read_text(), (
+        f"plasma lab docs {FACTS} --faults"
+    )
