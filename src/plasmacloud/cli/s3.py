@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.cli.data_service import FOLDER, run_service, server_options
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.data_service import FILE, FOLDER, run_service, server_options
 from plasmacloud.cli.errors import say
 from plasmacloud.cli.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.log_options import log_options
 from plasmacloud.cli.output import emit, printable, table
+from plasmacloud.cli.s3_ceph import FILE_KEY, ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.settings import Duration, Settings, Size, cluster_command
 
 if TYPE_CHECKING:
@@ -33,8 +35,17 @@ _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "T
         "plasma s3 status",
     ),
 )
-def s3() -> None:
+@click.option(
+    "--ceph",
+    type=FILE,
+    help="Endpoint and administrator's key of a Ceph gateway: `user`, `bucket` and `status` are for that.",
+)
+@click.pass_context
+def s3(context: click.Context, ceph: Path | None) -> None:
     """LightningStor: objects behind the API of S3, each on three machines."""
+    context.meta[FILE_KEY] = ceph
+    if context.invoked_subcommand not in ("user", "bucket", "status"):
+        not_for_ceph(f"`{context.invoked_subcommand}`", "Ceph's own commands")
 
 
 @s3.command(
@@ -108,7 +119,16 @@ def status(settings: Settings) -> None:
     """Show the disks, and how far healing is. Exit code 0 only if any one machine may die."""
     from plasmacloud.lightningstor.operations import read_layout
 
-    _show(settings, settings.run(read_layout))
+    if (ceph := ceph_account()) is None:
+        _show(settings, settings.run(read_layout))
+        return
+    sizes = [each.size_bytes for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
+    if settings.output == "table":
+        click.echo(
+            f"{ceph.endpoint} has {format_size(sum(sizes))} in {len(sizes)} buckets; `ceph status` knows its disks"
+        )
+    else:
+        emit({"endpoint": ceph.endpoint, "buckets": len(sizes), "size_bytes": sum(sizes)}, settings.output)
 
 
 @s3.command(epilog=examples("plasma s3 heal", "plasma s3 heal --scrub --within 48h"))

@@ -11,6 +11,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.data_service import FILE
 from plasmacloud.cli.lazy import LazyGroup, examples
 from plasmacloud.cli.output import emit, table
+from plasmacloud.cli.s3_ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.settings import Settings, Size, cluster_command
 
 if TYPE_CHECKING:
@@ -46,7 +47,12 @@ def create(settings: Settings, name: str, *, versioning: bool, **given: Any) -> 
 
     _check_names(given)
     new = Bucket(name=name, created_ms=now_ms(), versioning="Enabled" if versioning else "", **given)
-    settings.run(lambda client: _catalog(client).create_bucket(new))
+    if ceph := ceph_account():
+        on_ceph(
+            ceph, lambda it: it.create_bucket(name, owner=new.owner, quota_bytes=new.quota_bytes, versioning=versioning)
+        )
+    else:
+        settings.run(lambda client: _catalog(client).create_bucket(new))
     click.echo(f"s3://{name} belongs to {new.owner}")
 
 
@@ -69,7 +75,11 @@ def list_buckets(settings: Settings) -> None:
             )
         return rows
 
-    found = settings.run(work)
+    if ceph := ceph_account():
+        lacking = {"project": "", "second_site": None, "behind": None}
+        found = [each._asdict() | lacking for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
+    else:
+        found = settings.run(work)
     if settings.output != "table":
         emit(found, settings.output)
         return
@@ -98,7 +108,10 @@ def set_bucket(settings: Settings, name: str, **given: Any) -> None:
     if not changes:
         raise click.UsageError("say what to change: --owner, --project or --quota")
     _check_names(changes)
-    settings.run(lambda client: _catalog(client).update_bucket(name, lambda old: replace(old, **changes)))
+    if ceph := ceph_account():
+        on_ceph(ceph, lambda it: it.change_bucket(name, owner=given["owner"], quota_bytes=given["quota_bytes"]))
+    else:
+        settings.run(lambda client: _catalog(client).update_bucket(name, lambda old: replace(old, **changes)))
     click.echo(f"s3://{name} is changed")
 
 
@@ -107,7 +120,10 @@ def set_bucket(settings: Settings, name: str, **given: Any) -> None:
 @cluster_command
 def delete(settings: Settings, name: str) -> None:
     """Delete a bucket that is empty."""
-    settings.run(lambda client: _catalog(client).delete_bucket(name))
+    if ceph := ceph_account():
+        on_ceph(ceph, lambda gateway: gateway.delete_bucket(name))
+    else:
+        settings.run(lambda client: _catalog(client).delete_bucket(name))
     click.echo(f"s3://{name} is deleted")
 
 
@@ -133,6 +149,7 @@ def replicate(
     from plasmacloud.s3.accounts import find_account, parse_path
     from plasmacloud.s3.client import S3Client
 
+    not_for_ceph("`replicate`", "its zones")
     if stop == (target is not None):
         raise click.UsageError("say where to, or --stop")
 
@@ -158,5 +175,7 @@ def replicate(
 def _check_names(given: dict[str, Any]) -> None:
     from plasmacloud.identity.records import check_name
 
+    if given.get("project", "default") != "default":
+        not_for_ceph("--project", "--owner")
     for field in given.keys() & {"owner", "project"}:
         check_name(given[field], "user" if field == "owner" else field)

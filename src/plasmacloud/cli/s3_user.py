@@ -11,6 +11,7 @@ from plasmacloud.base.text_file import decode_text
 from plasmacloud.cli.data_service import FILE
 from plasmacloud.cli.lazy import LazyGroup, examples
 from plasmacloud.cli.output import emit, table
+from plasmacloud.cli.s3_ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.settings import Settings, cluster_command
 from plasmacloud.cli.user_options import new_password
 
@@ -57,7 +58,13 @@ def add(
         authority = settings.tls and settings.tls.authority
         return made | ({"ca_bundle": str(authority.absolute())} if authority and url.startswith("https") else {})
 
-    made = settings.run(work)
+    if iam or texts.keys() != {"own"}:
+        not_for_ceph("--iam, and no --policy but `own`", "policies of buckets")
+    if ceph := ceph_account():
+        access_key, secret = on_ceph(ceph, lambda gateway: gateway.add_key(name, access_key, secret))
+        made = {"endpoint_url": ceph.endpoint, "access_key_id": access_key, "secret_access_key": secret}
+    else:
+        made = settings.run(work)
     if settings.output != "table":
         emit(made, settings.output)
         return
@@ -71,7 +78,10 @@ def list_users(settings: Settings) -> None:
     """Show all access keys, without their secrets."""
     from plasmacloud.lightningstor.operations import list_keys
 
-    rows = [(key.user, key.id, [*key.policies], key.iam_since_s is not None) for key in settings.run(list_keys)]
+    if ceph := ceph_account():
+        rows = [(key.user, key.access_key, list[str](), False) for key in on_ceph(ceph, lambda gateway: gateway.keys())]
+    else:
+        rows = [(key.user, key.id, [*key.policies], key.iam_since_s is not None) for key in settings.run(list_keys)]
     if settings.output != "table":
         emit([dict(zip(("user", "access_key", "policies", "iam"), row, strict=True)) for row in rows], settings.output)
         return
@@ -87,6 +97,7 @@ def set_user(settings: Settings, name: str, policies: tuple[str, ...]) -> None:
     """Replace the policies of a key, or of all keys of a user."""
     from plasmacloud.lightningstor.operations import set_policies
 
+    not_for_ceph("--policy", "policies of buckets")
     texts = _read_policies(policies)
     for key in settings.run(lambda client: set_policies(client, name, texts)):
         click.echo(f"{key.id} of {key.user}: {', '.join(texts)}")
@@ -99,8 +110,12 @@ def remove(settings: Settings, name: str) -> None:
     """Take back a key, or all keys of a user. His buckets stay."""
     from plasmacloud.lightningstor.operations import set_policies
 
-    for key in settings.run(lambda client: set_policies(client, name, None)):
-        click.echo(f"{key.id} of {key.user} is taken back")
+    if ceph := ceph_account():
+        gone = [(key.access_key, key.user) for key in on_ceph(ceph, lambda gateway: gateway.remove_keys(name))]
+    else:
+        gone = [(key.id, key.user) for key in settings.run(lambda client: set_policies(client, name, None))]
+    for access_key, owner in gone:
+        click.echo(f"{access_key} of {owner} is taken back")
 
 
 def _read_policies(names: tuple[str, ...]) -> dict[str, str]:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import hashlib
 import io
+import re
 import ssl
 import time
 from base64 import b64encode
@@ -200,6 +201,8 @@ def _refusal(path: S3Path, body: bytes, status: int) -> S3Failed:
     try:
         root = parse(body)
     except ValueError:
+        if said := re.match(rb'\{"Code": ?"(\w+)"', body):  # the administration of Ceph's gateway speaks JSON
+            return S3Failed(f"{path}: {said[1].decode()}", said[1].decode())
         return S3Failed(f"{path}: the server answers {status}, without a reason", str(status))
     code = root.findtext("Code", str(status))
     return S3Failed(f"{path}: {code}: {root.findtext('Message', '')}", code)
