@@ -17,7 +17,7 @@ def written(tmp_path: Path, text: str) -> Path:
 
 
 def test_the_example_has_everything_and_is_right(tmp_path: Path) -> None:
-    machine, roles = read_server(written(tmp_path, EXAMPLE.replace("#[metrics]", "[metrics]")))
+    machine, roles = read_server(written(tmp_path, EXAMPLE.replace("#[", "[")))
     assert [role.name for role in roles] == [*KINDS]
     for field in MachineConfig.__struct_fields__:
         assert f"\n{field.replace('_', '-')} = " in EXAMPLE

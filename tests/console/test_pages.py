@@ -15,6 +15,8 @@ from plasmacloud.console.verdict import Level
 from plasmacloud.console.web.layout import Viewer, document
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.scene import Happening, Scene
+from plasmacloud.networks.records import TOPOLOGY
+from plasmacloud.networks.topology import Network, Topology
 
 HOSTILE = "</script><img src=x onerror=\"document.title='owned'\">\x1b[2J"
 
@@ -119,3 +121,14 @@ def test_the_overview_says_how_the_last_drill_went() -> None:
     assert "12 days ago, 4.1 s" in draw("/", scene(story)).parts["tried"]
     story.cluster.put(DRILLS + "2", DrillRecord(machine="h1", at_ns=at_ns + 1, vms=(back,), problem="db is late"))
     assert story.look().last_tried == {"drill": "12 days ago, db is late"}
+
+
+def test_networks_that_nobody_serves_are_shown_and_told_of() -> None:
+    story = Story()
+    story.run(web=1)
+    story.cluster.put(TOPOLOGY, Topology(network={"lan": Network("10.7.0.0/24", "ovn")}))
+    page = draw("/networks", scene(story))
+    assert page is not None
+    assert "no host runs" in page.said
+    assert "10.7.0.0/24" in document(page, Viewer(), Level.WARN, 0)
+    assert "plasma network status" in [advice.command for advice in story.look().advice]

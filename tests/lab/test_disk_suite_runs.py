@@ -3,9 +3,9 @@
 import subprocess
 
 import pytest
-from served_cluster import PLASMA
 
 from plasmacloud.lab.suites import SUITES
+from served_cluster import PLASMA
 
 
 @pytest.mark.slow

@@ -163,6 +163,20 @@ def test_dhcp_and_names_work_whatever_a_group_forbids(cloud):
         assert f"Address: {address}" in cloud.on("c", "busybox", "nslookup", "-type=a", name, "10.0.2.1").stdout
 
 
+def test_names_need_no_router_and_a_card_may_be_made_anew(cloud):
+    def plug(port, gateway):
+        asyncio.run(cloud.site.plug("c", cloud.settle().members[port], gateway))
+
+    cloud.enter("create island --subnet 10.0.9.0/24")
+    cloud.enter("port create alone --network island --host h3")
+    for _ in range(2):
+        plug("alone", "10.0.9.1")
+        ask = ("busybox", "nslookup", "-type=a", "-timeout=1", "alone", "10.0.9.1")
+        eventually("its name is known", lambda ask=ask: "Address: 10.0.9.2" in cloud.on("c", *ask).stdout, 30)
+    plug("c", "10.0.2.1")
+    cloud.carries()
+
+
 def test_who_sends_more_than_a_tunnel_takes_is_told_so(cloud):
     def told():
         cloud.on(OUTSIDE, "bash", "-c", "head -c 1470 /dev/zero >/dev/udp/192.0.2.20/9")

@@ -103,3 +103,11 @@ def test_a_client_that_is_not_ours_understands_it(kernel_guest: Callable[..., tu
         return said
 
     assert asyncio.run(test()).split() == [b"10.170.187.204", b"255.0.0.0", b"4294967295"]
+
+
+def test_on_a_described_network_it_gets_the_address_and_the_mask_of_its_record() -> None:
+    given, server = bytes((172, 20, 0, 5)), b"\x36\x04" + bytes((172, 20, 0, 1))
+    taken = answer(asked(REQUEST + server, has=given), "172.20.0.5/28")
+    assert taken is not None
+    assert told(taken.frame)[::2] == (5, given)
+    assert b"\x01\x04\xff\xff\xff\xf0" in taken.frame

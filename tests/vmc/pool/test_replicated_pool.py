@@ -1,6 +1,7 @@
 """Two servers of one pool: what a host has been told is written is there when one of them dies."""
 
 import asyncio
+import contextlib
 import filecmp
 import functools
 import os
@@ -12,10 +13,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from nbd_client import Gone, Guest, NbdClient
+from nbd_client import Failed, Gone, Guest, NbdClient
 from pool_rig import WITHIN_S, Pool, Wire, child_of, serving, wait_for
 
-from plasmacloud.vmc.records import COPIES, EXPORTS, OWNERS, VMS, Phase
+from plasmacloud.vmc.records import COPIES, DRAINS, EXPORTS, OWNERS, VMS, Phase
 
 
 @asynccontextmanager
@@ -284,5 +285,33 @@ def test_after_the_store_was_set_back_the_newest_copy_is_served(store, tmp_path)
                     await first.client.put(kv.key, kv.value)
                 await first.export("web", lambda export: export.address == second.address)
                 await guest.write(20, b"goes on")
+
+    asyncio.run(main())
+
+
+def test_a_disk_leaves_drained_hosts_under_a_guest_that_does_not_pause(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path, disk_bytes=64 << 20) as (first, second):
+            await first.owner("web", 1, phase=Phase.RUNNING)
+            second.process.stop()
+            first.process.stop()
+            for pool, host in ((first, "a"), (second, "b")):
+                pool.process = pool.server("--host", host)
+                pool.process.start()
+            written = 0
+            for drained, other, to in (("a", "b", second), ("b", "a", first)) * 2:
+                await first.client.delete(DRAINS + other)
+                await first.client.put(DRAINS + drained, '{"disks": true}')
+                async with asyncio.timeout(WITHIN_S):
+                    while (export := await first.proof("web", 1)).address != to.address:
+                        with contextlib.suppress(Gone, Failed, ConnectionError):
+                            async with NbdClient(export.address, export.name) as guest:
+                                while written < 100_000:
+                                    await guest.write(2000 + written, b"write %d." % written)
+                                    written += 1
+                await first.copies("web", lambda copies: copies.in_sync)
+            data = first.disk("web").read_bytes()
+            assert written
+            assert [n for n in range(written) if not data.startswith(b"write %d." % n, (2000 + n) * 512)] == []
 
     asyncio.run(main())
