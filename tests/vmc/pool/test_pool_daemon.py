@@ -93,3 +93,17 @@ def test_a_taken_port_is_named(daemon, address):
         other.close()
 
     asyncio.run(main())
+
+
+def test_one_that_is_killed_while_it_starts_can_be_started_again(daemon):
+    async def main() -> None:
+        for _ in range(10):
+            starting = asyncio.create_task(daemon.start())
+            await asyncio.sleep(0.001)
+            await daemon.kill()
+            with pytest.raises(DaemonError):
+                await starting
+        await daemon.start()
+        await daemon.stop()
+
+    asyncio.run(main())

@@ -16,6 +16,8 @@ import pytest
 from nbd_client import Failed, Gone, Guest, NbdClient
 from pool_rig import WITHIN_S, Pool, Wire, child_of, serving, wait_for
 
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.copies import read_places
 from plasmacloud.vmc.records import COPIES, DRAINS, EXPORTS, OWNERS, VMS, Phase
 
 
@@ -70,6 +72,7 @@ def test_a_server_that_is_killed_is_replaced_by_its_replica(store, tmp_path):
                     await guest.write(20, b"never acknowledged")
             moved = await first.export("web", lambda export: export.address == second.address)
             assert (moved.generation, moved.name) == (1, "web-01234567.g1"), "the guest goes on, it is not started anew"
+            assert moved.closed == ()
             async with NbdClient(second.address, moved.name) as guest:
                 assert (await guest.read(20)).startswith(b"on both")
 
@@ -313,5 +316,40 @@ def test_a_disk_leaves_drained_hosts_under_a_guest_that_does_not_pause(store, tm
             data = first.disk("web").read_bytes()
             assert written
             assert [n for n in range(written) if not data.startswith(b"write %d." % n, (2000 + n) * 512)] == []
+
+    asyncio.run(main())
+
+
+def test_a_second_copy_leaves_drained_hosts_and_no_write_fails(store, tmp_path):
+    """Neighbouring sectors at once: QEMU aborts if such writes wait for each other when a mirror ends."""
+
+    async def write_on(first: Pool, sector: int) -> None:
+        async with NbdClient(first.address, "web-01234567.g1") as guest:
+            for number in range(1_000_000):
+                await guest.write(sector, b"write %d" % number)
+
+    async def main() -> None:
+        async with two_servers(store, tmp_path, disk_bytes=8 << 20) as (first, second):
+            await first.owner("web", 1, phase=Phase.RUNNING)
+            second.process.stop()
+            pools = {"a": second, "b": second.second()}
+            for host, pool in pools.items():
+                pool.process = pool.server("--host", host)
+                pool.process.start()
+            writers = [asyncio.create_task(write_on(first, sector)) for sector in range(2000, 2008)]
+            try:
+                for drained, other in (("a", "b"), ("b", "a")) * 3:
+                    await first.client.delete(DRAINS + other)
+                    await first.client.put(DRAINS + drained, '{"disks": true}')
+                    await wait_for(functools.partial(has_copy, first, other), first.log)
+                assert "daemon has ended" not in first.log()
+                assert [each for each in writers if each.done()] == []
+            finally:
+                await cancel_all(*writers)
+                pools["b"].process.stop()
+
+    async def has_copy(first: Pool, host: str) -> bool:
+        places = await read_places(first.client)
+        return any(places.is_safe(it) and places.servers[it.replica].host == host for it in places.copies.values())
 
     asyncio.run(main())

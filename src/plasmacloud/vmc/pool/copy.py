@@ -102,7 +102,7 @@ class Copy:
 
     async def do(self, step: CopyStep) -> None:
         """Do a step. What fails is tried again later; the storage daemon is ended where that must not wait."""
-        disk = self._files.name
+        disk, process = self._files.name, self._daemon.pid
         try:
             match step:
                 case Share(shared):
@@ -134,7 +134,7 @@ class Copy:
             if str(error) != self._problem:
                 self._problem = str(error)
                 log.warning("a step for a second copy failed", disk=disk, step=type(step).__name__, problem=str(error))
-            if isinstance(step, CloseIncoming | Adopt | Detach | GiveUp):
+            if isinstance(step, CloseIncoming | Adopt | Detach | GiveUp) and self._daemon.pid == process:
                 await self._daemon.kill()
 
     async def _open_incoming(self, epoch: int, size_bytes: int) -> None:

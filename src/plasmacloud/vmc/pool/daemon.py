@@ -103,12 +103,12 @@ class StorageDaemon:
         self.ended.clear()
         watcher = os.pidfd_open(self._process.pid)
         asyncio.get_running_loop().add_reader(watcher, self._on_end, watcher)
-        self._monitor = QMPClient("storage")
-        self._noticing = asyncio.create_task(self._follow_events(self._monitor))
+        monitor = QMPClient("storage")  # nobody else may have it while it connects: a second hang-up breaks it
         try:
             with door:
                 async with asyncio.timeout(ANSWER_S * 3):
-                    await self._monitor.connect(ours)
+                    await monitor.connect(ours)
+                self._monitor, self._noticing = monitor, asyncio.create_task(self._follow_events(monitor))
                 # A descriptor comes with the next bytes on the monitor's socket; spaces between commands are allowed.
                 ours.sendmsg([b" "], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [door.fileno()]))])
                 await self.execute("getfd", {"fdname": "door"})
@@ -118,7 +118,7 @@ class StorageDaemon:
             await self.execute("block-export-add", {"type": "nbd", "id": PULSE, "node-name": PULSE, "name": PULSE})
         except (DaemonError, QMPError, OSError, TimeoutError) as error:
             await self.kill()
-            raise DaemonError(f"cannot serve disks on {self._listen}: {str(error) or self._last_words()}") from error
+            raise DaemonError(f"cannot serve disks on {self._listen}: {str(error) or self.last_words()}") from error
         self.ready.set()
 
     async def _secure(self) -> dict[str, object]:
@@ -325,7 +325,8 @@ class StorageDaemon:
             raise Ended("the storage daemon has ended")
         return answer
 
-    def _last_words(self) -> str:
+    def last_words(self) -> str:
+        """The end of its log."""
         try:
             lines = self._log_path.read_text(errors="replace").strip().splitlines()
         except OSError:

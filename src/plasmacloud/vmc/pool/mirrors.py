@@ -20,6 +20,12 @@ from plasmacloud.vmc.pool.pool_tls import parse_server
 
 _RECONNECT_S: Final = 4_000_000
 """Practically for ever. When this is over the guest's writes go on without the second copy, committed or not."""
+_SETTLE_S: Final = 0.05
+"""A mirror that is cancelled frees its bitmap before the guest's writes have ended (`mirror_run` in QEMU), and those
+then damage the heap. Only writes that wait for the other server end in time. So all get a moment to come that far, and
+none may have to wait for its neighbour, as those within one granule of the bitmap do."""
+_SECTORS_UP_TO_BYTES: Final = 64 << 30
+"""Larger disks have granules of 4 KiB: QEMU needs two bits of memory for each."""
 _CONNECT_S: Final = 1
 _END_S: Final = 2.0
 _HEARD_S: Final = 0.1
@@ -43,6 +49,7 @@ class Mirror:
         self.state = MirrorState.COPYING
         self.ended: dict[str, asyncio.Event] = {}
         self.catching_up = False
+        self.granule_bytes = 512
 
 
 class Mirrors:
@@ -117,6 +124,7 @@ class Mirrors:
     ) -> None:
         """Begin to copy all of it, or only the noted ``changes``. Raises `DaemonError`."""
         assert disk not in self._mirrors
+        size_bytes = (await asyncio.to_thread(path.stat)).st_size
         node = await self._daemon.node(disk, path)
         self._count += 1
         server, secure = parse_server(address)
@@ -131,6 +139,8 @@ class Mirrors:
             **credentials,
         }
         mirror = self._mirrors[disk] = Mirror(f"copy{self._count}", disk, epoch, peer, target)
+        if size_bytes > _SECTORS_UP_TO_BYTES:
+            mirror.granule_bytes = 4096
         try:
             if changes:
                 mirror.catching_up = True
@@ -168,6 +178,7 @@ class Mirrors:
             "target": f"{mirror.name}.target",
             "filter-node-name": f"{mirror.name}.filter",
             "sync": sync,
+            "granularity": mirror.granule_bytes,
             "copy-mode": "write-blocking",
             "on-target-error": "report",
             "auto-dismiss": False,
@@ -188,6 +199,7 @@ class Mirrors:
         targets = [f"{job}.target" for job in (*catch_up.jobs(mirror), mirror.name)]
         for target in targets:
             await _try(self._daemon, "yank", {"instances": [{"type": "block-node", "node-name": target}]})
+        await asyncio.sleep(_SETTLE_S)
         for job in mirror.ended:  # refused: the yank has ended it
             await _try(self._daemon, "block-job-cancel", {"device": job, "force": True})
         try:

@@ -153,7 +153,7 @@ class PoolServer:
         """Start it again when it ends, with the exports that it had."""
         while True:
             await self._daemon.ended.wait()
-            log.warning("the storage daemon has ended; starting it again")
+            log.warning("the storage daemon has ended; starting it again", said=self._daemon.last_words())
             try:
                 await self._daemon.start()
             except PlasmaError as error:
