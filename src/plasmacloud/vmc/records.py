@@ -303,7 +303,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     closed_ns: int = 0
     opened_ns: int = 0
     problem: str = ""  # why there is none, such as an image that does not exist
-    moving: bool = False  # another server is about to get the disk: the guest is to pause until then
+    moving: bool = False  # another server is about to get the disk or its copy: the guest is to pause until then
     writes_lost: bool = False  # by a power cut of the server, so the generation before this one must not go on
     disk_removed: bool = False  # the VM was deleted, and nothing of its disk is left
 

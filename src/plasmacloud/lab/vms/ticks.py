@@ -121,6 +121,8 @@ class Ticks:
         last = self.newest[vm]
         if magic != MAGIC or counter == 0 or (counter == last.counter and boot >= last.boot):
             return  # a guest that was only started has not ticked yet
+        if len(self._disks) > 1 and counter == last.counter - 1 and boot > last.boot:
+            return  # the last tick had reached one copy only; its console shows whether the guest was told otherwise
         self.newest[vm] = Counted(counter, boot, now_ns)
         self.seen[vm] += 1
         self.acknowledged += 1

@@ -84,7 +84,7 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     may_move: bool = False
     """It is this disk's turn to go to better servers."""
     guest_is_still: bool = True
-    """Or it was waited for long enough. That only shortens its pause: no promise depends on it."""
+    """Or it was waited for long enough. No promise depends on it."""
 
     def rank(self, name: str) -> Rank:
         """Of this server or another."""
@@ -118,11 +118,12 @@ class CloseIncoming(msgspec.Struct, frozen=True):
 class Adopt(msgspec.Struct, frozen=True):
     """Close the ways of these epochs, flush what came on them, and note that: the copy is a disk of its own now.
 
-    ``epoch``: of the record that says so.
+    ``epoch``: of the record that says so. ``generation``: whose export on the old server is cut off by that.
     """
 
     epochs: frozenset[int]
     epoch: int
+    generation: int = 0
 
 
 class Share(msgspec.Struct, frozen=True):
@@ -201,7 +202,8 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: Poo
     if copy.copied and not copies.deleted:
         if copies.epoch < copy.epoch:
             return None  # the store was set back to a time before this server was replaced
-        return Adopt(copy.incoming, copies.epoch) if copy.intact else _hand_back(copies)
+        cut_off = vm.export.generation if vm.export is not None and vm.export.name else 0
+        return Adopt(copy.incoming, copies.epoch, cut_off) if copy.intact else _hand_back(copies)
     if copies.in_sync and not disk.exists:
         return Commit(_take_over(copies, copies.replica), takes_over=True)  # its file is lost here, not there
     mirrored = copy.mirror not in (MirrorState.NONE, MirrorState.BROKEN) and copy.mirror_epoch == copies.epoch
@@ -212,8 +214,8 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: Poo
     told = vm.export
     if told is not None and disk.exists and told.uuid == copies.uuid and told.generation > disk.generation:
         return Note(told.generation)  # the server before this one has closed the disk for all lower ones
-    leaves = _leaves(copies, server)
-    moving = leaves and (not server.guest_is_still or (told is not None and told.moving))
+    move = _move(copies, copy, server)
+    moving = move is not None and (not server.guest_is_still or (told is not None and told.moving))
     step = steps.next_step(vm, disk, pool=server.pool, address=server.address, tls=server.tls, moving=moving)
     if isinstance(step, Remove) and not copies.deleted:
         return Commit(_delete(copies))
@@ -221,15 +223,20 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: Poo
         return Close(step.generations)  # the mirror goes on, and so the file stays open
     if step is not None or copies.deleted or not disk.exists:
         return step
-    if leaves and server.guest_is_still:
-        return Commit(_take_over(copies, copies.replica), takes_over=True)
+    if move is not None and server.guest_is_still:
+        return move
     return _replicate(copies, copy, server)
 
 
-def _leaves(copies: Copies, server: PoolView) -> bool:
-    """Whether the replica is to serve the disk: it is better than this server, and nobody is better still."""
-    ready = server.may_move and copies.in_sync and copies.replica in server.linked
-    return ready and min(map(server.rank, server.linked)) == server.rank(copies.replica) < server.rank(server.name)
+def _move(copies: Copies, copy: CopyState, server: PoolView) -> Commit | None:
+    """The best of the others gets the second copy, and then the disk if it is better than this server."""
+    if not (server.may_move and copies.in_sync and copies.replica in server.linked):
+        return None
+    if min(map(server.rank, server.linked)) < server.rank(copies.replica):
+        return Commit(_begin_copy(copies, copy, server))
+    if server.rank(copies.replica) < server.rank(server.name):
+        return Commit(_take_over(copies, copies.replica), takes_over=True)
+    return None
 
 
 def _delete(copies: Copies) -> Copies:
@@ -261,10 +268,6 @@ def _replicate(copies: Copies, copy: CopyState, server: PoolView) -> Step | None
             return Share(shared=True)
         case MirrorState.READY if not copies.in_sync:
             return Commit(msgspec.structs.replace(copies, in_sync=True))
-        case MirrorState.READY if server.may_move and any(
-            server.rank(name) < server.rank(copies.replica) for name in server.linked
-        ):
-            return Commit(_begin_copy(copies, copy, server))
         case MirrorState.NONE if server.linked and not copy.pausing and not server.copying:
             if copy.fresh == copies.epoch and copies.replica in server.linked:
                 return Attach(copies.epoch, copies.replica, server.alive[copies.replica])

@@ -11,7 +11,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.accelerator import boot_id
 from plasmacloud.vmc.pool import steps
 from plasmacloud.vmc.pool.copy import Copy
-from plasmacloud.vmc.pool.copy_steps import Commit, Step
+from plasmacloud.vmc.pool.copy_steps import Adopt, Commit, Step
 from plasmacloud.vmc.pool.daemon import DaemonError, Ended, StorageDaemon
 from plasmacloud.vmc.pool.disk_snapshot import DiskSnapshot
 from plasmacloud.vmc.pool.disks import DiskFiles, Disks, Notes, sync_file
@@ -111,6 +111,9 @@ class Disk:
                     await self._open(wanted)
                 case steps.Remove():
                     await self._remove()
+                case Adopt():
+                    await self.copy.do(step)
+                    self._closed, self._closed_ns = step.generation, time.time_ns()
                 case steps.Write() | Commit():
                     raise AssertionError("records are written by the server")
                 case _:
