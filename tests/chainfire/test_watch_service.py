@@ -131,7 +131,7 @@ def test_more_watches_than_allowed_are_refused_at_once() -> None:
 
 def test_a_reader_that_stands_still_gets_everything_when_it_goes_on(server: WatchServer, call: WatchCall) -> None:
     frozen = WatchCall(server.address, options=SMALL_WINDOW, reading=False)
-    frozen.create(b"a")
+    frozen.create(b"a", start_revision=2)  # it reads nothing, so nobody knows when its watch begins
     call.create(b"a")
     call.until(created)
     for number in range(400):

@@ -111,6 +111,7 @@ def test_a_guest_goes_on_from_the_second_copy(store: Store, tmp_path: Path) -> N
                 os.kill(pid, signal.SIGCONT)
             eventually("that one hears that it was replaced", lambda: "taken this disk over" in log_of("a"))
             eventually("it has the second copy", lambda: "in sync on" in say("vm", "show", "clock"))
+            told = acknowledged()  # first: the guest runs on
             log = read_disk(next((tmp_path / "a" / "disks").glob("clock-*.raw")))
-            assert find_flaws(log, acknowledged()) == ()
+            assert find_flaws(log, told) == ()
             assert {tick.boot for tick in log.ring} == {1}, "it was not started anew"
