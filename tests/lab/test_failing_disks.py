@@ -59,14 +59,14 @@ def test_a_failed_sync_loses_whole_pages() -> None:
 Course = Callable[[SupervisedSyncs, ManagedProcess, Callable[[str], Awaitable[list[str]]]], Awaitable[None]]
 
 
-def carried_out(folder: Path, course: Course) -> bytes:
+def carried_out(folder: Path, course: Course, program: str = WRITER) -> bytes:
     """What is in the file of a program that syncs after each page, once the course is over."""
     if problem := syncs_problem():
         pytest.skip(problem)
 
     async def life() -> None:
         syncs = SupervisedSyncs(folder / "supervisor.log")
-        words = [*syncs.inside("n1"), sys.executable, "-c", WRITER, str(folder / "file")]
+        words = [*syncs.inside("n1"), sys.executable, "-c", program, str(folder / "file")]
         writer = ManagedProcess("writer", words, log_path=folder / "log", pass_fds=[syncs.nodes.fileno()])
 
         async def says(text: str) -> list[str]:
@@ -113,6 +113,21 @@ def test_a_failed_sync_is_reported_once_and_what_it_was_for_is_lost(tmp_path: Pa
     (failed,) = numbers
     pages = [content[at : at + 4] for at in range(0, len(content), PAGE_BYTES)]
     assert pages[failed - 1 : failed + 2] == [b"%04d" % (failed - 1), bytes(4), b"%04d" % (failed + 1)]
+
+
+def test_a_page_that_is_written_again_with_the_same_bytes_is_not_lost(tmp_path):
+    """SQLite does so: the next transaction takes the place of the failed one in its log, and has much of it."""
+    if subprocess.check_output(["stat", "-f", "-c", "%T", tmp_path], text=True).strip() == "tmpfs":
+        pytest.skip("pages of tmpfs are always dirty")
+    again = 'as error:\n        os.pwrite(file, b"%04d" % number * 1024, 4096 * number)'
+
+    async def course(syncs, writer, says):
+        await syncs.tell("n1", Do.FAIL)
+        await says(f"{len(await says('Input/output error')) + 2} synced")
+        writer.kill()
+        assert (await syncs.tell("n1", Do.POWER_OFF)).lost == 0
+
+    assert b"\0" not in carried_out(tmp_path, course, WRITER.replace("as error:", again))
 
 
 def test_half_of_the_last_write_is_there_after_a_power_loss(tmp_path: Path) -> None:

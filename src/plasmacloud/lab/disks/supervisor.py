@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.lab.disks import dirty_pages
 from plasmacloud.lab.disks.orders import Do, Order, Syncs
 from plasmacloud.lab.disks.unsynced import SECTOR_BYTES, Content, Patch, changed, lost_pages, torn
 
@@ -39,7 +40,14 @@ class File:
         self.path = path
         self.synced: bytearray | None = None
         self.lost: list[tuple[Patch, Patch]] = []
+        self.watched: set[int] = set()
         self.failed = False
+
+    def spare_rewritten(self) -> None:
+        """Before a sync: what was lost and has been written again gets to the disk."""
+        again = dirty_pages.dirty(self.fd, self.watched)
+        self.watched -= again
+        self.lost = [(was, seen) for was, seen in self.lost if was.at not in again]
 
     def read(self) -> Content:
         """As programs see it."""
@@ -108,6 +116,8 @@ class Node:
             self.answer(call)
             return
         if file is None or file.failed:
+            if file is not None:
+                file.spare_rewritten()
             self.answer(call)
             return
         written = file.read()
@@ -123,6 +133,8 @@ class Node:
             self.syncs.caught = True
             return
         file.lost = lost_pages(file.synced, written)
+        del written  # a page that is mapped stays in the cache
+        file.watched = dirty_pages.watch(file.fd, [was.at for was, _ in file.lost])
         self.syncs.failed += 1
         self.answer(call, errno.EIO)
 
