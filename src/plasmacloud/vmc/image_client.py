@@ -11,6 +11,7 @@ import msgspec
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.vmc.image_protocol import (
+    GAVE_WAY,
     LINE_BYTES,
     NOT_HERE,
     PART_BYTES,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 _CONNECT_S: Final = 5.0
 _KNOWN_S: Final = 5.0
+_PAUSES_S: tuple[float, ...] = (0.3, 1.0, 3.0)
 _LOOK_S: Final = 0.05
 _ANSWER_S: Final = 120.0
 """The last answer to an import comes when the image is on the medium."""
@@ -106,7 +108,21 @@ async def import_everywhere(
 
 
 async def receive_disk(places: list[ImagePlace], disk: str, file: BinaryIO) -> None:
-    """As qcow2, from the one server whose job that is. Raises `ImageRefused`, and `OSError` of the file."""
+    """As qcow2, from the one server whose job that is. Raises `ImageRefused`, and `OSError` of the file.
+
+    While its copies change hands nobody sends it, so it is asked for a few times.
+    """
+    for pause_s in _PAUSES_S:
+        try:
+            return await _receive_disk(places, disk, file)
+        except ImageRefused as error:
+            if str(error) not in (NOT_HERE, GAVE_WAY) and len(places) < 2:  # of several, one may just have died
+                raise
+        await asyncio.sleep(pause_s)
+    return await _receive_disk(places, disk, file)
+
+
+async def _receive_disk(places: list[ImagePlace], disk: str, file: BinaryIO) -> None:
     refusal = ImageRefused(NOT_HERE)
     for place in places:
         try:

@@ -49,6 +49,7 @@ class SendDisk(msgspec.Struct, frozen=True, kw_only=True, tag="send"):
     disk: str
 
 
+GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
 Request = ImportImage | DeleteImage | ListImages | SendDisk
 

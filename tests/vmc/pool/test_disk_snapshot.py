@@ -55,7 +55,9 @@ def test_from_the_second_copy_and_from_the_only_one(store, tmp_path):
     asyncio.run(main())
 
 
-def test_a_failover_goes_first(store, tmp_path):
+def test_a_failover_goes_first(store, tmp_path, monkeypatch):
+    monkeypatch.setattr("plasmacloud.vmc.image_client._PAUSES_S", ())
+
     async def main():
         async with serving(store, tmp_path) as pool:
             await pool.spec("web", disk_bytes=SIZE)

@@ -11,7 +11,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.accelerator import boot_id
 from plasmacloud.vmc.pool import steps
 from plasmacloud.vmc.pool.copy import Copy
-from plasmacloud.vmc.pool.copy_steps import Adopt, Commit, Step
+from plasmacloud.vmc.pool.copy_steps import Adopt, Commit, Share, Step
 from plasmacloud.vmc.pool.daemon import DaemonError, Ended, StorageDaemon
 from plasmacloud.vmc.pool.disk_snapshot import DiskSnapshot
 from plasmacloud.vmc.pool.disks import DiskFiles, Disks, Notes, sync_file
@@ -94,7 +94,7 @@ class Disk:
     async def do(self, step: Step, generation: int) -> None:
         """Do a step for the owner's ``generation``; what fails is noted, and tried again later."""
         try:
-            if self._snapshot is not None and not isinstance(step, steps.Note):
+            if self._snapshot is not None and not isinstance(step, steps.Note | Share):
                 await self._snapshot.end()
             match step:
                 case steps.Note(seen):

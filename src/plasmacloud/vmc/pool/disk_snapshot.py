@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.base.units import format_size
+from plasmacloud.vmc.image_protocol import GAVE_WAY
 from plasmacloud.vmc.pool.daemon import CLOSE_S, DaemonError, Ended, Refused, StorageDaemon
 from plasmacloud.vmc.pool.disks import sync_file
 
@@ -62,7 +63,7 @@ class DiskSnapshot:
                 raise DaemonError("the copy of the disk does not get on")
             self._check_room(0)
             await asyncio.sleep(_LOOK_S)
-        raise DaemonError(job.get("error", "the disk was needed for a move or a failover meanwhile"), hint="ask again")
+        raise DaemonError(job.get("error", GAVE_WAY), hint="ask again")
 
     async def end(self) -> bool:
         """Nothing of it is left in the daemon. Returns whether this call has closed the file in order."""
