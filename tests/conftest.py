@@ -14,6 +14,7 @@ from quick_tests import RULE, QuickTests
 
 _FIRST_PORT, _END_OF_PORTS = 19_100, 32_700  # the kernel gives others from 32768 on
 _MOST_PORTS = 3_000
+_COMPUTING = ("tests/sim/", "tests/raft/", "tests/verify/")
 _failed: dict[str, None] = {}  # ids, in the order of their failures
 
 
@@ -30,6 +31,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--failed-to", type=Path, metavar="FILE", help="write the ids of the tests that failed, a line each"
     )
     parser.addoption("--quick", action="store_true", help=RULE)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Simulations and models have clocks of their own: they pass however little CPU time they get."""
+    if item.nodeid.startswith(_COMPUTING) or item.path.stem.endswith("_model"):
+        item.add_marker("computes")
+        if os.nice(0) > 0:
+            item.add_marker(pytest.mark.timeout(1800), append=False)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

@@ -40,7 +40,7 @@ def replay(*seeds: int, hash_seed: str) -> list[str]:
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=1500,
         check=True,
     )
     assert result.stderr == ""
