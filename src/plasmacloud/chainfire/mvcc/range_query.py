@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from plasmacloud.chainfire.mvcc.encoding import join_kvs, varint, without_value
 from plasmacloud.chainfire.mvcc.key_index import bound, take
+from plasmacloud.chainfire.mvcc.records import end_of, is_tombstone
 from plasmacloud.chainfire.mvcc.refusals import COMPACTED, FUTURE_REVISION
 from plasmacloud.chainfire.mvcc.slices import CHUNK_KEYS, CHUNK_RECORDS
 from plasmacloud.rpc.proto import kv_pb2
@@ -46,6 +47,7 @@ _FIELDS: dict[int, Callable[[kv_pb2.KeyValue], Any]] = {
 
 
 class _Phase(Enum):
+    UNDO = auto()
     WALK = auto()
     MERGE = auto()
     DONE = auto()
@@ -78,7 +80,7 @@ class RangeQuery:
     __slots__ = (
         "_after", "_blobs", "_chunk", "_count", "_current", "_descending", "_end", "_field", "_filter", "_keys_only",
         "_left", "_limit", "_matched", "_merged", "_pending", "_phase", "_pinned", "_revision", "_runs", "_start",
-        "_store", "_whole_walk",
+        "_store", "_undo_before", "_undo_left", "_undone", "_whole_walk",
     )  # fmt: skip
 
     def __init__(self, store: "MvccStore", request: RangeRequest, current: int) -> None:
@@ -114,16 +116,43 @@ class RangeQuery:
         self._merged: Iterator[_Item] | None = None
         self._pinned = False
         self._phase = _Phase.WALK
-        # At the newest revision the index counts; a read in the past must look at every key to count them.
+        # At the newest revision the index counts; a read in the past looks at every key, or at every change since.
         self._whole_walk = revision < store.tip
         self._left = self._supply(order)
         if self._end is not None and not self._whole_walk:
             self._count = store.index.count(self._start, self._end)
+        self._undone = self._undo_before = b""
+        self._undo_left = 0
+        if self._end is not None and self._whole_walk and self._left > 0 and not request.count_only:
+            self._consider_undo(store.index.count(self._start, self._end))
         if request.count_only:
             self._left = self._limit = 0
             self._filter = self._field = None
             if self._end is not None and not self._whole_walk:
                 self._phase = _Phase.DONE
+
+    def _consider_undo(self, count: int) -> None:
+        """For a page of a large range it is less work to count it as it is now, and undo what has changed since."""
+        self._undo_left = (count - self._limit) // 2
+        if self._store.tip - self._revision <= self._undo_left:
+            self._phase, self._count, self._whole_walk = _Phase.UNDO, count, False
+            self._undone, self._undo_before = end_of(self._revision), self._store.behind_newest()
+
+    def _undo(self, end: bytes, budget: int) -> int:
+        changes, is_all = self._store.records.following(self._undone, self._undo_before, min(budget, CHUNK_RECORDS))
+        cost = len(changes)
+        for identity, record in changes:
+            kv = kv_pb2.KeyValue.FromString(record)
+            if self._start <= kv.key and (not end or kv.key < end):
+                self._count += 1 if is_tombstone(identity) else -1 if kv.version == 1 else 0
+            self._undone = identity
+            cost += len(record) // _KEY_BYTES
+        self._undo_left -= cost
+        if is_all:
+            self._phase = _Phase.WALK
+        elif self._undo_left < 0:  # these revisions were large ones
+            self._phase, self._count, self._whole_walk = _Phase.WALK, 0, True
+        return cost
 
     def _supply(self, order: int) -> int:
         """How many records may be read before the rest is only counted; -1: all of them.
@@ -149,6 +178,8 @@ class RangeQuery:
                 budget -= self._merge(budget)
             elif self._end is None:
                 self._single()
+            elif self._phase is _Phase.UNDO:
+                budget -= self._undo(self._end, budget)
             else:
                 budget -= self._walk(self._end, budget)
         done = self._phase is _Phase.DONE

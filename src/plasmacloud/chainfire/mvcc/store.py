@@ -29,7 +29,7 @@ from plasmacloud.chainfire.mvcc.key_index import KeyIndex, bound, take
 from plasmacloud.chainfire.mvcc.lease_table import Lease, LeaseTable, SavedLease
 from plasmacloud.chainfire.mvcc.plain_txn import PlainTxn, holds
 from plasmacloud.chainfire.mvcc.range_query import RangeQuery, is_plain_range, range_end
-from plasmacloud.chainfire.mvcc.records import RECORD_ID, RECORD_ID_BYTES, Records, RecordStore
+from plasmacloud.chainfire.mvcc.records import RECORD_ID, RECORD_ID_BYTES, Records, RecordStore, end_of, record_id
 from plasmacloud.chainfire.mvcc.refusals import (
     COMPACTED,
     FUTURE_REVISION,
@@ -111,6 +111,10 @@ class MvccStore:
     def header_field(self, revision: int, inside_txn: bool = False) -> bytes:
         """The header field of a reply; inside a transaction it carries nothing but the revision."""
         return bare_header(revision) if inside_txn else self.header.field(revision)
+
+    def behind_newest(self) -> bytes:
+        """An id behind every record that there is, and behind none that is to come."""
+        return end_of(self.tip) if self.tip == self.revision else record_id(self.tip, self._sub, False)
 
     def pin(self, revision: int) -> None:
         """A query reads at this revision: a later compaction must wait."""
