@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -31,6 +32,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--failed-to", type=Path, metavar="FILE", help="write the ids of the tests that failed, a line each"
     )
     parser.addoption("--quick", action="store_true", help=RULE)
+    parser.addoption(
+        "--begin-until", type=float, metavar="TIME", help="skip the tests that would begin later; seconds since 1970"
+    )
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    until_s = item.config.getoption("begin_until")
+    if until_s is not None and time.time() > until_s:
+        pytest.skip(f"NOT RUN, for lack of time: {item.nodeid}")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -63,6 +73,8 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGHUP, lambda *_: None)
     os.environ.setdefault(VARIABLE, "0")  # the sources are tested; what is compiled has tests of its own
     worker = os.environ.get("PYTEST_XDIST_WORKER")
+    if worker and os.environ.get("CI") and os.nice(0) == 0 and os.getpgrp() != os.getpid():
+        os.setsid()  # Linux may share the CPU by sessions: each server has one, and all tests would starve in another
     if worker and PORT_RANGE not in os.environ:
         workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "4"))
         ports = min(_MOST_PORTS, (_END_OF_PORTS - _FIRST_PORT) // workers)

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import ClientTls
-from plasmacloud.client import SyncClient
+from plasmacloud.client import SyncClient, Unavailable
 
 T = TypeVar("T")
 DEADLINE_S = 30.0
@@ -129,7 +129,10 @@ class Cluster:
 
         def find() -> Node | None:
             with SyncClient(self.endpoints, timeout=5.0, tls=self.tls) as client:
-                states = [client.status(n.client) for n in self.nodes if n.process is not None and n.process.running]
+                try:
+                    states = [client.status(n.client) for n in self.nodes if n.process and n.process.running]
+                except Unavailable:  # a busy machine: it is asked again, until the deadline
+                    return None
             leaders = {state.leader for state in states}
             by_member = {
                 state.header.member_id: node

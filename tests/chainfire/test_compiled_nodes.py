@@ -56,6 +56,7 @@ TESTS = (
     "tests/rpc/test_read_scheduler.py",
     "tests/rpc/test_web_turns.py",
 )
+PARTS = 4
 RUN = """
 import sys
 from plasmacloud.base.compiled import use_compiled
@@ -95,8 +96,9 @@ def compiled() -> None:
 
 
 @pytest.mark.usefixtures("compiled")
-def test_compiled_modules_pass_the_tests_of_their_sources() -> None:
-    done = run("-c", RUN, *TESTS)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_compiled_modules_pass_the_tests_of_their_sources(part: int) -> None:
+    done = run("-c", RUN, *TESTS[part::PARTS])
     assert done.returncode == 0, done.stdout[-4000:]
     assert " failed" not in done.stdout
 

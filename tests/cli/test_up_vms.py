@@ -7,7 +7,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
 
 import pytest
 from cli_runner import Plasma
@@ -18,6 +17,7 @@ from plasmacloud.cli.up_vms_plan import SECOND_STORAGE, STORAGE, load_machines, 
 from plasmacloud.guests.ticker import TickLog, find_flaws, read_disk
 from plasmacloud.lab.network.machines import machines_problem
 from plasmacloud.vmc.programs import find_qemu
+from served_cluster import http
 
 
 def skip_unless_possible() -> None:
@@ -63,8 +63,7 @@ def test_a_vm_goes_on_when_its_host_loses_power_and_after_a_second_start(plasma:
         vm = vms_of(plasma, facts["endpoints"])
         launched = plasma("vm", "launch", "ticker", "t1", "--endpoints", facts["endpoints"], "--timeout", "20s")
         assert launched.exit_code == 0, launched.output
-        with urlopen(facts["page"], timeout=TIMEOUT_S) as page:
-            assert "t1" in page.read().decode()
+        up.wait_for(lambda: b"t1" in http(facts["page"])[1], "page with the VM")
         first = vm("t1")["host"]
         up.wait_for(lambda: ticks_of_boot(data, 1), "tick")
 

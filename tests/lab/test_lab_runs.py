@@ -79,7 +79,7 @@ def test_a_frozen_leader_is_replaced_and_reads_nothing_stale(target: str, tmp_pa
     out = tmp_path / "evidence"
     # How long it takes is the machine's business here.
     limits = ("--threshold", "pause.rto_max_election_timeouts=50", "--threshold", "pause.step_down_max_ms=25000")
-    ran = run_lab(out, "pause", "rolling-restart", "--target", target, "--trials", "1", *limits)
+    ran = run_lab(out, "pause", "rolling-restart", "--target", target, "--trials", "1", "--rate", "100", *limits)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     found = checks(results(out)[f"{target}/pause"])
     assert found["linearizable-reads"]["verdict"] == "PASS"
