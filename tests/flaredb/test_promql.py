@@ -6,7 +6,7 @@ from promql_script import run_script
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.promql import windows
 from plasmacloud.flaredb.promql.syntax import parse
-from plasmacloud.flaredb.storage import kernels
+from plasmacloud.flaredb.storage import kernels, parallel
 
 LOAD = """load 10s
   sold{shop="a",town="x"} 0+10x12
@@ -48,6 +48,7 @@ CASES = {
 
 @pytest.mark.parametrize("compiled", [True, False])
 def test_results(compiled, monkeypatch):
+    monkeypatch.setattr(parallel, "PART_SAMPLES", 2)
     for module in () if compiled else (windows, kernels):
         for name, value in vars(module).items():
             monkeypatch.setattr(module, name, getattr(value, "py_func", value))

@@ -5,6 +5,7 @@ import math
 import random
 import struct
 
+import numpy as np
 import pytest
 from flare_cluster import PROTO, wire
 from google.protobuf.message import DecodeError
@@ -16,12 +17,18 @@ from plasmacloud.flaredb.formats.line_protocol import read_lines
 from plasmacloud.flaredb.groups.group_log import GroupState
 from plasmacloud.flaredb.labels import LabelMatcher, make_key
 from plasmacloud.flaredb.remote import in_requests
-from plasmacloud.flaredb.storage import blocks, checkpoints
+from plasmacloud.flaredb.storage import blocks, checkpoints, kernels, key_index, parallel, region_data
 from plasmacloud.flaredb.storage.commands import DeleteSamples, ExpireSamples, Selection, encode
 from plasmacloud.flaredb.storage.samples import STALE, make_batch, union
 
 RISING = [STALE, math.nan, -math.inf, -(2.0**63), -1.5, -0.0, 0.0, 1e-300, 7.0, 2.0**63, math.inf]
 KEYS = [make_key({"__name__": "m", "n": str(n)}) for n in range(6)]
+
+
+def as_python(module, monkeypatch):
+    """There, every index is checked."""
+    for name, value in vars(module).items():
+        monkeypatch.setattr(module, name, getattr(value, "py_func", value))
 
 
 def flat(found):
@@ -35,6 +42,10 @@ def flat(found):
 @pytest.mark.parametrize("seed", range(6))
 def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(blocks, "_GROUP_ROWS", 16)
+    monkeypatch.setattr(parallel, "PART_SAMPLES", 8)
+    monkeypatch.setattr(region_data, "_CHUNK_SAMPLES", 20)
+    for module in (kernels, blocks, region_data) if seed % 2 else ():
+        as_python(module, monkeypatch)
     rng, region, model, floor, sealing = random.Random(seed), empty_region(), {}, 0, None
     for index in range(1, 200):
         (start, end), choice = sorted(rng.randrange(-20, 80) for _ in range(2)), rng.random()
@@ -69,6 +80,24 @@ def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
         region.view().select(Selection([[]], 0, 99, 3))
 
 
+@pytest.mark.parametrize("how", ["compiled", "python", "colliding"])
+def test_an_index_of_keys_has_what_a_dictionary_has(how, monkeypatch):
+    if how == "python":
+        as_python(key_index, monkeypatch)
+    if how == "colliding":
+        monkeypatch.setattr(key_index, "_SECRET", np.zeros_like(key_index._SECRET))
+    rng, index, model = random.Random(1), key_index.KeyIndex(), {}
+    for size in range(60):
+        keys = [mangled(rng, bytes(rng.randrange(40)), range(2)) for _ in range(size)]
+        keys += [bytes(17_000) + b"%d and more" % (size % 4)] * (size > 50)
+        packed, places = key_index.PackedKeys.of(keys), np.flatnonzero([rng.random() < 0.5 for _ in keys])
+        with np.errstate(over="ignore"):
+            index.add(packed, places, places + 100 * size)
+            model |= {keys[place]: place + 100 * size for place in places}
+            assert index.find(packed).tolist() == [model.get(key, -1) for key in keys]
+        assert index.count == len(model)
+
+
 def test_requests_have_every_sample_once():
     page = union(
         [make_batch([(b"long", at, 1.0) for at in range(45_000)] + [(b"%d" % n, 1, 2.0) for n in range(4500)])]
@@ -89,6 +118,7 @@ def mangled(rng, data, alphabet=range(256)):
 def scanned(data, second):
     try:
         (keys, run), _ = remote_write.read_remote_write(data, second=second)
+        keys = list(keys)
     except BadData:
         return None
     return [(keys[number], int(at), value.tobytes()) for number, at, value in zip(*run, strict=True)]
@@ -117,8 +147,7 @@ def test_the_scan_of_hostile_bytes(second, monkeypatch):
                 assert found == wanted
                 compared += 1
     assert 1000 < compared < 2500
-    for name, value in vars(remote_write).items():  # in Python, every index is checked
-        monkeypatch.setattr(remote_write, name, getattr(value, "py_func", value))
+    as_python(remote_write, monkeypatch)
     assert [scanned(data, second) for data in inputs] == results
 
 

@@ -88,7 +88,7 @@ async def label_values(request: MetricsRequest) -> web.Response:
 
 async def remote_read(request: MetricsRequest) -> web.Response:
     """Answered with samples, which every client takes."""
-    asked = protobuf.unsnap(await request.body(1 << 16))
+    asked = bytes(protobuf.unsnap(await request.body(1 << 16)))
 
     def work(select: Select) -> bytes:
         results, left = [], _MOST_POINTS

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import cramjam
+import numpy as np
 
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import LabelMatcher
@@ -14,12 +15,13 @@ MOST_BYTES: Final = 32 << 20
 _OPS: Final = ("=", "!=", "=~", "!~")
 
 
-def unsnap(body: bytes) -> bytes:
+def unsnap(body: bytes) -> memoryview:
     """Snappy's block format, which says first how long it will be."""
     try:
-        if cramjam.snappy.decompress_raw_len(body) > MOST_BYTES:
+        if (size := cramjam.snappy.decompress_raw_len(body)) > MOST_BYTES:
             raise BadData(f"a request may have {MOST_BYTES} bytes when it is unpacked")
-        return bytes(cramjam.snappy.decompress_raw(body))
+        plain = np.empty(size, np.uint8).data
+        return plain[: cramjam.snappy.decompress_raw_into(body, plain)]
     except cramjam.DecompressionError as error:
         raise BadData(f"the body is not snappy: {error}") from None
 

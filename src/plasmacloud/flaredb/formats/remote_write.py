@@ -9,7 +9,8 @@ import numpy as np
 
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.storage.kernels import Array, helper, kernel
-from plasmacloud.flaredb.storage.samples import SampleBatch, SampleRun
+from plasmacloud.flaredb.storage.key_index import PackedKeys
+from plasmacloud.flaredb.storage.samples import PackedBatch, SampleRun
 
 MOST_SAMPLES: Final = 1_000_000
 _MOST_KEY_BYTES: Final = 64 << 20
@@ -21,18 +22,34 @@ _PROBLEMS: Final = {
 }
 
 
-def read_remote_write(data: bytes, *, second: bool) -> tuple[SampleBatch, int]:
-    """Its samples, and how many native histograms it has beside them. ``second``: of version 2."""
+def read_remote_write(data: bytes | memoryview, *, second: bool) -> tuple[PackedBatch, int]:
+    """Its samples, and how many native histograms it has beside them. ``second``: of version 2.
+
+    Labels of version 1 stay as they are on the wire, by which a known series is found. They are read, and may raise
+    `BadData`, when a key is asked for.
+    """
     wire, room = np.frombuffer(data, np.uint8), min(MOST_SAMPLES, len(data) // 2)
-    text, tally = np.empty(_MOST_KEY_BYTES if second else len(data), np.uint8), np.zeros(2, np.int64)
+    text, tally = np.empty(_MOST_KEY_BYTES if second else 0, np.uint8), np.zeros(2, np.int64)
     ids, times, values = np.empty(room, np.int32), np.empty(room, np.int64), np.empty(room)
-    symbols = np.empty(len(data) if second else 0, np.int32)
+    symbols, spans = np.empty(len(data) if second else 0, np.int32), np.empty(2 * room, np.int64)
     known = _scan_symbols(wire, symbols) if second else 0
-    used = _scan(wire, second, symbols[:known], text, ids, times, values.view(np.uint8), tally)
-    if used < 0:
-        raise BadData(_PROBLEMS[used])
-    run = SampleRun(ids, times, values).take(slice(tally[0]))
-    return SampleBatch(text[:used].tobytes().split(b"\xfe")[:-1], run), int(tally[1])
+    series = _checked(_scan(wire, second, symbols[:known], text, spans, ids, times, values.view(np.uint8), tally))
+    (samples, histograms), spans = tally.tolist(), spans[: 2 * series].copy()
+    keys = PackedKeys(text, spans) if second else PackedKeys(wire, spans, _read_labels)
+    return PackedBatch(
+        keys, SampleRun(ids[:samples].copy(), times[:samples].copy(), values[:samples].copy())
+    ), histograms
+
+
+def _read_labels(wire: Array) -> bytes:
+    text = np.empty(len(wire), np.uint8)
+    return text[: _checked(_scan_labels(wire, text))].tobytes()
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        raise BadData(_PROBLEMS[result])
+    return result
 
 
 @helper
@@ -40,7 +57,7 @@ def _varint(wire: Array, at: int, end: int) -> tuple[int, int]:
     """Its value and what follows it; beyond ``end`` if it is broken."""
     value = shift = 0
     while at < end and shift < 64:
-        byte = np.int64(wire[at])
+        byte = np.int64(wire[np.uint64(at)])
         value |= (byte & 0x7F) << shift  # type: ignore[assignment]
         at, shift = at + 1, shift + 7
         if byte < 0x80:
@@ -119,8 +136,19 @@ def _sample(wire: Array, at: int, end: int, place: int, times: Array, values: Ar
         elif tag == 0x10:
             times[place] = found
     for byte in range(8):
-        values[8 * place + byte] = 0 if value < 0 else wire[value + byte]
+        values[np.uint64(8 * place + byte)] = 0 if value < 0 else wire[np.uint64(value + byte)]
     return True
+
+
+@kernel("uint8[]", "uint8[]!")
+def _scan_labels(wire: Array, text: Array) -> int:
+    """Of whole fields of a series of version 1."""
+    at = used = 0
+    while at < len(wire):
+        tag, first, at = _field(wire, at, len(wire))
+        if tag == 0x0A:
+            used = _label(wire, first, at, text, used)
+    return used
 
 
 @kernel("uint8[]", "int32[]!")
@@ -135,23 +163,32 @@ def _scan_symbols(wire: Array, symbols: Array) -> int:
     return used
 
 
-@kernel("uint8[]", "boolean", "int32[]", "uint8[]!", "int32[]!", "int64[]!", "uint8[]!", "int64[]!")
+@kernel("uint8[]", "boolean", "int32[]", "uint8[]!", "int64[]!", "int32[]!", "int64[]!", "uint8[]!", "int64[]!")
 def _scan(
-    wire: Array, second: bool, symbols: Array, text: Array, ids: Array, times: Array, values: Array, tally: Array
+    wire: Array,
+    second: bool,
+    symbols: Array,
+    text: Array,
+    spans: Array,
+    ids: Array,
+    times: Array,
+    values: Array,
+    tally: Array,
 ) -> int:
-    """``text`` gets the labels of each series, and FE. ``tally``: samples and histograms."""
+    """Returns how many series. ``spans``: of their labels, in ``wire`` or ``text``. ``tally``: samples, histograms."""
     end = used = series = samples = 0
-    while end < len(wire) and used >= 0:
+    while end < len(wire):
         tag, at, end = _field(wire, end, len(wire))
         if tag == _BROKEN or tag == (0x0A if second else 0x2A):  # a series of the other version
             return _BROKEN
         if tag != (0x2A if second else 0x0A):
             continue
-        references = 0
+        references, labels = 0, used if second else -1
         while at < end:
+            field = at
             tag, first, at = _field(wire, at, end)
             if tag == 0x0A and not second:
-                used = _label(wire, first, at, text, used)
+                labels, used = field if labels < 0 else labels, at
             elif tag == 0x12:
                 if samples == len(ids):
                     return _NO_ROOM
@@ -171,7 +208,9 @@ def _scan(
                 tally[1] += 1
             elif tag == _BROKEN:
                 return _BROKEN
+        if references % 2 or used < 0 or 2 * series == len(spans):
+            return _BROKEN if references % 2 else used if used < 0 else _NO_ROOM
+        spans[2 * series], spans[2 * series + 1] = used if labels < 0 else labels, used
         series += 1
-        used = _BROKEN if references % 2 else _NO_ROOM if series > MOST_SAMPLES else _copy(wire, 0, 0, 0xFE, text, used)
     tally[0] = samples
-    return used
+    return series

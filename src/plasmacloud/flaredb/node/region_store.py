@@ -166,7 +166,10 @@ class RegionStore:
             writes, messages = self.groups.turn(self.wal.durable_index)
             if writes:
                 entry = make_entry(1, self.groups.sequence, EntryKind.COMMANDS, encode(writes))
-                self.wal.append(None, [entry], self._turn_soon)
+                if not messages and self.wal.append_now(None, [entry]):
+                    self._turn_soon()
+                else:
+                    self.wal.append(None, [entry], self._turn_soon)
         except Exception as error:  # noqa: BLE001 - half a turn is no state to go on from
             self.fail(error)
             return

@@ -2,6 +2,7 @@
 
 import asyncio
 import bisect
+import functools
 import time
 from collections import Counter, defaultdict
 from itertools import repeat
@@ -9,15 +10,17 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from plasmacloud.base.batcher import Batcher
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.labels import NAME, SLOTS, checked_key, label_value, slot_of
 from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_A_COMMAND, RegionRouter
-from plasmacloud.flaredb.records import Tenant
+from plasmacloud.flaredb.records import Region, Tenant
 from plasmacloud.flaredb.storage.commands import OUTDATED, AppendSamples, RegisterSeries
-from plasmacloud.flaredb.storage.kernels import Array
-from plasmacloud.flaredb.storage.samples import FOR_EVER, SampleBatch, SampleRun, pack_run
+from plasmacloud.flaredb.storage.key_index import KeyIndex, PackedKeys
+from plasmacloud.flaredb.storage.samples import FOR_EVER, PackedBatch, SampleBatch, SampleRun, pack_run
 
 AHEAD_MS: Final = 86_400_000
+_MOST_KNOWN_BYTES: Final = 4 << 30
 _SAMPLES_A_COMMAND: Final = 100_000
 
 
@@ -35,10 +38,16 @@ class _Outdated(Exception):
 class _Routes:
     """``known``: by labels as they are sent, the place of the region in the upper half and the ID in the lower."""
 
-    def __init__(self, tenant: Tenant) -> None:
+    def __init__(self, tenant: Tenant, router: RegionRouter) -> None:
         self.regions = [region for region in tenant.regions if region.first < region.end]
-        self.shape = [(region.id, region.first) for region in self.regions]
-        self.known: dict[bytes, int] = {}
+        self.appends = [Batcher(functools.partial(_append, router, tenant.name, each), 64) for each in self.regions]
+        self.known = KeyIndex()
+        self._shape = _shape(tenant)
+
+    def serve(self, tenant: Tenant) -> bool:
+        """Not with other regions, nor when too much has gathered of series that have ended."""
+        small = self.known.count <= 2 * tenant.max_series and self.known.size_bytes <= _MOST_KNOWN_BYTES
+        return small and self._shape == _shape(tenant)
 
 
 class SampleWriter:
@@ -49,19 +58,19 @@ class SampleWriter:
         self._router = router
         self._routes: dict[str, _Routes] = {}
 
-    async def write(self, name: str, batch: SampleBatch, *, limited: bool = True) -> WriteOutcome:
+    async def write(self, name: str, batch: SampleBatch | PackedBatch, *, limited: bool = True) -> WriteOutcome:
         """All that is right in it, on a majority of disks. Without ``limited``: also what limits would refuse by now.
 
         Raises `MetricsError`; some of it may be written then.
         """
-        deadline_s = time.monotonic() + DEADLINE_S
+        deadline_s, batch = time.monotonic() + DEADLINE_S, PackedBatch(PackedKeys.of(batch.keys), batch.run)
         while True:
             tenant = self._router.tenant(name)
             if any(map(self._router.links.map.is_full, tenant.regions)):
                 raise RegionUnavailable(f"the disks of {name} are full: delete samples, or shorten the retention")
-            routes, fresh = self._routes.get(name), _Routes(tenant)
-            if routes is None or routes.shape != fresh.shape or len(routes.known) > 2 * tenant.max_series:
-                routes = self._routes[name] = fresh
+            routes = self._routes.get(name)
+            if routes is None or not routes.serve(tenant):
+                routes = self._routes[name] = _Routes(tenant, self._router)
             try:
                 outcome = await self._write(tenant, routes, batch, limited)
             except _Outdated:
@@ -75,7 +84,7 @@ class SampleWriter:
                 self.refused += len(batch.run.ids) - outcome.written
                 return outcome
 
-    async def _write(self, tenant: Tenant, routes: _Routes, batch: SampleBatch, limited: bool) -> WriteOutcome:
+    async def _write(self, tenant: Tenant, routes: _Routes, batch: PackedBatch, limited: bool) -> WriteOutcome:
         (keys, run), refusals, now_ms = batch, list[str](), time.time_ns() // 1_000_000
         oldest = max(0, now_ms - tenant.retention_ms) if tenant.retention_ms else 0
         if limited and not (timely := (run.times >= oldest) & (run.times <= now_ms + AHEAD_MS)).all():
@@ -83,38 +92,33 @@ class SampleWriter:
             why = "is older than what is kept" if run.times[at] < oldest else "is more than a day ahead of this clock"
             refusals.append(f"a sample of {_metric(keys[run.ids[at]])} at {run.times[at]} ms {why}")
             run = run.take(timely)
-        found = _look_up(routes, batch.keys)[run.ids]
+        found = routes.known.find(keys).take(run.ids)
         if len(found) and found.min() < 0:
-            new = list(dict.fromkeys(keys[each] for each in np.unique(run.ids[found < 0]).tolist()))
+            new = np.unique(run.ids[found < 0])
             most, at_ms = tenant.max_series if limited else FOR_EVER // SLOTS, int(run.times.max())
-            for at in range(0, len(new), KEYS_A_COMMAND):
-                refusals += await self._register(tenant, routes, new[at : at + KEYS_A_COMMAND], most, at_ms)
-            found = _look_up(routes, keys)[run.ids]
+            sent, numbers = [keys[each] for each in new.tolist()], dict[bytes, int]()
+            different = list(dict.fromkeys(sent))
+            for at in range(0, len(different), KEYS_A_COMMAND):
+                some = different[at : at + KEYS_A_COMMAND]
+                refusals += await self._register(tenant, routes, some, numbers, most, at_ms)
+            given = np.fromiter(map(numbers.get, sent, repeat(-1)), np.int64)
+            routes.known.add(keys, new[given >= 0], given[given >= 0])
+            found = routes.known.find(keys).take(run.ids)
             run, found = run.take(found >= 0), found[found >= 0]
         run = run._replace(ids=found.astype(np.int32))
         if len(routes.regions) == 1:
-            written = await self._append(tenant, routes, 0, run)
+            written = await routes.appends[0].submit(run)
         else:
-            places = range(len(routes.regions))
-            written = sum(
-                await asyncio.gather(*(self._append(tenant, routes, at, run.take(found >> 32 == at)) for at in places))
-            )
+            parts = [(each, run.take(found >> 32 == at)) for at, each in enumerate(routes.appends)]
+            written = sum(await asyncio.gather(*(each.submit(part) for each, part in parts if len(part.ids))))
         if written < len(found):
             refusals.append("samples are older than what has expired already")
         return WriteOutcome(written, refusals[0] if refusals else "")
 
-    async def _append(self, tenant: Tenant, routes: _Routes, place: int, run: SampleRun) -> int:
-        """Returns how many of them are kept."""
-        floor_ms = 0
-        for at in range(0, len(run.ids), _SAMPLES_A_COMMAND):
-            command = AppendSamples(pack_run(run.take(slice(at, at + _SAMPLES_A_COMMAND))))
-            if (result := await self._router.propose(tenant.name, routes.regions[place], command)) == OUTDATED:
-                raise _Outdated
-            floor_ms = int.from_bytes(result)
-        return int(np.count_nonzero(run.times >= floor_ms))
-
-    async def _register(self, tenant: Tenant, routes: _Routes, sent: list[bytes], most: int, at_ms: int) -> list[str]:
-        """Returns why some were refused."""
+    async def _register(
+        self, tenant: Tenant, routes: _Routes, sent: list[bytes], numbers: dict[bytes, int], most: int, at_ms: int
+    ) -> list[str]:
+        """Puts their routes into ``numbers``. Returns why some were refused."""
         refusals, beyond, firsts = [], Counter[str](), [region.first for region in routes.regions]
         by_place: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
         for each in sent:
@@ -133,15 +137,26 @@ class SampleWriter:
                 if number < 0:
                     beyond[_metric(each)] += 1
                 else:
-                    routes.known[each] = place << 32 | number
+                    numbers[each] = place << 32 | number
         for metric, count in beyond.most_common(1):
             refusals.append(f"{tenant.name} may have {most} series: {count} new ones of {metric} are refused")
         await asyncio.sleep(0)
         return refusals[-1:]
 
 
-def _look_up(routes: _Routes, keys: list[bytes]) -> Array:
-    return np.fromiter(map(routes.known.get, keys, repeat(-1)), np.int64, len(keys))
+async def _append(router: RegionRouter, tenant: str, region: Region, runs: list[SampleRun]) -> list[int]:
+    """Requests that come while a command is under way share the next one. Returns how many of each are kept."""
+    floor_ms, run = 0, runs[0] if len(runs) == 1 else SampleRun(*map(np.concatenate, zip(*runs, strict=True)))
+    for at in range(0, len(run.ids), _SAMPLES_A_COMMAND):
+        command = AppendSamples(pack_run(run.take(slice(at, at + _SAMPLES_A_COMMAND))))
+        if (result := await router.propose(tenant, region, command)) == OUTDATED:
+            raise _Outdated
+        floor_ms = int.from_bytes(result)
+    return [int(np.count_nonzero(each.times >= floor_ms)) for each in runs]
+
+
+def _shape(tenant: Tenant) -> list[tuple[int, int]]:
+    return [(region.id, region.first) for region in tenant.regions if region.first < region.end]
 
 
 def _metric(key: bytes) -> str:

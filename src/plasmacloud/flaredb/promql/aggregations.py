@@ -34,9 +34,11 @@ def aggregate(node: Any, vector: Vector, parameter: Any) -> Vector:
             result.present[at] = vector.present[rows].any(axis=0)
     elif (code := windows.OVER_TIME.get("present" if op == "group" else op)) is not None:
         given = vector.values.ravel(), vector.present.ravel()
-        windows.across(
-            code, offsets, order, *given, steps, np.empty(len(order)), result.values.ravel(), result.present.ravel()
-        )
+        results = result.values.ravel(), result.present.ravel()
+        if code == windows.SUM:
+            windows.sum_across(offsets, order, *given, np.empty(steps), *results)
+        else:
+            windows.across(code, offsets, order, *given, steps, np.empty(len(order)), *results)
     else:
         raise BadData(f"{op} is not supported")
     return result

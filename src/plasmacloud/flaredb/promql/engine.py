@@ -17,6 +17,7 @@ from plasmacloud.flaredb.promql.syntax import matchers_of, parse
 from plasmacloud.flaredb.promql.vectors import MOST_SAMPLES, Vector, check_size, new_vector, single, without_name
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.kernels import STALE_BITS, Array
+from plasmacloud.flaredb.storage.parallel import in_parts
 from plasmacloud.flaredb.storage.samples import SeriesSet, offsets_of
 
 LOOKBACK_MS: Final = 300_000
@@ -28,6 +29,8 @@ QueryResult = Vector | SeriesSet | Array | str
 
 
 class _Ranges(NamedTuple):
+    """``series`` still has its stale markers."""
+
     series: SeriesSet
     ends: Array
     width: int
@@ -57,7 +60,9 @@ class Evaluation:
             found: QueryResult | _Ranges = self._evaluate(parse(text), self._steps)
         if isinstance(found, _Ranges):
             named = zip(found.series.keys, np.broadcast_to(found.nameless, len(found.series.keys)), strict=True)
-            return found.series._replace(keys=[without_name(key) if drop else key for key, drop in named])
+            return found.series.without_stale()._replace(
+                keys=[without_name(key) if drop else key for key, drop in named]
+            )
         return found.finished() if isinstance(found, Vector) else found
 
     def _evaluate(self, node: Any, steps: Array) -> Any:
@@ -70,8 +75,7 @@ class Evaluation:
             case tree.VectorSelector():
                 return self._instant(node, steps, windows.LAST)
             case tree.MatrixSelector():
-                ranges = self._read(node.vector_selector, steps, _ms(node.range))
-                return ranges._replace(series=ranges.series.without_stale())
+                return self._read(node.vector_selector, steps, _ms(node.range))
             case tree.SubqueryExpr():
                 return self._subquery(node, steps)
             case tree.UnaryExpr():
@@ -124,8 +128,10 @@ class Evaluation:
 
     def _instant(self, node: Any, steps: Array, code: int) -> Vector:
         ranges = self._read(node, steps, self._lookback_ms)
-        last = _slide(windows.LAST, ranges)
-        return (last if code == windows.LAST else _slide(code, ranges)).only(last.values.view(np.int64) != STALE_BITS)
+        last = _slide(windows.LAST, ranges, markers=True)
+        return (last if code == windows.LAST else _slide(code, ranges, markers=True)).only(
+            last.values.view(np.int64) != STALE_BITS
+        )
 
     def _read(self, node: Any, steps: Array, width: int) -> _Ranges:
         ends = self._shifted(node, steps)
@@ -150,7 +156,7 @@ class Evaluation:
         return steps - _ms(node.offset)
 
     def _quantiles(self, wanted: Array, ranges: _Ranges) -> Vector:
-        series, result = ranges.series, new_vector(ranges.series.keys, len(ranges.ends))
+        series, result = ranges.series.without_stale(), new_vector(ranges.series.keys, len(ranges.ends))
         for row, (first, end) in enumerate(zip(series.offsets, series.offsets[1:], strict=False)):
             self._check_time()
             lo, hi = first + series.times[first:end].searchsorted([ranges.ends - ranges.width, ranges.ends], "right")
@@ -166,7 +172,7 @@ class Evaluation:
             raise MetricsError("the query takes too long")
 
 
-def _slide(code: int, ranges: _Ranges, at_ms: Array | None = None) -> Vector:
+def _slide(code: int, ranges: _Ranges, at_ms: Array | None = None, *, markers: bool = False) -> Vector:
     series, ends, width, nameless = ranges
     if (
         code > windows.PRESENT
@@ -175,7 +181,13 @@ def _slide(code: int, ranges: _Ranges, at_ms: Array | None = None) -> Vector:
     ):
         raise MetricsError("the windows of the query overlap too much: take a longer step, or a shorter range")
     found, predicted = new_vector(series.keys, len(ends)), np.zeros(len(ends)) if at_ms is None else at_ms
-    windows.slide(code, *series[1:], ends, width, predicted, found.values.ravel(), found.present.ravel())
+
+    def slide(first: int, end: int) -> None:
+        part = series.rows(first, end) if markers else series.rows(first, end).without_stale()
+        results = found.values[first:end].ravel(), found.present[first:end].ravel()
+        windows.slide(code, *part[1:], ends, width, predicted, *results)
+
+    in_parts(slide, series.offsets)
     found.nameless[:] = nameless if code <= windows.FIRST else True
     return found.only(found.present)
 

@@ -5,7 +5,7 @@ from typing import Final
 
 import numpy as np
 
-from plasmacloud.flaredb.storage.kernels import Array, helper, kernel
+from plasmacloud.flaredb.storage.kernels import Array, helper, kernel, unordered_helper
 
 LAST, FIRST, TIME, COUNT, PRESENT, SUM, AVG, MIN, MAX, STDVAR, STDDEV, CHANGES, RESETS = range(13)
 RATE, INCREASE, DELTA, IRATE, IDELTA, DERIV, PREDICT = range(13, 20)  # these need two samples
@@ -75,16 +75,22 @@ def _statistic(code: int, values: Array, lo: int, hi: int) -> float:
     return result
 
 
+@unordered_helper
+def _lost_in_resets(values: Array, lo: int, hi: int) -> float:
+    lost = 0.0
+    for at in range(lo, hi - 1):
+        before = values[np.uint64(at)]
+        lost += before if values[np.uint64(at + 1)] < before else 0.0
+    return lost
+
+
 @helper
 def _extrapolated(code: int, times: Array, values: Array, lo: int, hi: int, end: int, width: int) -> float:
     """The rise, stretched to the edges of the window; by half an interval only where the series begins or ends in it,
     and never to where a counter would have been negative."""
     rise: float = values[hi - 1] - values[lo]
     if code != DELTA:
-        before = values[lo]
-        for at in range(np.uint64(lo + 1), np.uint64(hi)):
-            rise += before if values[at] < before else 0.0
-            before = values[at]
+        rise += _lost_in_resets(values, lo, hi)
     covered = float(times[hi - 1] - times[lo])
     interval = covered / (hi - lo - 1)
     left, right = float(times[lo] - end + width), float(end - times[hi - 1])
@@ -173,3 +179,24 @@ def across(
             if size:
                 present[place] = True
                 results[place] = size if code == COUNT else 1 if code == PRESENT else _statistic(code, scratch, 0, size)
+
+
+@kernel("int64[]", "int64[]", "float64[]", "boolean[]", "float64[]!", "float64[]!", "boolean[]!")
+def sum_across(
+    offsets: Array, rows: Array, values: Array, there: Array, lost: Array, results: Array, present: Array
+) -> None:
+    """`across` for SUM, in the order of the memory. ``lost``: room for a number at each step."""
+    steps = len(lost)
+    for group in range(len(offsets) - 1):
+        lost[:] = 0.0
+        for at in range(offsets[group], offsets[group + 1]):
+            first = rows[at] * steps
+            for step in range(steps):
+                cell, place = np.uint64(first + step), np.uint64(group * steps + step)
+                total, value = results[place], values[cell] if there[cell] else 0.0
+                results[place] = after = total + value
+                lost[step] += (total - after) + value if abs(total) >= abs(value) else (value - after) + total
+                present[place] |= there[cell]
+        for step in range(steps):
+            if math.isfinite(results[group * steps + step]):
+                results[group * steps + step] += lost[step]

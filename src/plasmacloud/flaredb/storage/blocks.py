@@ -18,8 +18,8 @@ import pyarrow.parquet as pq
 from plasmacloud.base.checksum import crc32
 from plasmacloud.base.durable_file import write_durably
 from plasmacloud.base.errors import StorageError
-from plasmacloud.flaredb.storage.kernels import Array
-from plasmacloud.flaredb.storage.samples import SampleRun
+from plasmacloud.flaredb.storage.kernels import Array, move_whole
+from plasmacloud.flaredb.storage.samples import OrderedRun, SampleRun
 
 _GROUP_ROWS: Final = 1 << 17
 _CACHED_GROUPS: Final = 128
@@ -93,7 +93,7 @@ class SampleBlock:
             raise DamagedReplica(f"{self.path}: {error}") from error
         if not len(ids) or (ids.min(), ids.max()) != self.info.groups[number]:  # the kernels rely on it
             raise DamagedReplica(f"{self.path} has other series than it should")
-        return SampleRun(ids, times, np.where(whole != 0, whole, other))
+        return OrderedRun(ids, times, np.where(whole != 0, whole, other))
 
 
 _cached = functools.lru_cache(_CACHED_GROUPS)(SampleBlock.read_group)
@@ -109,11 +109,10 @@ def write_table(directory: Path, table: pa.Table, **options: object) -> StoredFi
 
 
 def write_block(directory: Path, run: SampleRun, *, written: int, as_of: int) -> SampleBlock:
-    """Of a run that is in order, and not empty."""
-    with np.errstate(invalid="ignore"):
-        whole = run.values.astype(np.int64)
-        whole[whole != run.values] = 0
-    table = pa.table([run.ids, run.times, whole, np.where(whole != 0, 0.0, run.values)], schema=_SCHEMA)
+    """Of a run that is in order, and not empty. Its values are used up."""
+    whole = np.empty(len(run.ids), np.int64)
+    move_whole(run.values, whole)
+    table = pa.table([run.ids, run.times, whole, run.values], schema=_SCHEMA)
     encodings = dict.fromkeys(_COLUMNS, "DELTA_BINARY_PACKED") | {"other": "PLAIN"}
     file = write_table(directory, table, row_group_size=_GROUP_ROWS, column_encoding=encodings, write_statistics=False)
     size = len(run.ids)

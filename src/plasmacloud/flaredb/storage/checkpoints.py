@@ -145,7 +145,7 @@ class Sealing:
 
     def _block(self, directory: Path, part: RegionView) -> list[SampleBlock]:
         runs = list(part.runs((part.floor_ms, FOR_EVER)))
-        run = ordered(lambda: runs, len(part.slots), part.floor_ms)
+        run = ordered(runs, len(part.slots), part.floor_ms)
         runs.clear()
         if not len(run.ids):
             return []

@@ -13,6 +13,7 @@ _OPTIONS: dict[str, Any] = {"nogil": True, "error_model": "numpy", "_nrt": False
 """They allocate nothing, and so need not count references, which would cost more than their work."""
 STALE_BITS = 0x7FF0000000000002
 """The NaN by which Prometheus says that a series has ended."""
+DISORDERED = 2**63 - 1
 
 
 def kernel(*arguments: str) -> Callable[[F], F]:
@@ -37,46 +38,121 @@ def helper(function: F) -> F:
     return cast(F, numba.njit(**_OPTIONS, forceinline=True)(function))
 
 
-@kernel("int32[]", "int64[]", "int32[]", "int64", "int64", "int64[]!")
-def count_rows(ids: Array, times: Array, row_of: Array, start: int, end: int, counts: Array) -> int:
+def unordered_helper(function: F) -> F:
+    """One whose sums may be made in any order, and so several terms at a time."""
+    return cast(F, numba.njit(**_OPTIONS, forceinline=True, fastmath={"reassoc"})(function))
+
+
+@helper
+def _above(rising: Array, lo: int, hi: int, value: int) -> int:
+    """The first place with more than this, or ``hi``. Quick where that is near ``lo``."""
+    if lo == hi or rising[hi - 1] <= value:
+        return hi
+    step = 1
+    while lo + step < hi and rising[lo + step] <= value:
+        lo, step = lo + step, 4 * step
+    hi = min(hi, lo + step)
+    while lo < hi:
+        middle = (lo + hi) >> 1
+        lo, hi = (middle + 1, hi) if rising[middle] <= value else (lo, middle)
+    return lo
+
+
+@helper
+def _end_of_series(ids: Array, at: int, guess: int) -> int:
+    """Most are as long as the one before."""
+    if at + guess < len(ids) and ids[at + guess - 1] == ids[at] != ids[at + guess]:
+        return at + guess
+    return _above(ids, at, len(ids), ids[at])
+
+
+@kernel("int32[]", "int64[]", "boolean", "int32[]", "int64", "int64", "int64[]!")
+def count_rows(ids: Array, times: Array, ordered: bool, row_of: Array, start: int, end: int, counts: Array) -> int:
     """Add up the samples of each row, and of all. ``row_of``: by ID; -1 for those that are not wanted."""
-    total = 0
-    for at in range(len(ids)):
-        row = row_of[ids[at]]
-        if row >= 0 and start <= times[at] <= end:
-            counts[row] += 1
+    total, at, length = 0, 0, 1
+    while ordered and at < len(ids):
+        row, behind = row_of[ids[at]], _end_of_series(ids, at, length)
+        if row >= 0:
+            lo = _above(times, at, behind, start - 1)
+            found = _above(times, lo, behind, end) - lo
+            counts[row] += found
+            total += found
+        at, length = behind, behind - at
+    for each in range(0 if ordered else len(ids)):
+        row = row_of[np.uint32(ids[each])]
+        if row >= 0 and start <= times[each] <= end:
+            counts[np.uint32(row)] += 1
             total += 1
     return total
 
 
-@kernel("int32[]", "int64[]", "float64[]", "int32[]", "int64", "int64", "int64[]!", "int64[]!", "float64[]!")
+@kernel(
+    "int32[]",
+    "int64[]",
+    "float64[]",
+    "boolean",
+    "int32[]",
+    "int64",
+    "int64",
+    "int64[]!",
+    "int64[]!",
+    "int64[]!",
+    "float64[]!",
+)
 def scatter(
     ids: Array,
     times: Array,
     values: Array,
+    ordered: bool,
     row_of: Array,
     start: int,
     end: int,
     free: Array,
+    newest: Array,
     to_times: Array,
     to_values: Array,
 ) -> None:
-    """Copy what `count_rows` has counted. ``free``: the next place of each row."""
-    for at in range(len(ids)):
-        row = row_of[ids[at]]
-        if row >= 0 and start <= times[at] <= end:
+    """Copy what `count_rows` has counted. Of each row, ``free``: its next place; ``newest``: its last time, or
+    `DISORDERED`."""
+    at, length = 0, 1
+    while ordered and at < len(ids):
+        row, behind = row_of[ids[at]], _end_of_series(ids, at, length)
+        if row >= 0:
+            lo, place = _above(times, at, behind, start - 1), free[row]
+            found = _above(times, lo, behind, end) - lo
+            for each in range(found):
+                to_times[np.uint64(place + each)] = times[np.uint64(lo + each)]
+            for each in range(found):
+                to_values[np.uint64(place + each)] = values[np.uint64(lo + each)]
+            if found:
+                free[row], newest[row] = place + found, times[lo + found - 1] if times[lo] > newest[row] else DISORDERED
+        at, length = behind, behind - at
+    for each in range(0 if ordered else len(ids)):
+        row, time = row_of[np.uint32(ids[each])], times[each]
+        if row >= 0 and start <= time <= end:
             place = free[row]
-            to_times[place] = times[at]
-            to_values[place] = values[at]
-            free[row] = place + 1
+            to_times[np.uint64(place)], to_values[np.uint64(place)] = time, values[each]
+            free[row], newest[row] = place + 1, time if time > newest[row] else DISORDERED
 
 
-@kernel("int64[]", "int64[]", "boolean[]!")
-def find_disorder(offsets: Array, times: Array, disordered: Array) -> None:
-    """The rows whose times do not strictly rise."""
-    for row in range(len(offsets) - 1):
-        found, before = False, -(2**62)
-        for at in range(np.uint64(offsets[row]), np.uint64(offsets[row + 1])):
-            found |= times[at] <= before
-            before = times[at]
-        disordered[row] = found
+@kernel("int32[]", "int64[]", "int64", "int64[]!", "int32[]!", "int64[]!")
+def take_in(id_steps: Array, time_steps: Array, gone: int, newest: Array, ids: Array, times: Array) -> bool:
+    """Add the steps up, and note each series' ``newest`` time. False, and nothing noted: one is unknown, or gone."""
+    number = time = 0
+    for at in range(len(id_steps)):
+        number, time = number + id_steps[at], time + time_steps[at]
+        if not 0 <= number < len(newest) or newest[number] == gone:
+            return False
+        ids[at], times[at] = number, time
+    for at in range(len(id_steps)):
+        newest[np.uint32(ids[at])] = max(newest[np.uint32(ids[at])], times[at])
+    return True
+
+
+@kernel("float64[]!", "int64[]!")
+def move_whole(values: Array, whole: Array) -> None:
+    """Whole numbers but zero go over, and leave a zero behind."""
+    for at in range(len(values)):
+        number = int(values[at]) if abs(values[at]) < 2.0**62 else 0
+        is_whole = number != 0 and number == values[at]
+        whole[at], values[at] = (number, 0.0) if is_whole else (0, values[at])

@@ -10,8 +10,8 @@ from plasmacloud.flaredb.errors import TooMuch
 from plasmacloud.flaredb.storage import commands
 from plasmacloud.flaredb.storage.blocks import SampleBlock
 from plasmacloud.flaredb.storage.commands import OUTDATED, Selection
-from plasmacloud.flaredb.storage.kernels import Array
-from plasmacloud.flaredb.storage.samples import SampleRun, SeriesSet, count, gather, unpack_run
+from plasmacloud.flaredb.storage.kernels import Array, take_in
+from plasmacloud.flaredb.storage.samples import SampleRun, SeriesSet, count, gather, unpack_steps
 from plasmacloud.flaredb.storage.series_table import GONE, LabelColumns, SeriesTable
 
 _CHUNK_SAMPLES: Final = 1 << 18
@@ -62,7 +62,7 @@ class RegionView(NamedTuple):
             found = wanted[count(self.runs(span, wanted), row_of, span) > 0]
             offsets, times, values = np.zeros(len(found) + 1, np.int64), np.empty(0, np.int64), np.empty(0)
         else:
-            offsets, times, values = gather(lambda: self.runs(span, wanted), row_of, span, selection.most)
+            offsets, times, values = gather(lambda ids: self.runs(span, ids), row_of, span, selection.most)
             filled = np.diff(offsets) > 0
             found, offsets = wanted[filled], np.append(offsets[:-1][filled], offsets[-1])
         if len(found) * _SERIES_AS_SAMPLES > selection.most:
@@ -108,7 +108,7 @@ class RegionData:
         self.tombstones: list[Tombstone] = []
         self.floor_ms = 0
         self.frozen = False
-        self._open: list[SampleRun] = []
+        self._open = _room(0)  # what views have of it never changes
         self._open_samples = self._written = 0
 
     @property
@@ -123,7 +123,7 @@ class RegionData:
             return OUTDATED
         match command := commands.decode_command(data):
             case commands.AppendSamples():
-                return self._append(index, unpack_run(command.run))
+                return self._append(index, unpack_steps(command.run))
             case commands.RegisterSeries():
                 return self._register(command)
             case commands.DeleteSamples(keys, start, end):
@@ -147,23 +147,23 @@ class RegionData:
     def close_chunk(self) -> None:
         """What comes from now on is in another one."""
         self.chunks += self._open_chunk()
-        self._open, self._open_samples = [], 0
+        self._open, self._open_samples = _room(0), 0
 
     def _open_chunk(self) -> list[HeadChunk]:
-        if len(self._open) > 1:
-            self._open = [SampleRun(*map(np.concatenate, zip(*self._open, strict=True)))]
-        return [HeadChunk(run, self._written, int(run.times.min()), int(run.times.max())) for run in self._open]
+        run = self._open.take(slice(self._open_samples))
+        return [HeadChunk(run, self._written, int(run.times.min()), int(run.times.max()))] if self._open_samples else []
 
-    def _append(self, index: int, run: SampleRun) -> bytes:
-        newest = self.series.newest
-        if run.ids.view(np.uint32).max() >= len(newest) or newest.take(run.ids).min() == GONE:
-            return OUTDATED
-        np.maximum.at(newest, run.ids, run.times)
-        self._open.append(run)
-        self._open_samples += len(run.ids)
-        self._written = index
-        if self._open_samples >= _CHUNK_SAMPLES or len(self._open) > 1000:
+    def _append(self, index: int, steps: SampleRun) -> bytes:
+        if self._open_samples + len(steps.ids) > len(self._open.ids):
+            size = max(len(steps.ids), min(_CHUNK_SAMPLES, 4 * len(self._open.ids) + 256))
             self.close_chunk()
+            self._open = _room(size)
+        ids, times, values = self._open.take(slice(self._open_samples, self._open_samples + len(steps.ids)))
+        if not take_in(steps.ids, steps.times, GONE, self.series.newest, ids, times):
+            return OUTDATED
+        values[:] = steps.values
+        self._open_samples += len(ids)
+        self._written = index
         return int(self.floor_ms).to_bytes(8) if self.floor_ms else b""
 
     def _register(self, command: commands.RegisterSeries) -> bytes:
@@ -174,3 +174,7 @@ class RegionData:
                 number, room = series.add(key, command.at_ms), room - 1
             ids.append(number)
         return np.array(ids, np.int32).tobytes()
+
+
+def _room(size: int) -> SampleRun:
+    return SampleRun(np.empty(size, np.int32), np.empty(size, np.int64), np.empty(size))

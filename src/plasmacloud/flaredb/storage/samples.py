@@ -9,6 +9,8 @@ import numpy as np
 from plasmacloud.flaredb.errors import TooMuch
 from plasmacloud.flaredb.storage import kernels
 from plasmacloud.flaredb.storage.kernels import STALE_BITS, Array
+from plasmacloud.flaredb.storage.key_index import PackedKeys
+from plasmacloud.flaredb.storage.parallel import CORES, in_parts
 
 FOR_EVER: Final = 2**62
 STALE: Final = float(np.array([STALE_BITS]).view(np.float64)[0])
@@ -22,14 +24,25 @@ class SampleRun(NamedTuple):
     values: Array
 
     def take(self, which: Array | slice) -> "SampleRun":
-        """Some of its samples."""
-        return SampleRun(self.ids[which], self.times[which], self.values[which])
+        """Some of its samples, in their order."""
+        return type(self)(self.ids[which], self.times[which], self.values[which])
+
+
+class OrderedRun(SampleRun):
+    """By ID and time, each sample once. It is read series by series, not sample by sample."""
 
 
 class SampleBatch(NamedTuple):
     """What is written. The IDs of ``run`` are places in ``keys``, which need not be checked or different."""
 
     keys: list[bytes]
+    run: SampleRun
+
+
+class PackedBatch(NamedTuple):
+    """A `SampleBatch` without an object for each key."""
+
+    keys: PackedKeys
     run: SampleRun
 
 
@@ -50,6 +63,12 @@ class SeriesSet(NamedTuple):
         for key, first, end in zip(self.keys, self.offsets.tolist(), self.offsets[1:].tolist(), strict=False):
             if first < end:
                 yield key, self.times[first:end], self.values[first:end]
+
+    def rows(self, first: int, end: int) -> "SeriesSet":
+        """Some of its series, without a copy of their samples."""
+        offsets = self.offsets[first : end + 1]
+        samples = slice(offsets[0], offsets[-1])
+        return SeriesSet(self.keys[first:end], offsets - offsets[0], self.times[samples], self.values[samples])
 
     def without_stale(self) -> "SeriesSet":
         """Ranges do not see the markers."""
@@ -83,21 +102,33 @@ def count(runs: Iterable[SampleRun], row_of: Array, span: tuple[int, int], most:
     """The samples of each row; ``span`` has both its ends. Raises `TooMuch`."""
     counts, total = np.zeros(row_of.max(initial=-1) + 1, np.int64), 0
     for run in runs:
-        if (total := total + kernels.count_rows(run.ids, run.times, row_of, *span, counts)) > most:
+        total += kernels.count_rows(run.ids, run.times, isinstance(run, OrderedRun), row_of, *span, counts)
+        if total > most:
             raise TooMuch(most)
     return counts
 
 
 def gather(
-    runs: Callable[[], Iterable[SampleRun]], row_of: Array, span: tuple[int, int] = (0, FOR_EVER), most: int = FOR_EVER
+    runs: Callable[[Array], Iterable[SampleRun]],
+    row_of: Array,
+    span: tuple[int, int] = (0, FOR_EVER),
+    most: int = FOR_EVER,
+    *,
+    cores: int = CORES,
 ) -> tuple[Array, Array, Array]:
-    """Offsets, times and values, each sample once. ``runs`` must give the same both times that it is called."""
-    offsets = offsets_of(count(runs(), row_of, span, most))
+    """Offsets, times and values, each sample once. ``runs`` gets IDs, and must give the same samples of them each
+    time."""
+    offsets = offsets_of(count(runs(np.flatnonzero(row_of >= 0)), row_of, span, most))
     times, values, free = np.empty(offsets[-1], np.int64), np.empty(offsets[-1]), offsets[:-1].copy()
-    for run in runs():
-        kernels.scatter(*run, row_of, *span, free, times, values)
-    disordered = np.empty(len(free), bool)
-    kernels.find_disorder(offsets, times, disordered)
+    newest = np.full(len(free), -FOR_EVER)
+
+    def copy(first: int, end: int) -> None:
+        rows = row_of if end - first == len(free) else np.where((row_of >= first) & (row_of < end), row_of, -1)
+        for run in runs(np.flatnonzero(rows >= 0)):
+            kernels.scatter(*run, isinstance(run, OrderedRun), rows, *span, free, newest, times, values)
+
+    in_parts(copy, offsets, cores)
+    disordered = newest == kernels.DISORDERED
     if not disordered.any():
         return offsets, times, values
     lengths = np.diff(offsets)
@@ -111,9 +142,9 @@ def gather(
     return _without(beaten, offsets, times, values)
 
 
-def ordered(runs: Callable[[], Iterable[SampleRun]], series: int, start: int = 0) -> SampleRun:
+def ordered(runs: Sequence[SampleRun], series: int, start: int = 0) -> SampleRun:
     """By ID and time, each sample once. ``series``: more than any ID."""
-    offsets, times, values = gather(runs, np.arange(series, dtype=np.int32), (start, FOR_EVER))
+    offsets, times, values = gather(lambda _: runs, np.arange(series, dtype=np.int32), (start, FOR_EVER), cores=1)
     return SampleRun(rows_of(offsets), times, values)
 
 
@@ -124,7 +155,7 @@ def union(batches: Sequence[SampleBatch]) -> SeriesSet:
     for keys, run in batches:
         renumbered = np.array([rows.setdefault(key, len(rows)) for key in keys], np.int32)
         runs.append(run._replace(ids=renumbered[run.ids]))
-    return SeriesSet([*rows], *gather(lambda: runs, np.arange(len(rows), dtype=np.int32)))
+    return SeriesSet([*rows], *gather(lambda _: runs, np.arange(len(rows), dtype=np.int32)))
 
 
 def pack_run(run: SampleRun) -> bytes:
@@ -137,10 +168,16 @@ def pack_run(run: SampleRun) -> bytes:
 
 def unpack_run(data: bytes) -> SampleRun:
     """What `pack_run` has made."""
+    ids, times, values = unpack_steps(data)
+    return SampleRun(ids.cumsum(dtype=np.int32), times.cumsum(), values)
+
+
+def unpack_steps(data: bytes) -> SampleRun:
+    """The same, with IDs and times still as steps."""
     plain = bytes(cramjam.lz4.decompress_block(data))
     size = len(plain) // 20
     ids, times = np.frombuffer(plain, np.int32, size, 16 * size), np.frombuffer(plain, np.int64, size, 8 * size)
-    return SampleRun(ids.cumsum(dtype=np.int32), times.cumsum(), np.frombuffer(plain, np.float64, size))
+    return SampleRun(ids, times, np.frombuffer(plain, np.float64, size))
 
 
 def _without(gone: Array, offsets: Array, times: Array, values: Array) -> tuple[Array, Array, Array]:

@@ -1,0 +1,179 @@
+"""From texts to numbers, for thousands at a time and without an object for any: a compiled hash table.
+
+The hash is NH (RFC 4418) with a random key, so senders cannot make texts collide; and what it finds is compared.
+"""
+
+import os
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import numpy as np
+from numba import types
+from numba.extending import intrinsic, overload
+
+from plasmacloud.flaredb.storage.kernels import Array, helper, kernel
+
+_SECRET_WORDS: Final = 2048
+_SECRET: Final = np.frombuffer(os.urandom(8 * _SECRET_WORDS), np.int64)
+_LOW: Final = 0xFFFFFFFF
+_HEAD_WORDS: Final = 2
+
+
+class PackedKeys:
+    """Keys as spans of one text. ``spans``: start and end of each. ``read``: makes a key of a span, or raises."""
+
+    def __init__(self, text: Array, spans: Array, read: Callable[[Array], bytes] = np.ndarray.tobytes) -> None:
+        self.text, self.spans, self._read = text, spans, read
+
+    @classmethod
+    def of(cls, keys: "Sequence[bytes] | PackedKeys") -> "PackedKeys":
+        """Unless they are."""
+        if isinstance(keys, PackedKeys):
+            return keys
+        edges = np.cumsum([0, *map(len, keys)], dtype=np.int64)
+        return cls(np.frombuffer(b"".join(keys), np.uint8), edges.repeat(2)[1:-1])
+
+    def __len__(self) -> int:
+        return len(self.spans) // 2
+
+    def __getitem__(self, place: int) -> bytes:
+        return self._read(self.text[self.spans[2 * place] : self.spans[2 * place + 1]])
+
+
+class KeyIndex:
+    """Of spans as they are. An entry is its number, its length and its words; a slot, a hash and where its entry is."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._slots = np.zeros(16, np.int64)
+        self._entries = np.zeros(1, np.int64)
+        self._used = 1  # 0 is for slots that are free
+
+    @property
+    def size_bytes(self) -> int:
+        """Of its entries."""
+        return 8 * self._used
+
+    def find(self, keys: PackedKeys) -> Array:
+        """The number of each, or -1."""
+        found = np.empty(len(keys), np.int64)
+        _find(keys.text, keys.spans, _SECRET, self._slots, self._entries, found)
+        return found
+
+    def add(self, keys: PackedKeys, places: Array, numbers: Array) -> None:
+        """Those at these places."""
+        spans = keys.spans.reshape(-1, 2)[places]
+        words = self._used + int((np.diff(spans) // 8 + 1 + _HEAD_WORDS).sum())
+        if words > len(self._entries):
+            old, self._entries = self._entries, np.empty(2 * words, np.int64)
+            self._entries[: self._used] = old[: self._used]
+        if (least := 4 * (self.count + len(places))) > len(self._slots):
+            old, self._slots = self._slots, np.zeros(1 << least.bit_length(), np.int64)
+            _move(old, self._slots)
+        self._used, added = _add(keys.text, spans.ravel(), numbers, _SECRET, self._slots, self._entries, self._used)
+        self.count += added
+
+
+def _word(text: Array, at: int) -> Any:
+    """Eight bytes, wherever they begin."""
+    return text[at : at + 8].view(np.int64)[0]
+
+
+def _load_unaligned(_typing: Any, text: Any, at: Any) -> Any:
+    def generate(context: Any, builder: Any, _signature: Any, given: Any) -> Any:
+        first = builder.gep(context.make_array(text)(context, builder, given[0]).data, [given[1]])
+        return builder.load(builder.bitcast(first, context.get_value_type(types.int64).as_pointer()), align=1)
+
+    return types.int64(text, at), generate
+
+
+_OPTIONS: Any = {"_nrt": False}
+_load: Any = intrinsic(_load_unaligned)
+overload(_word, strict=False, jit_options=_OPTIONS)(lambda text, at: lambda text, at: _load(text, at))
+
+
+@helper
+def _tail(text: Array, first: int, end: int) -> Any:
+    """A word that has the bytes behind the last whole one."""
+    if end - first >= 8:
+        return _word(text, end - 8)
+    word = np.int64(0)
+    for at in range(first, end):
+        word = word << 8 | text[at]
+    return word
+
+
+@helper
+def _product(word: Any, secret: Any) -> Any:
+    return ((word + secret) & _LOW) * (((word >> 32) + (secret >> 32)) & _LOW)
+
+
+@helper
+def _hash(text: Array, first: int, end: int, secret: Array) -> Any:
+    hashed = _product(_tail(text, first, end), secret[0]) + (end - first)
+    for at in range(min((end - first) >> 3, _SECRET_WORDS - 2)):
+        hashed += _product(_word(text, first + 8 * at), secret[np.uint64(at + 2)])
+    return (hashed ^ hashed >> 32) * (secret[1] | 1) >> 24
+
+
+@helper
+def _slot(text: Array, first: int, end: int, hashed: int, slots: Array, entries: Array) -> int:
+    """The one that has this span, or is free for it."""
+    words, tail, mask = (end - first) >> 3, _tail(text, first, end), len(slots) - 2
+    slot = hashed & mask
+    while slots[slot + 1] != 0:
+        entry = slots[slot + 1]
+        if slots[slot] == hashed and entries[entry + 1] == end - first:
+            differs = entries[entry + _HEAD_WORDS + words] ^ tail
+            for at in range(words):
+                differs |= entries[np.uint64(entry + _HEAD_WORDS + at)] ^ _word(text, first + 8 * at)
+            if not differs:
+                break
+        slot = (slot + 2) & mask
+    return slot
+
+
+@kernel("uint8[]", "int64[]", "int64[]", "int64[]", "int64[]", "int64[]!")
+def _find(text: Array, spans: Array, secret: Array, slots: Array, entries: Array, found: Array) -> int:
+    """The result means nothing: a loop that only reads the slots has many on their way from memory at a time."""
+    fetched = 0
+    for place in range(len(found)):
+        found[place] = _hash(text, spans[2 * place], spans[2 * place + 1], secret)
+    for place in range(len(found)):
+        fetched ^= entries[slots[(found[place] & (len(slots) - 2)) + 1]]
+    for place in range(len(found)):
+        entry = slots[_slot(text, spans[2 * place], spans[2 * place + 1], found[place], slots, entries) + 1]
+        found[place] = entries[entry] if entry else -1
+    return fetched
+
+
+@kernel("uint8[]", "int64[]", "int64[]", "int64[]", "int64[]!", "int64[]!", "int64")
+def _add(
+    text: Array, spans: Array, numbers: Array, secret: Array, slots: Array, entries: Array, used: int
+) -> tuple[int, int]:
+    added = 0
+    for place in range(len(numbers)):
+        first, end = spans[2 * place], spans[2 * place + 1]
+        hashed = _hash(text, first, end, secret)
+        slot = _slot(text, first, end, hashed, slots, entries)
+        if not slots[slot + 1]:
+            slots[slot], slots[slot + 1], entries[used + 1] = hashed, used, end - first
+            used += _HEAD_WORDS
+            for at in range(first, end - 7, 8):
+                entries[used] = _word(text, at)
+                used += 1
+            entries[used] = _tail(text, first, end)
+            used, added = used + 1, added + 1
+        entries[slots[slot + 1]] = numbers[place]
+    return used, added
+
+
+@kernel("int64[]", "int64[]!")
+def _move(old: Array, slots: Array) -> None:
+    mask = len(slots) - 2
+    for at in range(0, len(old), 2):
+        if old[at + 1]:
+            slot = old[at] & mask
+            while slots[slot + 1]:
+                slot = (slot + 2) & mask
+            slots[slot], slots[slot + 1] = old[at], old[at + 1]
