@@ -27,6 +27,7 @@ class Servers(contextlib.ExitStack):
         self.directory = directory
         self.processes: list[ManagedProcess] = []
         self.urls: list[str] = []
+        self.endpoints: list[str] = []
 
     def run(self, name: str, argv: Sequence[object], env: Mapping[str, str] | None = None) -> None:
         """In a directory of its own."""
@@ -42,7 +43,8 @@ class Servers(contextlib.ExitStack):
         store = chainfire_cluster(self.directory)
         self.callback(store.stop)
         store.start()
-        endpoints = ",".join(f"{HOST}:{ports.client}" for ports in store.ports)
+        self.endpoints = [f"{HOST}:{ports.client}" for ports in store.ports]
+        endpoints = ",".join(self.endpoints)
         for name in ("n1", "n2", "n3"):
             listen, peer = (f"{HOST}:{port}" for port in free_ports(2))
             serve = [

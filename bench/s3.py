@@ -7,6 +7,7 @@ counts. Bodies are random, signed, and compared when they are read.
 import argparse
 import asyncio
 import os
+import random
 import secrets
 import shutil
 import subprocess
@@ -21,6 +22,8 @@ import uvloop
 from bench._services import Servers, in_flight, print_table
 from bench.harness import HOST, BenchError, percentile
 from plasmacloud.base.process import free_ports
+from plasmacloud.client import Client, Txn, ops
+from plasmacloud.lightningstor.records import head_key
 from plasmacloud.s3.accounts import S3Account, S3Path
 from plasmacloud.s3.client import S3Client
 
@@ -125,10 +128,42 @@ async def heal(servers: Servers) -> dict[str, float]:
     }
 
 
+async def list_millions(servers: Servers, keys: int) -> dict[str, float]:
+    """Pages from anywhere in a large bucket, alone and beside a writer. Its keys are put straight into ChainFire, as
+    copies of the record of one object."""
+
+    async def fill(first: int) -> None:
+        await store.txn(Txn().then(*(ops.put(head_key("bench", f"m/{first + n:09d}"), record) for n in range(100))))
+
+    async def pages(row: str, *, writing: bool) -> dict[str, float]:
+        took_ms = []
+        for number in range(1000):
+            query = {"list-type": "2", "prefix": "m/", "start-after": f"m/{random.randrange(keys - 1000):09d}"}
+            write = asyncio.ensure_future(
+                s3.ask("PUT", S3Path("bench", f"m/x{number}")) if writing else asyncio.sleep(0)
+            )
+            await asyncio.sleep(random.uniform(0, 0.003))
+            began_s = time.perf_counter()
+            if (await s3.ask("GET", S3Path("bench"), **query)).count(b"<Contents>") != 1000:
+                raise BenchError("a page is not full")
+            took_ms.append((time.perf_counter() - began_s) * 1000)
+            await write
+        return {f"{row}, p{share} ms": percentile(sorted(took_ms), share / 100) for share in (50, 99)}
+
+    account = S3Account(endpoint=servers.urls[0], access_key="bench", secret_key=SECRET)
+    async with S3Client(account) as s3, Client(servers.endpoints, timeout=60) as store:
+        record = (await store.get(head_key("bench", "4096/00000000"))).kvs[0].value
+        await in_flight(8, range(0, keys, 100), lambda first: servers.until(lambda: fill(first)))
+        await asyncio.sleep(15)
+        costs = await pages(f"a page of {keys:,} keys", writing=False) | await pages("beside a writer", writing=True)
+    return costs | {"memory with these, MiB": servers.resident_mib()}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--directory", help="where the data go; a real disk")
     parser.add_argument("--more-keys", type=int, default=0, help="empty objects, put before the listings")
+    parser.add_argument("--millions", type=int, default=0, help="of keys, for listings of ours alone; 1 GB each")
     given, results = parser.parse_args(), {}
     for start in (lightningstor, *([seaweedfs] if shutil.which("weed") else [])):
         with tempfile.TemporaryDirectory(dir=given.directory) as scratch, Servers(Path(scratch) / "s3") as servers:
@@ -136,4 +171,6 @@ def main() -> None:
             results[start.__name__] = uvloop.run(measure(servers, given.more_keys))
             if start is lightningstor:
                 results[start.__name__] |= uvloop.run(heal(servers))
+                if given.millions:
+                    results[start.__name__] |= uvloop.run(list_millions(servers, given.millions * 1_000_000))
     print_table(results)

@@ -52,9 +52,10 @@ def test_three_machines_through_bad_days(tmp_path):
         assert len(cluster.pieces("n2")) == 14
         eventually("the old disk is forgotten", lambda: len(cluster.status()["disks"]) == 3)
         cluster.wait_safe()
-        rotten, lost, *_ = (tmp_path / "n2/large").glob("*/*")
-        rotten.write_bytes(rotten.read_bytes()[::-1])
-        lost.unlink()
+        for pack, start in cluster.sql("n2", "SELECT pack, start FROM pieces WHERE pack LIMIT 2"):
+            with (tmp_path / f"n2/packs/{pack:016x}").open("r+b") as file:
+                file.seek(start)
+                file.write(b"rotten")
         cluster.sql("n2", "UPDATE pieces SET data = zeroblob(100) WHERE length(data) = 100")
         cluster.run("s3", "heal", "--scrub", "--within", "2m", code=None)
         cluster.wait_safe()
@@ -68,7 +69,7 @@ def test_three_machines_through_bad_days(tmp_path):
             read(s3, "data", "a1")
         eventually("it is named", lambda: "a1" in {each["key"] for each in cluster.ask("lost")})
         s3.delete_objects(Bucket="data", Delete={"Objects": [{"Key": key} for key in written]})
-        eventually("the space is back", lambda: not cluster.pieces("n2") and not list(tmp_path.glob("n2/large/*/*")))
+        eventually("the space is back", lambda: not cluster.pieces("n2") and not list(tmp_path.glob("n2/packs/*")))
 
         cluster.start("n1")  # it has missed the deletions
         cluster.run("s3", "heal", "--within", "2m", code=1)
@@ -90,7 +91,7 @@ def test_seven_machines_keep_shards_and_one_leaves(tmp_path):
         eventually("it has left", lambda: len(cluster.status()["disks"]) == 6)
         cluster.wait_safe()
         assert not cluster.pieces("n7")
-        stored = sum(file.stat().st_size for file in tmp_path.glob("n*/large/*/*"))
+        stored = sum(512 * file.stat().st_blocks for file in tmp_path.glob("n*/packs/*"))
         assert 1.5 < stored / sum(map(len, written.values())) < 1.6
         assert "need 6 machines" in cluster.run("s3", "remove", "n6", code=6).output
         for name in ("n5", "n6", "n7"):

@@ -354,23 +354,32 @@ class Txn(msgspec.Struct, frozen=True):
 
     def message(self) -> rpc_pb2.TxnRequest:
         """For the wire."""
-        return rpc_pb2.TxnRequest(
-            compare=[compare.message() for compare in self.compares],
-            success=[_request_op(op) for op in self.success],
-            failure=[_request_op(op) for op in self.failure],
-        )
+        message = rpc_pb2.TxnRequest(compare=[compare.message() for compare in self.compares])
+        for branch, ops in ((message.success, self.success), (message.failure, self.failure)):
+            for op in ops:
+                _fill(branch.add(), op)
+        return message
 
 
 Op = Put | Get | Delete | Txn
+_PLAIN_GET = msgspec.structs.astuple(get("key"))[1:]
 
 
-def _request_op(op: Op) -> rpc_pb2.RequestOp:
+def _fill(request: rpc_pb2.RequestOp, op: Op) -> None:
+    """The commonest two are written in place, without a message to copy."""
     match op:
+        case Put() if not (op.lease or op.prev_kv or op.ignore_value or op.ignore_lease):
+            plain = request.request_put
+            plain.key, plain.value = op.key, op.value
+        case Get() if msgspec.structs.astuple(op)[1:] == _PLAIN_GET:
+            request.request_range.key = op.key
         case Put():
-            return rpc_pb2.RequestOp(request_put=op.message())
+            request.request_put.CopyFrom(op.message())
         case Get():
-            return rpc_pb2.RequestOp(request_range=op.message())
+            request.request_range.CopyFrom(op.message())
         case Delete():
-            return rpc_pb2.RequestOp(request_delete_range=op.message())
+            request.request_delete_range.CopyFrom(op.message())
         case Txn():
-            return rpc_pb2.RequestOp(request_txn=op.message())
+            request.request_txn.CopyFrom(op.message())
+        case _:
+            raise TypeError(f"{op!r} is no operation")

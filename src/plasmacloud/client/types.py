@@ -330,7 +330,7 @@ def put_result(message: rpc_pb2.PutResponse) -> PutResult:
 
 def range_result(message: rpc_pb2.RangeResponse) -> RangeResult:
     """From the wire."""
-    return RangeResult(header(message.header), tuple(map(key_value, message.kvs)), message.more, message.count)
+    return RangeResult(header(message.header), tuple(map(key_value, message.kvs[:])), message.more, message.count)
 
 
 def delete_result(message: rpc_pb2.DeleteRangeResponse) -> DeleteResult:

@@ -6,6 +6,7 @@ Paths are encoded once and never normalised: ``a//../b`` is a key like any other
 import functools
 import hashlib
 import hmac
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
@@ -14,11 +15,15 @@ ALGORITHM: Final = "AWS4-HMAC-SHA256"
 UNSIGNED: Final = "UNSIGNED-PAYLOAD"
 EMPTY_SHA256: Final = hashlib.sha256().hexdigest()
 TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+UNRESERVED: Final = re.compile("[A-Za-z0-9_.~/-]+")
+"""And slashes: what no encoding changes."""
 
 
 def canonical_path(raw: str) -> str:
     """Unreserved characters and slashes bare, every other byte in upper-case hex. A slash that was sent encoded stays
     so."""
+    if UNRESERVED.fullmatch(raw):
+        return raw
     return "/".join(quote(_bytes(segment), safe="") for segment in raw.split("/")) or "/"
 
 
@@ -52,7 +57,9 @@ class Signer(NamedTuple):
 
     def sign(self, text: str) -> str:
         """Of any text, in hex."""
-        return hmac.digest(_key(self.secret, self.scope), text.encode(), "sha256").hex()
+        keyed = _keyed(self.secret, self.scope).copy()
+        keyed.update(text.encode())
+        return keyed.hexdigest()
 
     def request(self, canonical: str) -> str:
         """Of a canonical request."""
@@ -81,14 +88,16 @@ def same(expected: str, given: str) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _key(secret: str, scope: str) -> bytes:
+def _keyed(secret: str, scope: str) -> hmac.HMAC:
     key = f"AWS4{secret}".encode()
     for part in scope.split("/"):
         key = hmac.digest(key, part.encode(), "sha256")
-    return key
+    return hmac.new(key, digestmod="sha256")
 
 
 def _trimmed(value: str) -> str:
+    if " " not in value and "\t" not in value:
+        return value
     return " ".join(filter(None, value.replace("\t", " ").split(" ")))
 
 

@@ -126,8 +126,10 @@ async def from_client(reading: Awaitable[T]) -> T:
 async def _plain(request: S3Request) -> AsyncIterator[bytes]:
     if request.early_body:
         yield request.early_body
-    while not request.http.content.at_eof():
-        yield await from_client(request.http.content.readany())
+    stream = request.http.content
+    while not stream.at_eof():
+        is_here = stream.is_eof() and stream.exception() is None
+        yield stream.read_nowait() if is_here else await from_client(stream.readany())
 
 
 async def _chunks(request: S3Request, promise: str) -> AsyncIterator[bytes]:

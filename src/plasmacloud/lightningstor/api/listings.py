@@ -12,6 +12,7 @@ from plasmacloud.lightningstor.metadata.listing import Row, walk, walk_versions
 from plasmacloud.lightningstor.records import VersionSummary, decode_summary
 from plasmacloud.lightningstor.rules.values import integer, iso_time
 from plasmacloud.s3.documents import Xml, escape, fields
+from plasmacloud.s3.signing import UNRESERVED
 
 
 class _ListQuery:
@@ -80,8 +81,9 @@ async def list_objects(request: S3Request) -> web.Response:
     else:
         position = fields(Marker=asked.text(after), NextMarker=asked.text(rows[-1][0]) if more else None)
     owner = fields(Owner=person(bucket.owner)) if not second or query.get("fetch-owner") == "true" else ""
+    encode = str if UNRESERVED.fullmatch("".join([key for key, _ in rows])) else asked.encode
     contents = [
-        f"<Contents><Key>{asked.encode(key)}</Key>{_facts(decode_summary(value))}{owner}</Contents>"
+        f"<Contents><Key>{encode(key)}</Key>{_facts(decode_summary(value))}{owner}</Contents>"
         for key, value in rows
         if value is not None
     ]

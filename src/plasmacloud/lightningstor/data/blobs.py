@@ -97,15 +97,18 @@ class Blobs:
                 code = "ServiceUnavailable" if all(layout.free_bytes.values()) else "InsufficientStorage"
                 durable.set_result(S3Error(code, f"fewer than {needed} machines have taken it: {outcomes[-1]}"))
 
+        checksums = {piece: piece_checksum(piece, data) for piece, data in dict(pieces).items()}
         for piece, data in pieces:
-            task = asyncio.create_task(self._write_piece(piece, data, untried, taken))
+            task = asyncio.create_task(self._write_piece(piece, checksums[piece], data, untried, taken))
             self._writing.add(task)
             task.add_done_callback(count)
         return durable
 
-    async def _write_piece(self, name: bytes, data: bytes, untried: list[ObjectDisk], taken: set[str]) -> str:
+    async def _write_piece(
+        self, name: bytes, checksum: int, data: bytes, untried: list[ObjectDisk], taken: set[str]
+    ) -> str:
         """To the first disk that takes it, on a server that has no other piece. Returns what went wrong."""
-        problem, checksum = "no other one is there and has room", piece_checksum(name, data)
+        problem = "no other one is there and has room"
         while (disk := next((each for each in untried if each.server not in taken), None)) is not None:
             untried.remove(disk)
             taken.add(disk.server)
@@ -120,6 +123,10 @@ class Blobs:
 
     async def _read_stripe(self, name: bytes, coded: bool) -> Bytes:
         needed, found = DATA_SHARDS if coded else 1, dict[bytes, Bytes]()
+        holders = self._likely_holders(name, coded)
+        own = self._peers.local.get(holders[0].id) if holders and not coded else None
+        if own is not None and (copy := await own.get_quickly(name + b"\0", _HEDGE_S)) is not None:
+            return copy
         for _ in range(2):  # a piece may move from a disk not yet asked to one that has been
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_DEADLINE_S / 2):

@@ -36,8 +36,8 @@ class LocalDisk:
         self._fence = fence
         self._healing = asyncio.Lock()
         self._unwritten_bytes = 0
-        self._writer, self._reader, self._others = (ThreadPoolExecutor(threads) for threads in (1, 1, 4))
-        self._rows = Batcher[Piece, None](self._write_rows, 256)
+        self._writer, self._reader, self._others = (ThreadPoolExecutor(1) for _ in range(3))
+        self._small, self._large = Batcher(self._write, 256), Batcher(self._write, 16)  # they take turns
         self._reads = Batcher[bytes, list[Piece]](self._read_all, 32)
 
     async def put(self, name: bytes, checksum: int, data: Bytes) -> None:
@@ -49,9 +49,7 @@ class LocalDisk:
         self.free_bytes -= len(data)
         self._unwritten_bytes += len(data)
         try:
-            if large := len(data) > SMALL_BYTES:
-                await self._on(self._others, self._files.write_file, name, data)
-            await self._rows.submit(Piece(name, checksum, None if large else data))
+            await (self._large if len(data) > SMALL_BYTES else self._small).submit((name, checksum, data))
         finally:
             self._unwritten_bytes -= len(data)
 
@@ -62,6 +60,18 @@ class LocalDisk:
             async with self._healing:
                 await self._remove_damaged(prefix)
         return [(name, checksum, data) for name, checksum, data in found if data is not None]
+
+    async def get_quickly(self, name: bytes, within_s: float) -> Bytes | None:
+        """The bytes of one piece. None: it is missing, damaged or late, or the disk fails; `get` deals with that."""
+        reading = self._reads.submit(name)
+        timer = reading.get_loop().call_later(within_s, lambda: None if reading.done() else reading.set_result([]))
+        try:
+            found = await reading
+        except StorageError:
+            return None
+        finally:
+            timer.cancel()
+        return found[0].data if found else None
 
     async def names(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
         """Of its pieces, in order."""
@@ -84,6 +94,8 @@ class LocalDisk:
         """What crashes have left."""
         for first in range(256):
             await self._on(self._reader, self._files.remove_strays, first)
+        for pack in await self._on(self._others, self._files.packs):
+            await self._on(self._writer, self._files.sweep, pack)
 
     async def measure(self) -> None:
         """Look how much is free, and whether the directory is still there."""
@@ -105,8 +117,8 @@ class LocalDisk:
                 await self._on(self._writer, self._files.remove, [piece.name])
                 self.damaged += 1
 
-    async def _write_rows(self, pieces: list[Piece]) -> list[None]:
-        await self._on(self._writer, self._files.write_rows, pieces)
+    async def _write(self, pieces: list[tuple[bytes, int, Bytes]]) -> list[None]:
+        await self._on(self._writer, self._files.write, pieces)
         return [None] * len(pieces)
 
     async def _read_all(self, prefixes: list[bytes]) -> list[list[Piece]]:

@@ -4,7 +4,8 @@
 
     disk.json      format, the disk's ID, and the installation that it belongs to
     pieces.db      SQLite: name and checksum of every piece, and the bytes of small ones, which so share their syncs
-    large/XX/NAME  the bytes of the others, durable before their row is
+    packs/NUMBER   the bytes of the others, durable before the row that has their place
+    large/XX/NAME  the same as format 1 has written them, a file each; they stay, and their rows have no place
 """
 
 import contextlib
@@ -21,18 +22,25 @@ from typing import Final, NamedTuple
 import msgspec
 
 from plasmacloud.base.directories import contents
-from plasmacloud.base.durable_file import durable_file, sync_directory, write_durably
+from plasmacloud.base.durable_file import sync_directory, write_durably
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.free_space import usable_space
-from plasmacloud.lightningstor.data.direct_io import read_direct, write_direct
+from plasmacloud.lightningstor.data.direct_io import read_direct
+from plasmacloud.lightningstor.data.packs import PackPlace, Packs
 from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.rpc.bulk import Bytes
 
-FORMAT: Final = 1
-SMALL_BYTES: Final = 128 << 10
+FORMAT: Final = 2
+SMALL_BYTES: Final = 32 << 10
 _LABEL: Final = "disk.json"
 _STRAY_AFTER_S: Final = 86_400
 _BEHIND: Final = b"\xff" * 22
+_ADD_PLACES: Final = """
+    BEGIN;
+    ALTER TABLE pieces ADD pack INTEGER; ALTER TABLE pieces ADD start INTEGER; ALTER TABLE pieces ADD length INTEGER;
+    CREATE INDEX places ON pieces (pack, start, length) WHERE pack IS NOT NULL;
+    COMMIT;
+"""
 
 
 class DiskLabel(msgspec.Struct, frozen=True):
@@ -44,7 +52,7 @@ class DiskLabel(msgspec.Struct, frozen=True):
 
 
 class Piece(NamedTuple):
-    """``data`` None: it is in a file."""
+    """``data`` None: it is damaged."""
 
     name: bytes
     checksum: int
@@ -52,7 +60,7 @@ class Piece(NamedTuple):
 
 
 class PieceFiles:
-    """One thread may write rows while another reads; any may `write_file`. Opening raises `ConfigError`, too."""
+    """One thread may write and remove while another reads. Opening raises `ConfigError`, too."""
 
     def __init__(self, path: Path, installation: str) -> None:
         self.path = path
@@ -65,8 +73,7 @@ class PieceFiles:
             except BlockingIOError:
                 raise ConfigError(f"another server uses {path}") from None
             self.id = _label(path, installation).id
-            for first in range(256):
-                (path / "large" / f"{first:02x}").mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._packs = opened.enter_context(contextlib.closing(Packs(path / "packs")))
             (path / "pieces.db").touch(mode=0o600)
             self._writing, self._reading = (
                 opened.enter_context(contextlib.closing(sqlite3.connect(path / "pieces.db", check_same_thread=False)))
@@ -77,39 +84,46 @@ class PieceFiles:
                 PRAGMA secure_delete = OFF; PRAGMA journal_size_limit = 16777216;
                 CREATE TABLE IF NOT EXISTS pieces (name BLOB PRIMARY KEY, checksum INTEGER NOT NULL, data BLOB);
             """)
-            for directory in (path / "large", path):
-                sync_directory(directory)
+            if not self._writing.execute("SELECT 1 FROM sqlite_master WHERE name = 'places'").fetchall():
+                self._writing.executescript(_ADD_PLACES)
+            sync_directory(path)
             self.close = opened.pop_all().close
 
-    def write_file(self, name: bytes, data: Bytes) -> None:
-        """Of a large piece, which counts when it has its row."""
-        with durable_file(self._file(name)) as file:
-            write_direct(file.fileno(), data)
-
-    def write_rows(self, pieces: list[Piece]) -> None:
-        """With one sync."""
-        rows = ",".join(["(?,?,?)"] * len(pieces))
+    def write(self, pieces: list[tuple[bytes, int, Bytes]]) -> None:
+        """Of name, checksum and bytes. With one sync, or two if some are large."""
+        large = [data for _, _, data in pieces if len(data) > SMALL_BYTES]
+        places, values = iter(self._packs.append(large) if large else ()), list[object]()
+        for name, checksum, data in pieces:
+            values += name, checksum, *((None, *next(places)) if len(data) > SMALL_BYTES else (data, None, None, None))
         with self._writing:
-            self._writing.execute(f"REPLACE INTO pieces VALUES {rows}", [value for each in pieces for value in each])
+            self._writing.execute(f"REPLACE INTO pieces VALUES {','.join(['(?,?,?,?,?,?)'] * len(pieces))}", values)
 
     def remove(self, prefixes: Iterable[bytes]) -> None:
-        """All pieces whose names begin so. Files first: that makes room on a full disk."""
-        where = "FROM pieces WHERE name BETWEEN ? AND ?"
+        """All pieces whose names begin so. Their bytes first: that makes room on a full disk."""
+        where, packs = "FROM pieces WHERE name BETWEEN ? AND ?", set()
+        large = f"SELECT name, pack, start, length {where} AND data IS NULL"
         with self._writing:
             for prefix in prefixes:
                 span = prefix, prefix + _BEHIND
-                for (name,) in self._writing.execute(f"SELECT name {where} AND data IS NULL", span).fetchall():
+                for name, *place in self._writing.execute(large, span).fetchall():
                     self._file(name).unlink(missing_ok=True)
+                    if place[0] is not None:
+                        self._packs.free(PackPlace(*place))
+                        packs.add(place[0])
                 self._writing.execute(f"DELETE {where}", span)
+            for pack in packs:
+                if not self._places(pack, 1):
+                    self._packs.remove(pack)
 
     def read(self, prefix: bytes) -> list[Piece]:
         """The pieces whose names begin so; one that is damaged has no data."""
-        query = "SELECT name, checksum, data FROM pieces WHERE name BETWEEN ? AND ?"
+        query = "SELECT name, checksum, data, pack, start, length FROM pieces WHERE name BETWEEN ? AND ?"
         found = []
-        for name, checksum, data in self._reading.execute(query, (prefix, prefix + _BEHIND)).fetchall():
+        for name, checksum, data, *place in self._reading.execute(query, (prefix, prefix + _BEHIND)).fetchall():
             if data is None:
                 try:
-                    data = read_direct(self._file(name))
+                    packed = place[0] is not None
+                    data = self._packs.read(PackPlace(*place)) if packed else read_direct(str(self._file(name)))
                 except OSError as error:
                     if error.errno not in (errno.ENOENT, errno.EIO):
                         raise
@@ -124,15 +138,31 @@ class PieceFiles:
 
     def remove_strays(self, first: int) -> None:
         """Files that a crash has left without a row, of those whose names begin with this byte."""
-        known = {name.hex() for name in self.names(bytes([first]), bytes([first]) + _BEHIND, -1)}
-        for file in (self.path / "large" / f"{first:02x}").iterdir():
+        files = list(self.path.glob(f"large/{first:02x}/*"))
+        known = {name.hex() for name in self.names(bytes([first]), bytes([first]) + _BEHIND, -1 if files else 0)}
+        for file in files:
             with contextlib.suppress(FileNotFoundError):
                 if file.name not in known and file.stat().st_mtime < time.time() - _STRAY_AFTER_S:
                     file.unlink()
 
+    def packs(self) -> list[int]:
+        """Their numbers."""
+        return self._packs.numbers()
+
+    def sweep(self, pack: int) -> None:
+        """Frees what has no row: after a crash, or a piece that was written twice. For the thread that writes."""
+        if places := self._places(pack, -1):
+            self._packs.keep_only(pack, places)
+        elif self._packs.changed_s(pack) < time.time() - _STRAY_AFTER_S:
+            self._packs.remove(pack)
+
     def space(self) -> tuple[int, int]:
         """See `usable_space`; it fails when the directory is gone."""
         return usable_space(self.path / _LABEL)
+
+    def _places(self, pack: int, limit: int) -> list[PackPlace]:
+        query = "SELECT pack, start, length FROM pieces WHERE pack = ? ORDER BY start LIMIT ?"
+        return [PackPlace(*row) for row in self._writing.execute(query, (pack, limit)).fetchall()]
 
     def _file(self, name: bytes) -> Path:
         return self.path / f"large/{name[0]:02x}/{name.hex()}"
@@ -154,4 +184,6 @@ def _label(path: Path, installation: str) -> DiskLabel:
     if label.installation != installation:
         hint = "are the --endpoints right? A store that was lost has to be restored from its backup"
         raise ConfigError(f"{path} has objects that this store knows nothing of", hint=hint)
+    if label.format < FORMAT:  # a release that knows no packs would take their pieces for damaged
+        write_durably(file, msgspec.json.encode(msgspec.structs.replace(label, format=FORMAT)))
     return label

@@ -30,6 +30,8 @@ async def walk(
     page, skip = min(limit, 64) if delimiter else limit, len(base)
     while at < end:
         found, used = await client.get(at, range_end=end, limit=page, revision=revision), 0
+        if not delimiter and visible is None:
+            return [(kv.key[skip:].decode(), kv.value) for kv in found.kvs]
         for kv in found.kvs:
             if kv.key < at:
                 continue

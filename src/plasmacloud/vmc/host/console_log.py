@@ -4,16 +4,15 @@ The older part is given back to the file system as a hole, while QEMU goes on wr
 what it was, and says how much the guest has written in its life on this host.
 """
 
-import ctypes
 import os
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.sparse_files import punch_hole
+
 KEPT_BYTES: Final = 1 << 18
-_PUNCH_HOLE = 0x02 | 0x01  # FALLOC_FL_PUNCH_HOLE and FALLOC_FL_KEEP_SIZE
 _BLOCK_BYTES = 4096
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def trim(file: Path) -> None:
@@ -23,7 +22,9 @@ def trim(file: Path) -> None:
         if status.st_blocks * 512 <= 2 * KEPT_BYTES:
             return
         end = (status.st_size - KEPT_BYTES) // _BLOCK_BYTES * _BLOCK_BYTES
-        if _libc.fallocate(log.fileno(), _PUNCH_HOLE, ctypes.c_int64(0), ctypes.c_int64(end)) != 0:
+        try:
+            punch_hole(log.fileno(), 0, end)
+        except OSError:
             os.ftruncate(log.fileno(), 0)  # a file system without holes: rather nothing kept than a full disk
 
 

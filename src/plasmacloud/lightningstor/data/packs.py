@@ -1,0 +1,112 @@
+"""Files that many pieces share, and with them their syncs. Blocking; raises `OSError`.
+
+A pack only grows, and only in the run of the server that has made it: no place is written twice. What is deleted
+becomes a hole, so nothing has to be compacted; on a file system without holes its space comes back with that of the
+whole pack.
+"""
+
+import contextlib
+import errno
+import os
+import re
+import secrets
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from plasmacloud.base.durable_file import sync_directory
+from plasmacloud.base.sparse_files import punch_hole
+from plasmacloud.lightningstor.data.direct_io import padded, read_direct, write_direct
+from plasmacloud.rpc.bulk import Bytes
+
+PACK_BYTES = 128 << 20
+_NAME: Final = re.compile("[0-3][0-9a-f]{15}")
+
+
+class PackPlace(NamedTuple):
+    """Of one piece."""
+
+    pack: int
+    start: int
+    length: int
+
+
+class Packs:
+    """For one thread; any may `read`."""
+
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(mode=0o700, exist_ok=True)
+        self._directory = directory
+        self._descriptor = self._open = -1
+        self._end = 0
+
+    def append(self, pieces: Sequence[Bytes]) -> list[PackPlace]:
+        """Durably."""
+        try:
+            if self._open < 0 or self._end >= PACK_BYTES or not os.fstat(self._descriptor).st_nlink:
+                self._begin()
+            write_direct(self._descriptor, self._end, pieces)
+            os.fdatasync(self._descriptor)
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._descriptor, self._end)
+            self.close()
+            raise
+        places = []
+        for data in pieces:
+            places.append(PackPlace(self._open, self._end, len(data)))
+            self._end += padded(len(data))
+        return places
+
+    def read(self, place: PackPlace) -> bytes:
+        """Whatever is there."""
+        return read_direct(self._path(place.pack), place.start, place.length)
+
+    def free(self, place: PackPlace) -> None:
+        """Its space, if that can be done now."""
+        try:
+            with open(self._path(place.pack), "r+b", buffering=0) as file:
+                punch_hole(file.fileno(), place.start, padded(place.length))
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.EOPNOTSUPP, errno.ENOSPC):
+                raise
+
+    def keep_only(self, pack: int, places: Iterable[PackPlace]) -> None:
+        """Frees all between and behind these, which are in order."""
+        with contextlib.suppress(FileNotFoundError):
+            end = 0
+            for _, start, length in (*places, (pack, Path(self._path(pack)).stat().st_size, 0)):
+                if start > end:
+                    self.free(PackPlace(pack, end, start - end))
+                end = start + padded(length)
+
+    def remove(self, pack: int) -> None:
+        """All of it."""
+        if pack == self._open:
+            self.close()
+        Path(self._path(pack)).unlink(missing_ok=True)
+
+    def numbers(self) -> list[int]:
+        """Of all that there are."""
+        return [int(file.name, 16) for file in self._directory.iterdir() if _NAME.fullmatch(file.name)]
+
+    def changed_s(self, pack: int) -> float:
+        """When it was last; 0 if it is gone."""
+        with contextlib.suppress(FileNotFoundError):
+            return Path(self._path(pack)).stat().st_mtime
+        return 0
+
+    def close(self) -> None:
+        """The next piece begins a new one."""
+        descriptor, self._descriptor, self._open = self._descriptor, -1, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+    def _begin(self) -> None:
+        self.close()
+        self._open, self._end = secrets.randbits(62), 0
+        self._descriptor = os.open(self._path(self._open), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        sync_directory(self._directory)
+
+    def _path(self, pack: int) -> str:
+        return f"{self._directory}/{pack:016x}"

@@ -1,0 +1,94 @@
+"""A disk beside a dictionary: its bytes, its space, and what an earlier format has left on it."""
+
+import contextlib
+import errno
+import json
+import os
+import random
+import sqlite3
+
+import pytest
+
+from plasmacloud.lightningstor.data import packs, piece_files
+from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, PieceFiles
+from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES, piece_checksum
+
+
+def opened(path):
+    return contextlib.closing(PieceFiles(path, "ours"))
+
+
+def write(files, pieces):
+    files.write([(name, piece_checksum(name, data), data) for name, data in pieces.items()])
+    return pieces
+
+
+def held(files):
+    return {piece.name: piece.data for piece in files.read(b"")}
+
+
+def failing(number):
+    def fail(*_):
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+@pytest.mark.parametrize("holes", [True, False])
+def test_it_has_what_was_written_and_takes_no_more_space(holes, tmp_path, monkeypatch):
+    monkeypatch.setattr(packs, "PACK_BYTES", 3 << 20)
+    monkeypatch.setattr(piece_files, "_STRAY_AFTER_S", -10)
+    if not holes:
+        monkeypatch.setattr(packs, "punch_hole", failing(errno.EOPNOTSUPP))
+    rng, model, sizes = random.Random(1), {}, (1, SMALL_BYTES, SMALL_BYTES + 1, 300_001, STRIPE_BYTES)
+    for _ in range(4):
+        with opened(tmp_path) as files:
+            for _ in range(5):
+                model |= write(files, {bytes([rng.randrange(16)]): rng.randbytes(rng.choice(sizes)) for _ in range(4)})
+                files.remove([gone := rng.choice(sorted(model))])
+                del model[gone]
+            for pack in files.packs():
+                files.sweep(pack)
+            assert held(files) == model
+            taken = sum(512 * file.stat().st_blocks for file in tmp_path.glob("packs/*"))
+            assert not holes or taken < sum(len(data) + 16_384 for data in model.values())
+    with opened(tmp_path) as files:
+        files.remove([b""])
+        assert not files.packs()
+
+
+def test_a_write_that_fails_leaves_those_before_it(tmp_path, monkeypatch):
+    with opened(tmp_path) as files:
+        model = write(files, {b"a": b"a" * 65_536})
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "fdatasync", failing(errno.ENOSPC))
+            with pytest.raises(OSError, match="No space"):
+                write(files, {b"b": b"b" * 65_536})
+        model |= write(files, {b"c": b"c" * 65_536})
+        assert held(files) == model
+        assert [file.stat().st_size for file in tmp_path.glob("packs/*")] == [65_536] * 2
+
+
+def test_nothing_is_written_to_a_pack_that_is_lost(tmp_path):
+    with opened(tmp_path) as files:
+        write(files, {b"a": b"a" * 65_536})
+        next(tmp_path.glob("packs/*")).unlink()
+        later = write(files, {b"b": b"b" * 65_536})
+        assert held(files) == {b"a": None} | later
+
+
+def test_a_disk_of_the_first_format_is_opened_whole(tmp_path):
+    old = {b"a": b"a" * 100_000, b"b": b"b" * 300_001}
+    (tmp_path / "disk.json").write_text('{"format":1,"id":"0123456789ab","installation":"ours"}')
+    (tmp_path / "large/62").mkdir(parents=True)
+    (tmp_path / "large/62/62").write_bytes(old[b"b"])
+    with contextlib.closing(sqlite3.connect(tmp_path / "pieces.db")) as database, database:
+        database.execute("CREATE TABLE pieces (name BLOB PRIMARY KEY, checksum INTEGER NOT NULL, data BLOB)")
+        rows = [(name, piece_checksum(name, data), data if name == b"a" else None) for name, data in old.items()]
+        database.executemany("INSERT INTO pieces VALUES (?,?,?)", rows)
+    with opened(tmp_path) as files:
+        new = write(files, {b"c": b"c" * 300_001})
+        assert (files.id, held(files)) == ("0123456789ab", old | new)
+        files.remove([b"b"])
+    assert not list(tmp_path.glob("large/*/*"))
+    assert json.loads((tmp_path / "disk.json").read_text())["format"] == 2
