@@ -5,14 +5,17 @@ import signal
 import subprocess
 import sys
 
+from plasmacloud.base.process import die_with_parent
+
 _STOP_S = 10.0
 
 
 def main(words: list[str]) -> int:
     """The exit status of the one that has ended first."""
-    at = words.index("--")
+    at, parent = words.index("--"), os.getpid()
     store, service = (
-        subprocess.Popen([sys.executable, "-m", "plasmacloud", *each]) for each in (words[:at], words[at + 1 :])
+        subprocess.Popen([sys.executable, "-m", "plasmacloud", *each], preexec_fn=lambda: die_with_parent(parent))
+        for each in (words[:at], words[at + 1 :])
     )
     signal.signal(signal.SIGTERM, lambda *_: service.terminate())
     status = os.waitstatus_to_exitcode(os.wait()[1])
