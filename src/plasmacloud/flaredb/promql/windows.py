@@ -88,16 +88,17 @@ def _lost_in_resets(values: Array, lo: int, hi: int) -> float:
 def _extrapolated(code: int, times: Array, values: Array, lo: int, hi: int, end: int, width: int) -> float:
     """The rise, stretched to the edges of the window; by half an interval only where the series begins or ends in it,
     and never to where a counter would have been negative."""
-    rise: float = values[hi - 1] - values[lo]
+    first, last = np.uint64(lo), np.uint64(hi - 1)
+    rise: float = values[last] - values[first]
     if code != DELTA:
         rise += _lost_in_resets(values, lo, hi)
-    covered = float(times[hi - 1] - times[lo])
+    covered = float(times[last] - times[first])
     interval = covered / (hi - lo - 1)
-    left, right = float(times[lo] - end + width), float(end - times[hi - 1])
+    left, right = float(times[first] - end + width), float(end - times[last])
     left = left if left < 1.1 * interval else interval / 2
     right = right if right < 1.1 * interval else interval / 2
-    if code != DELTA and rise > 0 and values[lo] >= 0:
-        left = min(left, covered * (values[lo] / rise))
+    if code != DELTA and rise > 0 and values[first] >= 0:
+        left = min(left, covered * (values[first] / rise))
     stretch = (covered + left + right) / covered
     return rise * (stretch / (width / 1000) if code == RATE else stretch)
 
@@ -117,6 +118,16 @@ def _line(code: int, times: Array, values: Array, lo: int, hi: int, at_ms: float
     return xy / xx if code == DERIV else float(values[lo] + mean_y + xy / xx * ((at_ms - times[lo]) / 1000 - mean_x))
 
 
+@helper
+def _behind(times: Array, at: int, last: int, time: int, stride: int) -> int:
+    """The first sample after a time. Mostly that is as far from ``at`` as it was a step before."""
+    if at + stride <= last and times[np.uint64(at + stride - 1)] <= time:
+        at += stride
+    while at < last and times[np.uint64(at)] <= time:
+        at += 1
+    return at
+
+
 @kernel("int64", "int64[]", "int64[]", "float64[]", "int64[]", "int64", "float64[]", "float64[]!", "boolean[]!")
 def slide(
     code: int,
@@ -132,13 +143,11 @@ def slide(
     """For every series and every end, which do not fall. ``at_ms``: for each end, what time is predicted."""
     for row in range(len(offsets) - 1):
         lo = hi = offsets[row]
-        last = offsets[row + 1]
+        last, stride = offsets[row + 1], 1
         for step in range(len(ends)):
             end, place = ends[step], row * len(ends) + step
-            while hi < last and times[np.uint64(hi)] <= end:
-                hi += 1
-            while lo < hi and times[np.uint64(lo)] <= end - width:
-                lo += 1
+            before, hi = hi, _behind(times, hi, last, end, stride)
+            lo, stride = _behind(times, lo, hi, end - width, stride), max(1, hi - before)
             if hi - lo < (2 if code >= RATE else 1):
                 continue
             present[place] = True

@@ -19,7 +19,7 @@ from plasmacloud.base.checksum import crc32
 from plasmacloud.base.durable_file import write_durably
 from plasmacloud.base.errors import StorageError
 from plasmacloud.flaredb.storage.kernels import Array, move_whole
-from plasmacloud.flaredb.storage.samples import OrderedRun, SampleRun
+from plasmacloud.flaredb.storage.samples import OrderedRun, SampleRun, large_array
 
 _GROUP_ROWS: Final = 1 << 17
 _CACHED_GROUPS: Final = 128
@@ -69,6 +69,7 @@ class SampleBlock:
 
     def __init__(self, directory: Path, info: BlockInfo) -> None:
         self.info = info
+        self._firsts, self._lasts = np.array(info.groups).T
         self.path = directory / info.file.name
         try:
             self._file = pa.OSFile(str(self.path))
@@ -78,11 +79,10 @@ class SampleBlock:
 
     def runs(self, wanted: Array | None) -> Iterator[SampleRun]:
         """The row groups that may have one of these IDs, which are in order. None: all, and past the cache."""
-        for number, (first, last) in enumerate(self.info.groups):
-            if wanted is None:
-                yield self.read_group(number)
-            elif wanted.searchsorted(first) < wanted.searchsorted(last, "right"):
-                yield _cached(self, number)
+        if wanted is None:
+            return map(self.read_group, range(len(self.info.groups)))
+        numbers = np.flatnonzero(wanted.searchsorted(self._firsts) < wanted.searchsorted(self._lasts, "right"))
+        return (_cached(self, number) for number in numbers.tolist())
 
     def read_group(self, number: int) -> SampleRun:
         """From the disk."""
@@ -110,7 +110,7 @@ def write_table(directory: Path, table: pa.Table, **options: object) -> StoredFi
 
 def write_block(directory: Path, run: SampleRun, *, written: int, as_of: int) -> SampleBlock:
     """Of a run that is in order, and not empty. Its values are used up."""
-    whole = np.empty(len(run.ids), np.int64)
+    whole = large_array(len(run.ids), np.int64)
     move_whole(run.values, whole)
     table = pa.table([run.ids, run.times, whole, run.values], schema=_SCHEMA)
     encodings = dict.fromkeys(_COLUMNS, "DELTA_BINARY_PACKED") | {"other": "PLAIN"}

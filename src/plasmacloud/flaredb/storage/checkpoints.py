@@ -123,7 +123,9 @@ class Sealing:
         self._blocks = sorted(blocks, key=lambda block: block.info.start)
         infos = [block.info for block in self._blocks]
         if self._keys is None:
-            keys = pa.array(view.columns.keys[: len(view.slots)], pa.large_binary())
+            known = view.columns.keys[: len(view.slots)]  # in parts, between which the loop gets the GIL
+            parts = [pa.array(known[at : at + 5000], pa.large_binary()) for at in range(0, len(known), 5000)]
+            keys = pa.chunked_array(parts, pa.large_binary())
             self._keys = write_table(directory, pa.table({"key": keys}))
         checkpoint = RegionCheckpoint(
             group=self._group,

@@ -75,11 +75,7 @@ class RegionView(NamedTuple):
             return
         for block in self.blocks:
             if block.info.start <= span[1] and span[0] <= block.info.end:
-                runs = block.runs(wanted)
-                if wanted is not None:
-                    bounds = np.array([wanted[0], wanted[-1] + 1], np.int32)
-                    runs = (run.take(slice(*run.ids.searchsorted(bounds))) for run in runs)
-                yield from self._living(runs, block.info.as_of, span)
+                yield from self._living(block.runs(wanted), block.info.as_of, span)
         for chunk in self.chunks:
             if chunk.start <= span[1] and span[0] <= chunk.end:
                 yield from self._living([chunk.run], chunk.as_of, span)

@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 import cramjam
 import numpy as np
+import pyarrow as pa
 
 from plasmacloud.flaredb.errors import TooMuch
 from plasmacloud.flaredb.storage import kernels
@@ -88,6 +89,11 @@ def make_batch(samples: Iterable[tuple[bytes, int, float]]) -> SampleBatch:
     )
 
 
+def large_array(size: int, kind: type[np.int64 | np.float64]) -> Array:
+    """Not filled. Arrow's allocator keeps its pages for a moment, where the kernel would zero new ones each time."""
+    return np.frombuffer(pa.allocate_buffer(8 * size), kind)
+
+
 def rows_of(offsets: Array) -> Array:
     """Of each sample."""
     return np.repeat(np.arange(len(offsets) - 1, dtype=np.int32), np.diff(offsets))
@@ -119,7 +125,7 @@ def gather(
     """Offsets, times and values, each sample once. ``runs`` gets IDs, and must give the same samples of them each
     time."""
     offsets = offsets_of(count(runs(np.flatnonzero(row_of >= 0)), row_of, span, most))
-    times, values, free = np.empty(offsets[-1], np.int64), np.empty(offsets[-1]), offsets[:-1].copy()
+    times, values, free = large_array(offsets[-1], np.int64), large_array(offsets[-1], np.float64), offsets[:-1].copy()
     newest = np.full(len(free), -FOR_EVER)
 
     def copy(first: int, end: int) -> None:
