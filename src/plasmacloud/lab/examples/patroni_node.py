@@ -11,9 +11,10 @@ import secrets
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
-from plasmacloud.base.process import adopt_orphans
+from plasmacloud.base.process import adopt_orphans, die_with_parent
 from plasmacloud.lab.patroni.programs import find_patroni, patroni_problem
 from plasmacloud.postgres import find_binaries
 from plasmacloud.postgres.privileges import NAMESPACE
@@ -86,9 +87,10 @@ def main() -> int:
     serve = [sys.executable, "-m", "plasmacloud", "chainfire", "serve", "--name", given.name]
     serve += ["--data-dir", str(given.data / "store"), "--listen-client", client, "--listen-peer", peer]
     serve += ["--initial-cluster", ",".join(f"{name}={STORE}:{port}" for name, (_, port) in members.items())]
-    store = subprocess.Popen(serve)
+    start = partial(subprocess.Popen, preexec_fn=partial(die_with_parent, os.getpid()))
+    store = start(serve)
     unprivileged = NAMESPACE if os.geteuid() == 0 else ()  # PostgreSQL refuses root
-    patroni = subprocess.Popen([*unprivileged, installed.daemon, str(file)])
+    patroni = start([*unprivileged, installed.daemon, str(file)])
     signal.signal(signal.SIGTERM, lambda *_: patroni.terminate())
     while (ended := os.wait())[0] not in (patroni.pid, store.pid):
         pass

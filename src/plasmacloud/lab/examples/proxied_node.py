@@ -9,7 +9,10 @@ import shutil
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
+
+from plasmacloud.base.process import die_with_parent
 
 BEHIND = "127.0.0.2"
 STOP_S = 10.0
@@ -55,7 +58,8 @@ def main() -> int:
     peers = ",".join(f"{name}={BEHIND}:{ports[1]}" for name, ports in members.items() if name != given.name)
     service = [sys.executable, given.service, "--name", given.name, "--data", given.data, "--peers", peers]
     service += ["--host", BEHIND, "--port", port, "--peer-port", peer_port]
-    children = [subprocess.Popen([haproxy, "-db", "-f", str(file)]), subprocess.Popen(service)]
+    start = partial(subprocess.Popen, preexec_fn=partial(die_with_parent, os.getpid()))
+    children = [start([haproxy, "-db", "-f", str(file)]), start(service)]
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     try:
         os.wait()

@@ -6,6 +6,7 @@ notices, and lose what it acknowledges meanwhile.
 
 import argparse
 import contextlib
+import os
 import re
 import shutil
 import signal
@@ -13,7 +14,10 @@ import socket
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
+
+from plasmacloud.base.process import die_with_parent
 
 GROUP = "lab"
 PATIENCE_S = 5.0
@@ -62,7 +66,8 @@ def main() -> int:
     settings = ["--port", str(given.port), "--dir", str(given.data), "--appendonly", "yes", "--appendfsync", "always"]
     settings += ["--save", "", "--repl-diskless-sync-delay", "0"]
     settings += ["--replicaof", "127.0.0.1", str(leader)] if leader != given.port else []
-    children = [subprocess.Popen([server, *settings])]
+    start = partial(subprocess.Popen, preexec_fn=partial(die_with_parent, os.getpid()))
+    children = [start([server, *settings])]
 
     def stop(*_: object) -> None:
         for child in children:
@@ -81,7 +86,7 @@ def main() -> int:
             f"sentinel down-after-milliseconds {GROUP} 1000\n"
             f"sentinel failover-timeout {GROUP} 5000\n"
         )
-    children.append(subprocess.Popen([server, str(config), "--sentinel"]))
+    children.append(start([server, str(config), "--sentinel"]))
     return max(child.wait() for child in children)
 
 
