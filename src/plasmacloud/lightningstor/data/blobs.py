@@ -122,25 +122,28 @@ class Blobs:
         return problem
 
     async def _read_stripe(self, name: bytes, coded: bool) -> Bytes:
-        needed, found = DATA_SHARDS if coded else 1, dict[bytes, Bytes]()
-        holders = self._likely_holders(name, coded)
+        holders = self._likely_holders(name, coded, own_first=True)
         own = self._peers.local.get(holders[0].id) if holders and not coded else None
         if own is not None and (copy := await own.get_quickly(name + b"\0", _HEDGE_S)) is not None:
             return copy
+        return await self._search(name, coded, own_first=True)
+
+    async def _search(self, name: bytes, coded: bool, *, own_first: bool) -> Bytes:
+        needed, found = DATA_SHARDS if coded else 1, dict[bytes, Bytes]()
         for _ in range(2):  # a piece may move from a disk not yet asked to one that has been
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_DEADLINE_S / 2):
-                    await self._collect(name, self._likely_holders(name, coded), needed, found)
+                    await self._collect(name, self._likely_holders(name, coded, own_first=own_first), needed, found)
             if len(found) >= needed:
                 return stripes.decode(found.values()) if coded else found[name + b"\0"]
         raise S3Error("ServiceUnavailable", "too many disks that have this object are away or damaged")
 
-    def _likely_holders(self, name: bytes, coded: bool) -> list[ObjectDisk]:
-        """All disks that are there: first those that should have a piece, and of these our own."""
+    def _likely_holders(self, name: bytes, coded: bool, *, own_first: bool) -> list[ObjectDisk]:
+        """All disks that are there: first those that should have a piece."""
         layout = self._peers.layout
         there = [disk for disk in layout.ranking(name) if disk.id in layout.free_bytes or disk.id in self._peers.local]
         likely = {disk.id for disk in one_of_each_server(there)[: SHARDS if coded else self.copies]}
-        return sorted(there, key=lambda disk: (disk.id not in likely, disk.id not in self._peers.local))
+        return sorted(there, key=lambda disk: (disk.id not in likely, (disk.id in self._peers.local) != own_first))
 
     async def _collect(self, name: bytes, untried: list[ObjectDisk], needed: int, found: dict[bytes, Bytes]) -> None:
         asked, slow = set[asyncio.Task[None]](), 0
@@ -163,7 +166,7 @@ class Blobs:
                     found[name] = data
 
     async def _rebuild(self, piece: bytes, coded: bool) -> Bytes:
-        stripe = await self._read_stripe(piece[:-1], coded)
+        stripe = await self._search(piece[:-1], coded, own_first=False)
         return stripes.encode(stripe)[piece[-1]] if coded else stripe
 
 

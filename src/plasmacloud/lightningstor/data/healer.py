@@ -17,12 +17,14 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, Leadership, Txn, delete, mod_revision, put
 from plasmacloud.client.errors import LeadershipLost
 from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.data.heal_pace import HealPace
 from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
 from plasmacloud.lightningstor.data.repair_plan import Holding, RepairPlan, plan_repair, spread
 from plasmacloud.lightningstor.data.stripes import (
     BLOB_ID_BYTES,
     DATA_SHARDS,
     SHARDS,
+    STRIPE_BYTES,
     count_stripes,
     epoch_of,
     stripe_name,
@@ -34,9 +36,8 @@ _END: Final = b"\xff" * (BLOB_ID_BYTES + 1)
 _PAGE_BLOBS: Final = 500
 _PAGE_PIECES: Final = 20_000
 """More than one blob can have on a disk."""
-_AT_ONCE: Final = 16
-_EVERY_S: Final = 6 * 3600.0
-_RETRY_S: Final = 30.0
+_AT_ONCE: Final = 64
+"""Small pieces share their syncs; large ones are held back by the rate."""
 
 log = get_logger("s3")
 
@@ -52,10 +53,8 @@ class Healer:
         self._peers = peers
         self._copies = copies
         self._grace_s = grace_s
-        self._bytes_per_s = bytes_per_s
+        self._pace = HealPace(bytes_per_s)
         self._seen_s: dict[str, float] = {}
-        self._situation: object = None
-        self._rested_s = self._due_s = 0.0
         self._last = peers.layout.healing.last
         self._fence = 0
         self._needed: set[str] = set()  # disks that this pass has not shown to be dispensable
@@ -64,8 +63,8 @@ class Healer:
         """A pass, if there is a reason for one. Raises `ClientError`."""
         layout, began_s = self._peers.layout, time.monotonic()
         has_room = {disk: free > 0 for disk, free in layout.free_bytes.items()}
-        situation = layout.disks, has_room, self._awaited(layout), layout.changed_at(records.HEAL_WANTED)
-        if began_s < (self._due_s if situation == self._situation else self._rested_s):
+        disks, order = (layout.disks, has_room, self._awaited(layout)), layout.changed_at(records.HEAL_WANTED)
+        if not self._pace.is_due(disks, order, began_s):
             return
         tally = HealTally(began_ms=now_ms(), revision=await self._publish(None))
         self._needed.clear()
@@ -77,10 +76,9 @@ class Healer:
         troubles = tally.degraded + tally.unreadable + tally.misplaced
         if not troubles:
             await self._forget_leavers(layout)
-        self._last, self._situation = tally, situation
+        self._last = tally
         await self._publish(None)
-        self._rested_s = time.monotonic() + min(_RETRY_S, 2 * (time.monotonic() - began_s))
-        self._due_s = time.monotonic() + (_RETRY_S if troubles or self._needed else _EVERY_S)
+        self._pace.passed(disks, order, began_s, time.monotonic(), complete=not (troubles or self._needed))
         if tally.copied_bytes or tally.unreadable:
             log.info("healed", copied_bytes=tally.copied_bytes, degraded=tally.degraded, unreadable=tally.unreadable)
 
@@ -154,11 +152,12 @@ class Healer:
                 tally.lost |= {blob.id} if len(tally.lost) < 100 else set()
             return
         for disk, shard in plan.make:
+            size = min(STRIPE_BYTES, blob.size - int.from_bytes(name[BLOB_ID_BYTES:]) * STRIPE_BYTES)
+            await asyncio.sleep(self._pace.wait_s(size // DATA_SHARDS if blob.coded else size, time.monotonic()))
             with contextlib.suppress(PlasmaError):
                 length, _ = await self._peers.ask(disk, DiskCall.REBUILD, name + bytes([shard]), blob.coded)
                 have.append((disk, shard))
                 tally.copied_bytes += length
-                await asyncio.sleep(length * _AT_ONCE / self._bytes_per_s)
         if plan.surplus:
             with contextlib.suppress(PlasmaError):
                 await self._remove_surplus(name, have, plan)
