@@ -109,7 +109,7 @@ async def _found(client: Client, copies: int) -> bytes:
 class _RunningStore:
     def __init__(self, client: Client, config: FlareConfig, store: RegionStore) -> None:
         router = RegionRouter(client, store)
-        self.backend = MetricsBackend(client, router, SampleWriter(router), Querier(router))
+        self.backend = MetricsBackend(client, router, SampleWriter(client, router), Querier(router))
         self._config = config
         self._store = store
         self._links = store.links

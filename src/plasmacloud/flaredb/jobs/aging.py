@@ -5,6 +5,7 @@ With a short retention here and a long one there, that is downsampling.
 """
 
 import asyncio
+import time
 from typing import Final
 
 import numpy as np
@@ -13,14 +14,16 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.control.duties import agreed_ms
 from plasmacloud.flaredb.labels import make_key
+from plasmacloud.flaredb.node import late_samples
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
-from plasmacloud.flaredb.records import CURSORS, Rollup
+from plasmacloud.flaredb.records import CURSORS, Rollup, Tenant
 from plasmacloud.flaredb.storage.commands import ExpireSamples, Selection
 from plasmacloud.flaredb.storage.samples import SampleBatch, SampleRun, SeriesSet
 
-_LATE_MS: Final = 2 * 3_600_000
-"""So long a Prometheus keeps what it could not send. What comes later still is in no rollup."""
+_REST_S: Final = 300.0
+_REST_TIMES: Final = 10
+"""After rollups were made again: a sender whose clock is hours behind must not keep the stores at that."""
 
 log = get_logger("flaredb")
 
@@ -33,6 +36,7 @@ class SampleAging:
         self._router = router
         self._writer = writer
         self._floors: dict[int, int] = {}
+        self._rested_s: dict[str, float] = {}
 
     async def step(self) -> None:
         """Rollups first: nothing expires before it is in them."""
@@ -40,28 +44,71 @@ class SampleAging:
         now_ms = agreed_ms(each.hour for each in now.stores.values())
         for tenant in now.tenants.values():
             if tenant.regions and len(now.stores) > tenant.copies // 2:
+                due_ms = now_ms - tenant.retention_ms if tenant.retention_ms else 0
+                waiting = await self._roll_up_late(tenant, due_ms) if tenant.rollups else []
                 rolled = [await self._roll_up(tenant.name, rollup, now_ms) for rollup in tenant.rollups]
-                floor_ms = min([now_ms - tenant.retention_ms, *rolled])
-                for region in tenant.regions if tenant.retention_ms else ():
-                    if self._floors.get(region.id, 0) < floor_ms and self._router.tenant(tenant.name) == tenant:
-                        await self._router.propose(tenant.name, region, ExpireSamples(floor_ms))
-                        self._floors[region.id] = floor_ms
+                await self._expire(tenant, min([due_ms, *waiting, *rolled]))
+
+    async def _expire(self, tenant: Tenant, floor_ms: int) -> None:
+        regions = [region for region in tenant.regions if self._floors.get(region.id, 0) < floor_ms]
+        if regions and floor_ms > await self._read(_floor_key(tenant.name), 0):
+            await self._client.put(_floor_key(tenant.name), str(floor_ms))
+        for region in regions:
+            if self._router.tenant(tenant.name) == tenant:
+                await self._router.propose(tenant.name, region, ExpireSamples(floor_ms))
+                self._floors[region.id] = floor_ms
 
     async def _roll_up(self, name: str, rollup: Rollup, now_ms: int) -> int:
         """All intervals that are over and not done. Returns up to when it is done."""
-        key = f"{CURSORS}{rollup.into}/rollup/{name}/{rollup.every_ms}"
-        done = (await self._client.get(key)).first
-        start, end = 0 if done is None else int(done.value), (now_ms - _LATE_MS) // rollup.every_ms * rollup.every_ms
+        start = await self._read(_done_key(name, rollup), 0)
+        end = (now_ms - late_samples.ROLLED_AFTER_MS) // rollup.every_ms * rollup.every_ms
         if start >= end or not await self._router.refresh(name):
             return start
-        async for page in self._router.scan(
-            name, Selection([[]], start, end - 1, PAGE_SAMPLES), unit_ms=rollup.every_ms
-        ):
+        await self._summarize(name, rollup, start, end, again=False)
+        await self._client.put(_done_key(name, rollup), str(end))
+        return end
+
+    async def _roll_up_late(self, tenant: Tenant, due_ms: int) -> list[int]:
+        """Intervals that were done when samples came, if none of theirs has expired. Returns where those begin that
+        have to wait."""
+        name, began_s = tenant.name, time.monotonic()
+        if not (notes := await late_samples.read_notes(self._client, name)):
+            return []
+        spans = [(each, span) for each in tenant.rollups for span in late_samples.intervals(notes, each.every_ms)]
+        if began_s < self._rested_s.get(name, 0) or not await self._router.refresh(name):
+            return [start for _, (start, _) in spans]
+        floor_ms, worked = await self._read(_floor_key(name), due_ms), False
+        for rollup, (start, end) in spans:
+            start = max(start, -(-floor_ms // rollup.every_ms) * rollup.every_ms)
+            if start < (end := min(end, await self._read(_done_key(name, rollup), 0))):
+                await self._summarize(name, rollup, start, end, again=True)
+                worked = True
+        await late_samples.forget(self._client, notes)
+        if worked:
+            self._rested_s[name] = time.monotonic() + max(_REST_S, _REST_TIMES * (time.monotonic() - began_s))
+        return []
+
+    async def _summarize(self, name: str, rollup: Rollup, start: int, end: int, *, again: bool) -> None:
+        everything = Selection([[]], start, end - 1, PAGE_SAMPLES)
+        async for page in self._router.scan(name, everything, unit_ms=rollup.every_ms):
             for batch in await asyncio.to_thread(summarize, page, rollup.every_ms):
+                if again and len(times := batch.run.times):  # of two values the larger would stay
+                    await self._router.delete_series(rollup.into, batch.keys, int(times.min()), int(times.max()))
                 if refusal := (await self._writer.write(rollup.into, batch, limited=False)).refusal:
                     log.warning("a rollup is not complete", tenant=rollup.into, problem=refusal)
-        await self._client.put(key, str(end))
-        return end
+
+    async def _read(self, key: str, default: int) -> int:
+        found = (await self._client.get(key)).first
+        return default if found is None else int(found.value)
+
+
+def _done_key(name: str, rollup: Rollup) -> str:
+    return f"{CURSORS}{rollup.into}/rollup/{name}/{rollup.every_ms}"
+
+
+def _floor_key(name: str) -> str:
+    """Written before the regions are told: nothing from this time on has expired."""
+    return f"{CURSORS}{name}/floor"
 
 
 def summarize(page: SeriesSet, every_ms: int) -> list[SampleBatch]:

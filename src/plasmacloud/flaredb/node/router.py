@@ -108,9 +108,26 @@ class RegionRouter:
 
     async def delete(self, name: str, selectors: list[list[LabelMatcher]], start: int, end: int) -> None:
         """Not while a merge copies samples: they would come back."""
+
+        async def keys_in(region: Region) -> list[bytes]:
+            return (await self._select(name, region, Selection(selectors, start, end, FOR_EVER, keys_only=True))).keys
+
+        await self._delete(name, keys_in, start, end)
+
+    async def delete_series(self, name: str, keys: list[bytes], start: int, end: int) -> None:
+        """The same, for one who knows them."""
+
+        async def keys_in(_: Region) -> list[bytes]:
+            return keys
+
+        await self._delete(name, keys_in, start, end)
+
+    async def _delete(
+        self, name: str, keys_in: Callable[[Region], Awaitable[list[bytes]]], start: int, end: int
+    ) -> None:
         regions = await self._steady_regions(name)
         for region in regions:
-            keys = (await self._select(name, region, Selection(selectors, start, end, FOR_EVER, keys_only=True))).keys
+            keys = await keys_in(region)
             for at in range(0, len(keys), KEYS_A_COMMAND):
                 await self.propose(name, region, DeleteSamples(keys[at : at + KEYS_A_COMMAND], start, end))
         if [each.id for each in await self._steady_regions(name)] != [each.id for each in regions]:

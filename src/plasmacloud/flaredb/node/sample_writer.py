@@ -11,8 +11,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from plasmacloud.base.batcher import Batcher
+from plasmacloud.client import Client
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.labels import NAME, SLOTS, checked_key, label_value, slot_of
+from plasmacloud.flaredb.node.late_samples import LATE_AFTER_MS, note_late
 from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_A_COMMAND, RegionRouter
 from plasmacloud.flaredb.records import Region, Tenant
 from plasmacloud.flaredb.storage.commands import OUTDATED, AppendSamples, RegisterSeries
@@ -53,15 +55,17 @@ class _Routes:
 class SampleWriter:
     """``written``, ``refused``: samples so far."""
 
-    def __init__(self, router: RegionRouter) -> None:
+    def __init__(self, client: Client, router: RegionRouter) -> None:
         self.written = self.refused = 0
+        self._client = client
         self._router = router
         self._routes: dict[str, _Routes] = {}
 
     async def write(self, name: str, batch: SampleBatch | PackedBatch, *, limited: bool = True) -> WriteOutcome:
-        """All that is right in it, on a majority of disks. Without ``limited``: also what limits would refuse by now.
+        """All that is right in it, on a majority of disks. Without ``limited``: also what limits would refuse by now,
+        and no rollup is made again for it.
 
-        Raises `MetricsError`; some of it may be written then.
+        Raises `MetricsError` and `ClientError`; some of it may be written then.
         """
         deadline_s, batch = time.monotonic() + DEADLINE_S, PackedBatch(PackedKeys.of(batch.keys), batch.run)
         while True:
@@ -111,6 +115,8 @@ class SampleWriter:
         else:
             parts = [(each, run.take(found >> 32 == at)) for at, each in enumerate(routes.appends)]
             written = sum(await asyncio.gather(*(each.submit(part) for each, part in parts if len(part.ids))))
+        if limited and tenant.rollups and (late := run.times < now_ms - LATE_AFTER_MS).any():
+            await note_late(self._client, tenant.name, run.times[late])
         if written < len(found):
             refusals.append("samples are older than what has expired already")
         return WriteOutcome(written, refusals[0] if refusals else "")
