@@ -13,7 +13,7 @@ MESSAGES = {
     "Sample": "double value 1, int64 time 2",
     "Series": "*Label labels 1, *Sample samples 2, *bytes histograms 4",
     "Write": "*Series series 1",
-    "Series2": "*uint32 labels 1, *Sample samples 2, *bytes histograms 3",
+    "Series2": "*uint32 labels 1, *Sample samples 2, *bytes histograms 3, *bytes exemplars 4",
     "Write2": "*bytes symbols 4, *Series2 series 5",
     "Matcher": "int32 op 1, string name 2, string value 3",
     "Query": "int64 start 1, int64 end 2, *Matcher matchers 3",
@@ -56,11 +56,12 @@ class FlareCluster(ServedCluster):
         super().__init__("flaredb", directory, *flags)
 
     def write(self, samples, name="n1", tenant="default", second=False):
+        return self.send(wire(samples, second), name, tenant, second)
+
+    def send(self, request, name="n1", tenant="default", second=False):
         kind = "application/x-protobuf" + ";proto=io.prometheus.write.v2.Request" * second
         headers = {"Content-Type": kind, "Content-Encoding": "snappy", "X-Scope-OrgID": tenant}
-        return http(
-            f"{self.url(name)}/api/v1/write", bytes(cramjam.snappy.compress_raw(wire(samples, second))), headers
-        )
+        return http(f"{self.url(name)}/api/v1/write", bytes(cramjam.snappy.compress_raw(request)), headers)
 
     def get(self, what, name="n1", tenant="default", status=200, **parameters):
         form = urlencode({key.replace("match", "match[]"): value for key, value in parameters.items()}).encode()

@@ -81,6 +81,21 @@ def test_what_prometheus_writes_grafana_reads(flare, second):
     assert [(each.time, each.value) for each in read.samples] == [(0, 1), (15_500, -0.1)]
 
 
+@pytest.mark.parametrize(
+    ("name", "in_path"),
+    [
+        ("http.status_code", "U__http_2e_status__code"),
+        ("http.status_code", "http.status_code"),
+        ("app.kubernetes.io/📈", "U__app_2e_kubernetes_2e_io_2f__1f4c8_"),
+        ("U__no_escape", "U__no_escape"),
+        ("U___110000_", "U___110000_"),
+    ],
+)
+def test_grafana_gets_the_values_of_labels_with_any_name(flare, name, in_path):
+    flare.write([({"__name__": "odd", name: "200"}, 1, 1)])
+    assert flare.get(f"label/{in_path}/values") == ["200"]
+
+
 def test_what_is_wrong_is_named_and_the_rest_is_written(flare):
     tenant = new_tenant(flare)
     flare.run("flaredb", "tenant", "set", tenant, "--max-series", "2")
@@ -172,6 +187,35 @@ def test_rollups_outlive_the_retention(flare):
     flare.run("flaredb", "tenant", "delete", raw, "--yes")
 
 
+def test_samples_that_come_after_their_rollup_get_into_it(flare):
+    raw, rolled, hour = new_tenant(flare), new_tenant(flare), 3_600_000
+    start = (time.time_ns() // 1_000_000 // hour - 48) * hour
+    flare.write([({"__name__": "r"}, start + at, 5) for at in (10, 2 * hour)], tenant=raw)
+    flare.run("flaredb", "tenant", "set", raw, "--rollup", f"1h:{rolled}", "--retention", "30d")
+
+    def of(hours, *values):
+        names = "min", "max", "sum", "count", "last"
+        return {(name, start + hours * hour): value for name, value in zip(names, values, strict=True)}
+
+    untouched = of(3, 5, 5, 5, 1, 5)
+    eventually(
+        "it is rolled up", lambda: flare.samples("r", "rollup", tenant=rolled) == of(1, 5, 5, 5, 1, 5) | untouched
+    )
+    flare.write([({"__name__": "r"}, start + at, -2) for at in (20, -24 * hour)], tenant=raw)
+    wanted = of(-23, -2, -2, -2, 1, -2) | of(1, -2, 5, 3, 2, -2) | untouched
+    eventually("it is rolled up again", lambda: flare.samples("r", "rollup", tenant=rolled) == wanted)
+    flare.run("flaredb", "tenant", "delete", raw, "--yes")
+
+
+def test_version_2_has_no_success_without_its_exemplars(flare):
+    tenant, request = new_tenant(flare), PROTO["Write2"](symbols=[b"", b"__name__", b"e"])
+    request.series.add(labels=[1, 2], samples=[{"time": 1, "value": 2}], exemplars=[b""])
+    status, body, headers = flare.send(request.SerializeToString(), tenant=tenant, second=True)
+    assert (status, b"send_exemplars" in body) == (400, True)
+    assert [headers[f"X-Prometheus-Remote-Write-{it}-Written"] for it in ("Samples", "Exemplars")] == ["1", "0"]
+    assert flare.samples("e", tenant=tenant) == {(None, 1): 2}
+
+
 def test_rules_record_and_alert(flare, tmp_path):
     alert = {
         "alert": "Hot",
@@ -185,6 +229,13 @@ def test_rules_record_and_alert(flare, tmp_path):
     flare.run("flaredb", "tenant", "rules", "default", tmp_path / "rules")
     assert ALERTS.get(timeout=60)["annotations"] == {"say": "oven has 80"}
     assert flare.get("query", query='ALERTS{alertname="Hot",alertstate="firing"}')["result"]
+
+    def shown(kind):
+        rules = next(each["rules"] for each in flare.get("rules", type=kind)["groups"] if each["name"] == "g")
+        return [(rule["name"], rule["state"], rule["duration"]) for rule in rules]
+
+    eventually("Grafana sees it fire", lambda: shown("alert") == [("Hot", "firing", 1)])
+    assert [name for name, *_ in shown("record")] == ["heat:twice"]
     flare.write([({"__name__": "heat", "n": "oven"}, int(time.time() * 1000), 1)])
     eventually("it is over", lambda: not flare.get("query", query='ALERTS{alertname="Hot"}')["result"])
     eventually("the platform is scraped", lambda: flare.get("query", query='up{job="plasma"} == 1')["result"])

@@ -15,6 +15,7 @@ NAME: Final = "__name__"
 SLOTS: Final = 1 << 16
 MOST_LABELS: Final = 64
 MOST_KEY_BYTES: Final = 8 << 10
+_ESCAPED_NAME: Final = re.compile("U__((?:[^_]|__|_(?:10|0?[0-9a-f])?[0-9a-f]{1,4}_)*+)")
 
 
 class LabelMatcher(NamedTuple):
@@ -55,6 +56,13 @@ def checked_key(sent: bytes) -> bytes:
 def label_value(key: bytes, name: str) -> bytes:
     """Empty: it has none."""
     return key.partition(b"\xfd%b\xff" % name.encode())[2].partition(b"\xfd")[0]
+
+
+def unescaped(name: str) -> str:
+    """``U__http_2e_status__code`` is ``http.status_code``: so Grafana puts it into a path. Others are as they are."""
+    if (found := _ESCAPED_NAME.fullmatch(name)) is None:
+        return name
+    return re.sub("_([0-9a-f]*)_", lambda code: chr(int(code[1], 16)) if code[1] else "_", found[1])
 
 
 def projection(names: Iterable[str], *, keep: bool) -> Callable[[bytes], bytes]:

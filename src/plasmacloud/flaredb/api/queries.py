@@ -13,7 +13,7 @@ from plasmacloud.flaredb import records
 from plasmacloud.flaredb.api.request import MetricsRequest
 from plasmacloud.flaredb.errors import BadData, TooMuch
 from plasmacloud.flaredb.formats import protobuf
-from plasmacloud.flaredb.labels import label_value, read_key
+from plasmacloud.flaredb.labels import label_value, read_key, unescaped
 from plasmacloud.flaredb.node.querier import QUERY_S, Select
 from plasmacloud.flaredb.promql.engine import Evaluation, QueryResult
 from plasmacloud.flaredb.promql.syntax import checked, parse
@@ -26,6 +26,7 @@ T = TypeVar("T")
 _MOST_STEPS: Final = 11_000
 _MOST_POINTS: Final = 5_000_000
 """In an answer."""
+_RULE_TYPES: Final = {"": ("alerting", "recording"), "alert": ("alerting",), "record": ("recording",)}
 
 
 async def query(request: MetricsRequest) -> web.Response:
@@ -80,7 +81,7 @@ async def label_names(request: MetricsRequest) -> web.Response:
 
 async def label_values(request: MetricsRequest) -> web.Response:
     """In order."""
-    name = request.http.path.split("/")[-2].encode(errors="replace").decode()
+    name = unescaped(request.http.path.split("/")[-2]).encode(errors="replace").decode()
     return await _of_keys(
         request, lambda keys: _limited(request, sorted({label_value(key, name).decode() for key in keys} - {""}))
     )
@@ -112,7 +113,11 @@ async def rules(request: MetricsRequest) -> web.Response:
     stored = (await request.backend.client.get(records.RULE_STATES + request.tenant)).first
     groups = [] if stored is None else msgspec.json.decode(stored.value)
     if request.http.path.endswith("/rules"):
-        return request.success({"groups": groups})
+        kinds = _RULE_TYPES.get(request.text("type", "").lower())
+        if kinds is None:
+            raise BadData('invalid parameter "type": it is alert or record')
+        shown = [group | {"rules": [rule for rule in group["rules"] if rule["type"] in kinds]} for group in groups]
+        return request.success({"groups": [group for group in shown if group["rules"]]})
     return request.success(
         {"alerts": [alert for group in groups for rule in group["rules"] for alert in rule["alerts"]]}
     )

@@ -27,9 +27,9 @@ async def remote_write(request: MetricsRequest) -> web.Response:
         or headers.get("Content-Encoding", "snappy") != "snappy"
     ):
         return web.Response(status=415, text="remote write is application/x-protobuf, of version 1 or 2, in snappy\n")
-    batch, histograms = read_remote_write(unsnap(await request.body()), second=_VERSIONS[message])
+    batch, not_kept = read_remote_write(unsnap(await request.body()), second=_VERSIONS[message])
     written, refusal = await request.backend.writer.write(request.tenant, batch)
-    refusal = refusal or ("native histograms are not supported" if histograms else "")
+    refusal = refusal or not_kept
     counts = {"Samples": written, "Histograms": 0, "Exemplars": 0}
     told = {f"X-Prometheus-Remote-Write-{name}-Written": str(count) for name, count in counts.items()}
     return (

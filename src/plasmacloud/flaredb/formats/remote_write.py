@@ -20,25 +20,27 @@ _PROBLEMS: Final = {
     _NO_TEXT: "a label is not UTF-8",
     _NO_ROOM: f"a request may have {MOST_SAMPLES} samples, and {_MOST_KEY_BYTES} bytes of labels",
 }
+_HISTOGRAMS: Final = "native histograms are not supported"
+_EXEMPLARS: Final = "the samples are written, but exemplars are not supported: set send_exemplars to false"
 
 
-def read_remote_write(data: bytes | memoryview, *, second: bool) -> tuple[PackedBatch, int]:
-    """Its samples, and how many native histograms it has beside them. ``second``: of version 2.
+def read_remote_write(data: bytes | memoryview, *, second: bool) -> tuple[PackedBatch, str]:
+    """Its samples, and what it has beside them that its sender must be told is not kept. ``second``: of version 2,
+    which allows no success without the exemplars.
 
     Labels of version 1 stay as they are on the wire, by which a known series is found. They are read, and may raise
     `BadData`, when a key is asked for.
     """
     wire, room = np.frombuffer(data, np.uint8), min(MOST_SAMPLES, len(data) // 2)
-    text, tally = np.empty(_MOST_KEY_BYTES if second else 0, np.uint8), np.zeros(2, np.int64)
+    text, tally = np.empty(_MOST_KEY_BYTES if second else 0, np.uint8), np.zeros(3, np.int64)
     ids, times, values = np.empty(room, np.int32), np.empty(room, np.int64), np.empty(room)
     symbols, spans = np.empty(len(data) if second else 0, np.int32), np.empty(2 * room, np.int64)
     known = _scan_symbols(wire, symbols) if second else 0
     series = _checked(_scan(wire, second, symbols[:known], text, spans, ids, times, values.view(np.uint8), tally))
-    (samples, histograms), spans = tally.tolist(), spans[: 2 * series].copy()
+    (samples, histograms, exemplars), spans = tally.tolist(), spans[: 2 * series].copy()
     keys = PackedKeys(text, spans) if second else PackedKeys(wire, spans, _read_labels)
-    return PackedBatch(
-        keys, SampleRun(ids[:samples].copy(), times[:samples].copy(), values[:samples].copy())
-    ), histograms
+    run = SampleRun(ids[:samples].copy(), times[:samples].copy(), values[:samples].copy())
+    return PackedBatch(keys, run), _HISTOGRAMS if histograms else _EXEMPLARS if exemplars else ""
 
 
 def _read_labels(wire: Array) -> bytes:
@@ -175,7 +177,10 @@ def _scan(
     values: Array,
     tally: Array,
 ) -> int:
-    """Returns how many series. ``spans``: of their labels, in ``wire`` or ``text``. ``tally``: samples, histograms."""
+    """Returns how many series. ``spans``: of their labels, in ``wire`` or ``text``.
+
+    ``tally``: samples, histograms, and exemplars of version 2.
+    """
     end = used = series = samples = 0
     while end < len(wire):
         tag, at, end = _field(wire, end, len(wire))
@@ -206,6 +211,8 @@ def _scan(
                 references += 1
             elif tag == (0x1A if second else 0x22):
                 tally[1] += 1
+            elif tag == 0x22:
+                tally[2] += 1
             elif tag == _BROKEN:
                 return _BROKEN
         if references % 2 or used < 0 or 2 * series == len(spans):

@@ -23,6 +23,7 @@ from plasmacloud.flaredb.promql.vectors import Vector
 from plasmacloud.flaredb.records import DEFAULT_TENANT, RULE_STATES, RULES
 
 _MOST_ALERTS: Final = 500
+_BY_URGENCY: Final = ("firing", "pending")
 
 log = get_logger("flaredb")
 
@@ -37,6 +38,9 @@ class RuleState(msgspec.Struct, kw_only=True, rename="camel"):
     health: str = "ok"
     last_error: str = ""
     alerts: list[ActiveAlert] = []
+    annotations: dict[str, str] = {}
+    duration: float = 0
+    state: str = "inactive"
 
 
 class RuleGroupState(msgspec.Struct, kw_only=True):
@@ -46,6 +50,7 @@ class RuleGroupState(msgspec.Struct, kw_only=True):
     interval: float
     evaluated_ms: int
     rules: list[RuleState]
+    file: str = "rules"
 
 
 class RuleRunner:
@@ -93,6 +98,8 @@ class RuleRunner:
                 state.health, state.last_error = "err", str(error)
             ended = [each for each in earlier if all(each.labels != other.labels for other in state.alerts)]
             news += _notices(state.alerts, at_ms + 4 * max(every_ms, 60_000)) + _notices(ended, at_ms)
+            state.annotations, state.duration = rule.annotations, read_duration(rule.pending_for, "for") / 1000
+            state.state = min((each.state for each in state.alerts), key=_BY_URGENCY.index, default="inactive")
             states.append(state)
         await self._send(tenant, news)
         return RuleGroupState(name=group.name, interval=every_ms / 1000, evaluated_ms=at_ms, rules=states)
