@@ -14,18 +14,20 @@
         .set BIOS_TICKS, 0x046C
         .set COM1, 0x03F8
 
-        # A queue is 256 descriptors, the ring of those that are available, and on the next page the ring of those used.
+        # A queue is its descriptors, the ring of those that are available, and on the next page the ring of those used.
+        # The card says how many descriptors: 256 in QEMU 7.2, 1024 in 10.0. BP is where they end.
         # Receiving has its queue in segment 0x1000, sending in 0x2000.
         .set RECEIVE, 0x1000
         .set SEND, 0x2000
-        .set AVAILABLE, 0x1000
-        .set USED, 0x2000
-        .set BUFFER, 0x4000             # one in each segment: a header of 10 bytes, then the frame
+        .set AVAILABLE, 0
+        .set USED, 0x1000
+        .set BUFFER, 0x8000             # one in each segment: a header of 10 bytes, then the frame
         .set FRAME, BUFFER + 10
         .set FRAME_BYTES, 60
 
         # Registers of the card
         .set QUEUE_ADDRESS, 8
+        .set QUEUE_SIZE, 12
         .set QUEUE_SELECT, 14
         .set QUEUE_NOTIFY, 16
         .set STATUS, 18
@@ -99,8 +101,8 @@ main:
 look:
         mov     bx, RECEIVE
         mov     fs, bx
-        mov     ax, fs:[USED + 2]
-        cmp     ax, fs:[AVAILABLE + 2]
+        mov     ax, fs:[bp + USED + 2]
+        cmp     ax, fs:[bp + AVAILABLE + 2]
         jne     nothing                 # the buffer is still the card's
         mov     eax, fs:[FRAME + 12]
         cmp     eax, [kind]
@@ -154,9 +156,12 @@ queue:
         mov     dx, [card]
         add     dx, QUEUE_SELECT
         out     dx, ax
+        sub     dx, QUEUE_SELECT - QUEUE_SIZE
+        in      ax, dx
+        imul    bp, ax, 16
         movzx   eax, bx
         shl     eax, 4
-        add     eax, BUFFER
+        mov     ax, BUFFER
         mov     es:[0], eax
         movzx   eax, cx
         mov     es:[8], eax
@@ -164,7 +169,7 @@ queue:
         mov     es:[12], ecx
         movzx   eax, bx
         shr     eax, 8
-        sub     dx, QUEUE_SELECT - QUEUE_ADDRESS
+        sub     dx, QUEUE_SIZE - QUEUE_ADDRESS
         out     dx, eax
         ret
 
@@ -175,7 +180,7 @@ offer:
         jnz     2f
         sub     bx, SEND - RECEIVE
 2:      mov     gs, bx
-        inc     word ptr gs:[AVAILABLE + 2]
+        inc     word ptr gs:[bp + AVAILABLE + 2]
         mov     dx, [card]
         add     dx, QUEUE_NOTIFY
         out     dx, ax
