@@ -73,7 +73,8 @@ def qemu_command(
             "-blockdev",
             msgspec.json.encode(disk_way.disk(way)).decode(),
         ),
-        *("-device", "virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop"),
+        # With ioeventfd QEMU says STOP only when the disk has answered, and the keeper would kill a guest that is paused.
+        *("-device", "virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop,ioeventfd=off"),
         *_seed(spec, run),
         *_network(spec, run),
         *_screen(spec, run),
