@@ -53,7 +53,8 @@ class Steering:
             chassis.controller.restart("the switch or a database is a new one")
             self._switch, self._cluster = switch, central.cluster
         with contextlib.suppress(OvnError):
-            self.connected = await chassis.controller.control.call("connection-status", timeout=0.1) == "connected\n"
+            said = await chassis.controller.control.call("connection-status", timeout=0.1)
+            self.connected = said.strip() == "connected"  # OVN 23.03 ends the line, 25.03 does not
         if server != self._server or (not self.connected and time.monotonic() > self._told_s + _CONNECT_S):
             remote = server.remote(_PORT)
             if server != self._server:
