@@ -151,6 +151,8 @@ def test_a_host_has_a_way_to_ports_of_its_guests(world: World) -> None:
     """This guest speaks no TCP, and so is not found; how a connection is made, `test_gateway` shows."""
     if subprocess.run(["unshare", "--user", "--net", "true"], capture_output=True, check=False).returncode:
         pytest.skip("there are no network namespaces here")
+    if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
+        pytest.skip("this user may not open /dev/net/tun")
     world.launch(segment="lan")
     world.wait_until(RunState.RUNNING)
     url = f"ws://{world.host.console}/v1/vms/{world.vm}/ports/80"

@@ -174,11 +174,13 @@ class GuestLoop:
         self, vm: str, planned: ReconcilePlan, wanted: Wanted, guest: GuestView | None, owner: KeyValue | None
     ) -> None:
         """Report, and take the step. What fails is tried again a second later."""
+        doing = "report"
         try:
             if planned.report is not None and planned.report != wanted.report and owner is not None:
                 await self._report(vm, planned.report, owner)
             if planned.arrival is not None and owner is not None:
                 await self._say(ARRIVALS + vm, planned.arrival, owner)
+            doing = planned.step.value
             match planned.step:
                 case Step.START if owner is not None:
                     await self._start(vm, wanted, owner)
@@ -210,12 +212,12 @@ class GuestLoop:
             self._problems.pop(vm, None)
         except (ClientError, OrderRefused, KeeperSilent, MonitorError, NoCertificate) as error:
             self._wait(vm)
-            self._warn(vm, f"could not {planned.step.value}, trying again", error)
+            self._warn(vm, f"could not {doing}, trying again", error)
         except KeeperGone:
             pass  # so is everything else, in a moment
         except Exception as error:  # noqa: BLE001  a defect that one VM brings out must not harm the others
             self._wait(vm)
-            self._warn(vm, f"could not {planned.step.value}, a defect in the agent", error, exc_info=True)
+            self._warn(vm, f"could not {doing}, a defect in the agent", error, exc_info=True)
 
     def _wait(self, vm: str) -> None:
         """Let a second pass before the next step."""
