@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.lab.suites import SUITES
+from plasmacloud.lab.targets import find_target
 from plasmacloud.lab.vms.infrastructure_suites import ServiceRestart, VmControlPlaneRestart, VmReplicaFailover
 from plasmacloud.lab.vms.moving_suites import VmDrain, VmMigrationFaults
-from plasmacloud.lab.vms.suite import VmHostDeath, VmKeeperFreeze, VmSecondCopy, VmStoreLost
+from plasmacloud.lab.vms.suite import VmHostDeath, VmKeeperFreeze, VmQemuKill, VmSecondCopy, VmStoreLost
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -28,10 +29,10 @@ def _needs_machines() -> None:
         pytest.skip(f"vm-host-death: {problem}")
 
 
-def run(name: str, out: Path) -> "subprocess.CompletedProcess[str]":
+def run(name: str, out: Path, *flags: str) -> "subprocess.CompletedProcess[str]":
     known = SUITES[name].thresholds
     limits = [word for limit in PATIENT if limit in known for word in ("--threshold", f"{name}.{limit}=60000")]
-    command = [*LAB, "run", name, "--trials", "1", "--out", str(out), *limits]
+    command = [*LAB, "run", name, "--trials", "1", "--out", str(out), *limits, *flags]
     return subprocess.run(command, capture_output=True, text=True, timeout=240)
 
 
@@ -74,6 +75,15 @@ def test_what_an_operator_does_and_what_happens_to_the_store(suite: type[VmHostD
     ran = run(suite.name, out)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert set(verdicts(out).values()) == {"PASS"}
+
+
+def test_etcd_can_be_the_store(tmp_path: Path) -> None:
+    if problem := find_target("etcd").missing():
+        pytest.skip(problem)
+    out = tmp_path / "evidence"
+    ran = run(VmQemuKill.name, out, "--store", "etcd")
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert '"etcdserver/' in (out / VmQemuKill.name / "logs" / "h1-member.log").read_text()
 
 
 def test_a_second_copy_is_found_out(tmp_path: Path) -> None:

@@ -126,6 +126,13 @@ def lab() -> None:
 )
 @click.option("--only", multiple=True, metavar="NAME", help="val13x: this scenario, and no other; repeatable.")
 @click.option(
+    "--store",
+    type=click.Choice(["chainfire", "etcd"]),
+    default="chainfire",
+    show_default=True,
+    help="vm-*: the store under the hosts.",
+)
+@click.option(
     "--released",
     type=click.Path(exists=True, path_type=Path),
     metavar="PATH",
@@ -163,6 +170,7 @@ def run(
     postgres: Path | None,
     network: str | None,
     only: tuple[str, ...],
+    store: str,
     released: Path | None,
     live: bool,
 ) -> None:
@@ -199,6 +207,7 @@ def run(
         postgres=postgres,
         network=network,
         only=only,
+        store=store,
         released=released,
         minutes=minutes,
     )

@@ -36,3 +36,5 @@ class RunRequest(msgspec.Struct, frozen=True):
     """The program to upgrade from: a command, or a folder with its source."""
     minutes: float | None = None
     """For a storm: about how long it lasts; None means as many rounds as there are trials."""
+    store: str = "chainfire"
+    """The target that is the store under hosts of VMs."""

@@ -1,6 +1,6 @@
 """The machines of the experiment and their programs, each started by its command line as an operator starts it.
 
-Three hosts have a member of ChainFire and `plasma host run` each; the machine ``storage`` has `plasma pool serve`.
+Three hosts have a member of the store and `plasma host run` each; the machine ``storage`` has `plasma pool serve`.
 """
 
 import os

@@ -54,7 +54,6 @@ if TYPE_CHECKING:
 TICKS_PER_S = 18
 MIN_TICKS = 30
 VMS = 2
-STORE = "chainfire"
 _FIND_QEMU = """
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.programs import find_qemu
@@ -90,13 +89,15 @@ class VmHostDeath(Suite):
         return machines_problem() or find_qemu()[1]
 
     def plan(self, request: "RunRequest") -> ScenarioPlan:
-        problem = self.missing()
+        store = find_target(request.store)
+        problem = self.missing() or store.missing()
         if problem is not None:
             raise ConfigError(f"{self.name} cannot run here: {problem}")
         version = importlib.metadata.version("plasmacloud")
+        other = "" if store.name == "chainfire" else f", {store.version()}"
         return ScenarioPlan(
             target=self.target,
-            target_version=f"plasmacloud {version}, {find_qemu()[0]}",
+            target_version=f"plasmacloud {version}, {find_qemu()[0]}{other}",
             traits=Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=3000),
             scenario=self.name,
             trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
@@ -107,7 +108,7 @@ class VmHostDeath(Suite):
             thresholds=self.changed_thresholds(request),
             min_traffic=MIN_TICKS,
             shortened=request.preset.shortened,
-            options={"vms": str(VMS), "store": STORE},
+            options={"vms": str(VMS), "store": store.name},
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
