@@ -43,7 +43,7 @@ class DiskLayout:
 
     def ranking(self, blob_id: bytes) -> list[ObjectDisk]:
         """All disks, the preferred first."""
-        partition = int.from_bytes(blob_id[:2]) >> (16 - _PARTITION_BITS)
+        partition = partition_of(blob_id)
         if partition not in self._rankings:
             self._rankings[partition] = sorted(self.disks.values(), key=lambda disk: _distance(partition, disk))
         return self._rankings[partition]
@@ -55,6 +55,11 @@ class DiskLayout:
     def changed_at(self, key: str) -> int:
         """The revision of a record; 0: there is none."""
         return self.view[key].mod_revision if key in self.view else 0
+
+
+def partition_of(blob_id: bytes) -> int:
+    """The blobs of one prefer the same disks."""
+    return int.from_bytes(blob_id[:2]) >> (16 - _PARTITION_BITS)
 
 
 def one_of_each_server(disks: Iterable[ObjectDisk]) -> list[ObjectDisk]:

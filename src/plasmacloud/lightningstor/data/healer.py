@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
+from enum import Enum, auto
 from typing import Final
 
 import msgspec
@@ -29,7 +30,7 @@ from plasmacloud.lightningstor.data.stripes import (
     epoch_of,
     stripe_name,
 )
-from plasmacloud.lightningstor.layout import DiskLayout
+from plasmacloud.lightningstor.layout import DiskLayout, partition_of
 from plasmacloud.lightningstor.records import BLOBS, Blob, Healing, HealTally, now_ms
 
 _END: Final = b"\xff" * (BLOB_ID_BYTES + 1)
@@ -40,6 +41,15 @@ _AT_ONCE: Final = 64
 """Small pieces share their syncs; large ones are held back by the rate."""
 
 log = get_logger("s3")
+
+
+class _Condition(Enum):
+    """Of a stripe."""
+
+    WHOLE = auto()
+    DEGRADED = auto()
+    MISPLACED = auto()
+    UNREADABLE = auto()
 
 
 class Healer:
@@ -104,14 +114,24 @@ class Healer:
         end, held, free_bytes = await self._inventory(layout, start, blobs[-1].id if page.more else _END)
         awaited = self._awaited(layout) | (layout.free_bytes.keys() - free_bytes.keys())
         stripes = ((blob, number) for blob in blobs if blob.id < end for number in range(count_stripes(blob)))
+        idle: dict[object, _Condition] = {}  # of stripes that have needed nothing: most others lie just as they do
 
         async def work() -> None:
             for blob, number in stripes:
                 name = stripe_name(blob.id, number)
                 have = held.pop(name, [])
-                plan = plan_repair(self._shards(blob), have, layout.ranking(name), free_bytes, awaited)
-                await self._heal_stripe(blob, name, have, plan, tally)
-                await asyncio.sleep(0)
+                lies = partition_of(name), blob.coded, *[(disk.id, shard) for disk, shard in have]
+                shards, condition = self._shards(blob), idle.get(lies)
+                if condition is None:
+                    plan = plan_repair(shards, have, layout.ranking(name), free_bytes, awaited)
+                    condition = await self._heal_stripe(blob, name, have, plan, tally)
+                    if not (plan.make or plan.surplus or condition is _Condition.UNREADABLE):
+                        idle[lies] = condition
+                    await asyncio.sleep(0)
+                tally.stripes += 1
+                tally.widest = max(tally.widest, len(shards))
+                tally.degraded += condition is _Condition.DEGRADED
+                tally.misplaced += condition is _Condition.MISPLACED
 
         async with asyncio.TaskGroup() as workers:
             for _ in range(_AT_ONCE):
@@ -143,14 +163,12 @@ class Healer:
 
     async def _heal_stripe(
         self, blob: Blob, name: bytes, have: list[Holding], plan: RepairPlan, tally: HealTally
-    ) -> None:
-        tally.stripes += 1
-        tally.widest = max(tally.widest, len(self._shards(blob)))
+    ) -> _Condition:
         if len({shard for _, shard in have}) < (DATA_SHARDS if blob.coded else 1):
             if await self._exists(blob):
                 tally.unreadable += 1
                 tally.lost |= {blob.id} if len(tally.lost) < 100 else set()
-            return
+            return _Condition.UNREADABLE
         for disk, shard in plan.make:
             size = min(STRIPE_BYTES, blob.size - int.from_bytes(name[BLOB_ID_BYTES:]) * STRIPE_BYTES)
             await asyncio.sleep(self._pace.wait_s(size // DATA_SHARDS if blob.coded else size, time.monotonic()))
@@ -163,9 +181,10 @@ class Healer:
                 await self._remove_surplus(name, have, plan)
         shards = self._shards(blob)
         if len(spread(shards, have)) < len(shards):
-            tally.degraded += 1
-        elif len(have) > len(shards) or any(disk.leaving for disk, _ in have):
-            tally.misplaced += 1
+            return _Condition.DEGRADED
+        if len(have) > len(shards) or any(disk.leaving for disk, _ in have):
+            return _Condition.MISPLACED
+        return _Condition.WHOLE
 
     async def _exists(self, blob: Blob) -> bool:
         """It may have been deleted since its page was read."""
