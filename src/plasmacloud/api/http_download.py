@@ -62,7 +62,7 @@ async def _ask(url: Url, stack: contextlib.AsyncExitStack) -> tuple[asyncio.Stre
     async with asyncio.timeout(_IDLE_S):
         tls = client_tls() if url.secure else None
         reader, writer = await asyncio.open_connection(url.host, url.port, ssl=tls, limit=_READ_BYTES)
-    stack.callback(lambda: writer.transport.abort())  # noqa: PLW0108 - a writer that nobody holds closes its connection
+    stack.callback(lambda: writer.transport.abort())  # holds the writer: one that is collected closes its connection
     connection = h11.Connection(h11.CLIENT)
     headers = [("host", url.netloc), ("accept", "*/*"), ("connection", "close"), ("user-agent", "plasma")]
     writer.write(connection.send(h11.Request(method="GET", target=url.target, headers=headers)) or b"")

@@ -73,7 +73,7 @@ def qemu_command(
             "-blockdev",
             msgspec.json.encode(disk_way.disk(way)).decode(),
         ),
-        # With ioeventfd QEMU says STOP only when the disk has answered, and the keeper would kill a guest that is paused.
+        # With ioeventfd QEMU says STOP only when the disk has answered: the keeper would kill a guest that is paused.
         *("-device", "virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop,ioeventfd=off"),
         *_seed(spec, run),
         *_network(spec, run),
