@@ -30,6 +30,7 @@ them when the lease has run out.
     cls=LazyGroup,
     lazy={
         "list": Lazy("plasmacloud.cli.host_list:list_hosts", "Show all hosts and what they have."),
+        "show": Lazy("plasmacloud.cli.host_show:show", "Show one host: what it can do, and its VMs."),
         "what-if": Lazy("plasmacloud.cli.host_what_if:what_if", "Say where VMs would go if a host died now."),
         "drain": Lazy("plasmacloud.cli.host_drain:drain", "Empty a host before you touch it."),
         "undrain": Lazy("plasmacloud.cli.host_undrain:undrain", "Let a drained host take VMs again."),

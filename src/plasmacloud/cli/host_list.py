@@ -48,18 +48,25 @@ def list_hosts(settings: Settings) -> None:
         table(header, map(_cells, hosts))
 
 
-def _cells(host: "HostStatus") -> list[object]:
-    def share(taken: int | None, whole: int | None, unit: int = 0) -> str:
-        if whole is None:
-            return "-"
-        return " of ".join(format_size(number * unit) if unit else str(number) for number in (taken or 0, whole))
+def share(taken: int | None, whole: int | None, unit: int = 0) -> str:
+    """``2 of 4``; with ``unit``, the bytes of one, as sizes."""
+    if whole is None:
+        return "-"
+    return " of ".join(format_size(number * unit) if unit else str(number) for number in (taken or 0, whole))
 
+
+def memory_share(host: "HostStatus") -> str:
+    """What VMs take of it."""
+    return share(host.memory_taken_mib, host.memory_mib, _MIB)
+
+
+def _cells(host: "HostStatus") -> list[object]:
     return [
         safe(host.name),
         host.state,
         len(host.vms),
         share(host.cpus_taken, host.cpus),
-        share(host.memory_taken_mib, host.memory_mib, _MIB),
+        memory_share(host),
         safe(host.accelerator or "-"),
         safe(host.qemu or "-"),
     ]

@@ -39,8 +39,8 @@ class _VmGroup(LazyGroup):
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Without `destroy`, which only explains itself, and without second words for `stop` and `pause`."""
-        order = ["launch", "apply", "list", "show", "console", "screen", "forward", "start", "stop", "restart"]
-        order += ["pause", "resume", "migrate", "set", "delete", "serve"]
+        order = ["launch", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
+        order += ["restart", "pause", "resume", "migrate", "set", "delete", "serve"]
         return [name for name in order if name in super(_VmGroup, self).list_commands(ctx)]
 
 
@@ -55,6 +55,7 @@ class _VmGroup(LazyGroup):
         "set": Lazy("plasmacloud.cli.vm_set:set_vm", "Change a VM: its size, its priority, and before whom it starts."),
         "serve": Lazy("plasmacloud.cli.vm_serve:serve", "Serve the HTTP API."),
         "apply": Lazy("plasmacloud.cli.vm_apply:apply", "Make VMs as a file describes them."),
+        "export": Lazy("plasmacloud.cli.vm_export:export", "Print VMs as such a file."),
     },
     epilog=examples(
         "plasma vm launch ticker web1 --memory 64MiB",

@@ -31,6 +31,8 @@ from plasmacloud.vmc.records import MAX_PRIORITY, CloudInit
 from plasmacloud.vmc.wanted import WantedVm
 
 _MIB: Final = 1 << 20
+_WORDS: Final = ("memory", "disk", "cloud_init")
+"""Fields that `WantedVm` has in another form."""
 _PLACE: Final = re.compile(r"(.*) - at `\$(.*)`", re.DOTALL)
 
 
@@ -54,8 +56,7 @@ class DescribedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     def wanted(self, seed: CloudInit | None) -> WantedVm:
         """In numbers. Memory is in whole MiB. ``seed``: what ``cloud-init`` names."""
-        words = ("memory", "disk", "cloud_init")
-        fields = {name: getattr(self, name) for name in self.__struct_fields__ if name not in words}
+        fields = {name: getattr(self, name) for name in self.__struct_fields__ if name not in _WORDS}
         disk_bytes = parse_size(self.disk) if self.disk else 0
         memory_mib = -(-parse_size(self.memory) // _MIB)
         return WantedVm(memory_mib=memory_mib, disk_bytes=disk_bytes, cloud_init=seed, **fields)
@@ -79,6 +80,23 @@ def read_descriptions(text: str, file: str) -> Mapping[str, WantedVm]:
             raise _explained(error, str(name), text, file) from error
         _check(str(name), described[str(name)], text, file)
     return {name: vm.wanted(_seed(name, vm, text, file)) for name, vm in _in_order(described, text, file).items()}
+
+
+def describe(vm: WantedVm) -> dict[str, Any]:
+    """What `read_descriptions` makes this of, without cloud-init and without what is as by default."""
+    fields = {name: getattr(vm, name) for name in DescribedVm.__struct_fields__ if name not in _WORDS}
+    described = DescribedVm(memory=_exact_size(vm.memory_mib * _MIB), disk=_exact_size(vm.disk_bytes), **fields)
+    plain: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(described))
+    defaults = msgspec.json.decode(msgspec.json.encode(DescribedVm(image="")))
+    return {key: value for key, value in plain.items() if value != defaults[key]}
+
+
+def _exact_size(size_bytes: int) -> str:
+    for unit in ("TiB", "GiB", "MiB", "GB", "MB", "B") if size_bytes else ():
+        count, rest = divmod(size_bytes, parse_size(f"1{unit}"))
+        if not rest:
+            return f"{count}{unit}"
+    return ""
 
 
 def _parse(text: str, file: str) -> Any:

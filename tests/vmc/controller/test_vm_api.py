@@ -220,6 +220,7 @@ def test_hosts_and_pools(plane: RunningPlane, api: Api) -> None:
         ("h3", "ready", []),
     ]
     assert [pool["images"] for pool in api.curl("GET", "/v1/pools").body] == [["ticker"]]
+    assert api.curl("GET", "/v1/hosts/h1").body["if_it_died"][0]["to"] == "h2"
     outlook = api.curl("GET", "/v1/hosts/h1/what-if").body
     assert (outlook["may_die"], outlook["hosts"][0]["vms"][0]["to"]) == (True, "h2")
 
@@ -298,6 +299,7 @@ def test_it_does_not_begin_to_serve_whoever_comes(plasma: Plasma, flags: tuple[s
         ("GET", "/v1/nothing", None, 404, "not-found", "nothing at /v1/nothing"),
         ("POST", "/v1/vms/web2/stop", None, 404, "not-found", "there is no VM 'web2'"),
         ("POST", "/v1/hosts/h9/drain", None, 404, "not-found", "there is no host 'h9'"),
+        ("GET", "/v1/hosts/h9", None, 404, "not-found", "there is no host 'h9'"),
         ("GET", "/v1/hosts/h9/what-if", None, 404, "not-found", "there is no host 'h9'"),
         ("PATCH", "/v1/vms/web1", None, 405, "method-not-allowed", "PATCH is not possible at /v1/vms/web1"),
         ("PUT", "/v1/vms/We%20b", {"image": "ticker"}, 400, "invalid-request", "'We b' cannot be the name of a VM"),
@@ -346,6 +348,7 @@ def test_the_description_names_every_call(plane: RunningPlane, api: Api) -> None
     assert {"get_vm", "put_vm", "pause_vm", "drain_host"} < set(names)
     assert {path for path in described if path.startswith("/v1/hosts")} == {
         "/v1/hosts",
+        "/v1/hosts/{name}",
         *(f"/v1/hosts/{{name}}/{order}" for order in ("what-if", "drain", "undrain", "confirm-dead")),
     }
     assert set(described["/v1/vms/{name}"]) == {"get", "put", "delete"}

@@ -118,6 +118,31 @@ def test_hosts_with_what_vms_take_of_them(plane: RunningPlane, plasma: Plasma) -
     ]  # fmt: skip
 
 
+def test_one_host_with_what_it_can_do_and_where_its_vms_would_go(plane: RunningPlane, plasma: Plasma) -> None:
+    plasma("vm", "launch", "ticker", "web1", "--cpus", "2")
+    shown = json.loads(plasma("host", "show", "h1", "-o", "json").stdout)
+    assert (shown["state"], shown["accelerator"], shown["vms"]) == ("ready", "tcg", ["web1"])
+    assert [(each["name"], each["to"]) for each in shown["if_it_died"]] == [("web1", "h2")]
+    lines = plasma("host", "show", "h1").stdout.splitlines()
+    assert {"CPUs        2 of 4", "memory      64.0 MiB of 1.0 GiB", "VMs         web1"} <= set(lines)
+    assert lines[-1].split()[:2] == ["web1", "h2"]
+    assert "did you mean 'h3'?" in plasma("host", "show", "h33").stderr
+
+
+def test_vms_come_back_as_they_were_described(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+    written = (
+        '[vm.db]\nimage = "ticker"\nmemory = "1GiB"\ndisk = "2GB"\nrunning = false\npriority = 50\n\n'
+        '[vm.web]\nimage = "ticker"\ncpus = 2\nmemory = "100MiB"\nafter = ["db"]\nspread = "front"\n'
+    )
+    assert plasma("vm", "export").stdout == "[vm]\n"
+    (tmp_path / "vms.toml").write_text(written)
+    assert plasma("vm", "apply", str(tmp_path / "vms.toml")).exit_code == ExitCode.OK
+    assert plasma("vm", "export").stdout == written
+    (tmp_path / "vms.yaml").write_text(plasma("vm", "export", "web", "-o", "yaml").stdout)
+    assert plasma("vm", "apply", str(tmp_path / "vms.yaml")).stdout == "web: is as described\n"
+    assert "did you mean 'web'?" in plasma("vm", "export", "wep").stderr
+
+
 def _on(inventory: Any, name: str) -> str:
     owner = inventory.vms[name].owner
     return str(owner.host) if owner.phase is records.Phase.RUNNING else ""

@@ -13,6 +13,7 @@ from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer, DrainRequest
 from plasmacloud.vmc.api.callers import certificate_name
 from plasmacloud.vmc.catalogue import read_inventory
 from plasmacloud.vmc.confirmed_death import confirm_dead
+from plasmacloud.vmc.host_details import HostDetails, read_host
 from plasmacloud.vmc.host_status import DeathNote, HostStatus, host_statuses
 from plasmacloud.vmc.records import PoolRecord
 from plasmacloud.vmc.tasks import Task, read_tasks
@@ -31,6 +32,11 @@ class HostRoutes(Controller):
     async def list_hosts(self, client: Client) -> list[HostStatus]:
         """By name, with what VMs take of them."""
         return host_statuses(await read_inventory(client))
+
+    @get("/{name:str}", summary="One host", responses=refusals(NOT_FOUND, STORE), opt=needs("vm.read"))
+    async def show_host(self, name: str, client: Client) -> HostDetails:
+        """With the pools and networks that it reaches, and where its VMs would go if it died now."""
+        return await read_host(client, name)
 
     @get(
         "/{name:str}/what-if",
