@@ -96,6 +96,11 @@ def test_grafana_gets_the_values_of_labels_with_any_name(flare, name, in_path):
     assert flare.get(f"label/{in_path}/values") == ["200"]
 
 
+def test_a_query_is_formatted_or_left_as_it_is(flare):
+    assert flare.get("format_query", query="sum( a )  +1") == "sum(a) + 1"
+    assert flare.get("format_query", query='sum by ("a.b") (c)') == 'sum by ("a.b") (c)'
+
+
 def test_what_is_wrong_is_named_and_the_rest_is_written(flare):
     tenant = new_tenant(flare)
     flare.run("flaredb", "tenant", "set", tenant, "--max-series", "2")
@@ -204,6 +209,9 @@ def test_samples_that_come_after_their_rollup_get_into_it(flare):
     flare.write([({"__name__": "r"}, start + at, -2) for at in (20, -24 * hour)], tenant=raw)
     wanted = of(-23, -2, -2, -2, 1, -2) | of(1, -2, 5, 3, 2, -2) | untouched
     eventually("it is rolled up again", lambda: flare.samples("r", "rollup", tenant=rolled) == wanted)
+    flare.write([({"__name__": "r"}, start + 5 * hour, 7)], tenant=raw)  # so soon again it has to wait
+    flare.run("flaredb", "tenant", "set", raw, "--retention", "1d")
+    eventually("all has expired but that", lambda: flare.samples("r", tenant=raw) == {(None, start + 5 * hour): 7})
     flare.run("flaredb", "tenant", "delete", raw, "--yes")
 
 

@@ -1,5 +1,6 @@
 """The reading half of Prometheus' HTTP API."""
 
+import contextlib
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -104,8 +105,13 @@ async def remote_read(request: MetricsRequest) -> web.Response:
 
 
 async def format_query(request: MetricsRequest) -> web.Response:
-    """As the parser writes it."""
-    return request.success(parse(request.text("query")).prettify())
+    """As the parser writes it. It forgets the quotes of names: a query that needs them stays as it is."""
+    text = request.text("query")
+    tree = parse(text)
+    with contextlib.suppress(BadData):
+        if str(parse(pretty := tree.prettify())) == str(tree):
+            text = pretty
+    return request.success(text)
 
 
 async def rules(request: MetricsRequest) -> web.Response:
