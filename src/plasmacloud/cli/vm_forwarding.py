@@ -1,6 +1,7 @@
 """A port of this machine that leads to something at a VM's host: for `plasma vm screen` and `forward`."""
 
 import asyncio
+import contextlib
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterable
@@ -59,5 +60,6 @@ async def lead(listener: socket.socket, reach: Callable[[], Awaitable[connect]])
         finally:
             writer.close()
 
-    async with await asyncio.start_server(serve, sock=listener) as server:
-        await server.serve_forever()
+    # From Python 3.12 on, `serve_forever` and `async with` would wait for the last connection to end by itself.
+    with contextlib.closing(await asyncio.start_server(serve, sock=listener)):
+        await asyncio.Event().wait()

@@ -88,7 +88,7 @@ async def _serve(path: str, agent: int, card: int) -> None:
 
         loop.add_reader(cable, from_network)
         loop.add_reader(card, to_network)
-        async with await asyncio.start_unix_server(_connect, f"{path}.gate"):
+        with contextlib.closing(await asyncio.start_unix_server(_connect, f"{path}.gate")):  # waits for no connection
             await over.wait()
 
 

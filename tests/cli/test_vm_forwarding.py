@@ -1,0 +1,24 @@
+"""What `plasma vm forward` and `plasma vm screen` share."""
+
+import asyncio
+import socket
+
+from plasmacloud.cli.vm_forwarding import lead
+
+
+def test_it_ends_while_somebody_is_connected():
+    async def test(listener):
+        asked = asyncio.Event()
+
+        async def reach():
+            asked.set()
+            await asyncio.Event().wait()
+
+        leading = asyncio.create_task(lead(listener, reach))
+        await asyncio.wait_for(asked.wait(), 30)
+        leading.cancel()
+        ended, _ = await asyncio.wait([leading], timeout=30)
+        return ended == {leading}
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname(), 30):
+        assert asyncio.run(test(listener))
