@@ -45,9 +45,10 @@ def test_exit_codes(args: list[str], code: int) -> None:
 
 
 def test_a_message_that_cannot_be_written_changes_no_exit_code() -> None:
+    buffered = {**os.environ, "PYTHONUNBUFFERED": ""}
     with Path("/dev/full").open("w") as full:
         for args, code in ((["kv", "get"], 2), (["kv", "get", "a", "--endpoints", "127.0.0.1:1"], 5)):
-            ended = subprocess.run([*PLASMA, *args], stderr=full, timeout=TIMEOUT_S, check=False)
+            ended = subprocess.run([*PLASMA, *args], stderr=full, env=buffered, timeout=TIMEOUT_S, check=False)
             assert ended.returncode == code
 
 

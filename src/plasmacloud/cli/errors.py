@@ -7,7 +7,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TextIO
 
 import click
 
@@ -67,7 +67,7 @@ def run(command: Callable[[], Any]) -> int:
         report(error)
         return error.exit_code
     except ReaderGoneError:
-        _abandon_stdout()
+        _abandon(sys.stdout)
         return BROKEN_PIPE
     return result if isinstance(result, int) else ExitCode.OK
 
@@ -96,9 +96,18 @@ def say(text: str, *, color: str | None = None) -> None:
         click.echo(click.style(text, fg=color) if _color and color else text, err=True)
 
 
-def _abandon_stdout() -> None:
+def flush_messages() -> None:
+    """Before the process ends: the interpreter makes the exit code 120 if it finds one that cannot be written."""
+    try:
+        if sys.stderr is not None:
+            sys.stderr.flush()
+    except OSError:
+        _abandon(sys.stderr)
+
+
+def _abandon(stream: TextIO) -> None:
     """Nobody reads: send what is still buffered nowhere, so that the interpreter can end in peace."""
     try:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     except (OSError, ValueError):
         pass

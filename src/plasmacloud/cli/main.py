@@ -145,4 +145,5 @@ def main() -> NoReturn:
     try:
         cli.main(prog_name="plasma")
     finally:
+        errors.flush_messages()
         gc.freeze()  # a process that ends needs no last look for garbage
