@@ -74,7 +74,8 @@ def listen_refused(host: str, port: int, error: OSError) -> ConfigError:
     if error.errno == errno.EADDRINUSE:
         hint = "another process (an earlier instance of this member?) listens there; stop it or change --listen-peer"
         return ConfigError(f"peer address {address} is in use", hint=hint)
-    if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
+    not_here = error.errno == errno.EADDRNOTAVAIL or "could not bind on any address" in str(error)  # asyncio of 3.13
+    if isinstance(error, socket.gaierror) or not_here:
         return ConfigError(
             f"peer address {address} does not belong to this machine",
             hint="--listen-peer takes an address of this host, or 0.0.0.0 or [::] for all of them",
