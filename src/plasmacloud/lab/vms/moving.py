@@ -17,6 +17,8 @@ from plasmacloud.lab.vms.rig import RUNNING, VmRig
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 MIGRATING: Final = "migrating"
+_OLD_COPY_S: Final = 10.0
+"""For a host that was cut off to hear that its paused guest is an old copy; as in `vm-host-cut-off`."""
 _BEGINS_S: Final = 15.0
 _TICKS: Final = 10
 _LONGEST_COPY_S: Final = 0.3
@@ -126,6 +128,11 @@ class MigrateAndFail(HostFault):
         if self._cut:
             await rig.machines.heal()
             self._cut = False
+
+            async def ended() -> bool:
+                return len(rig.hosts.guests()) <= len(rig.vms)
+
+            await rig.happens(ended, timeout=_OLD_COPY_S)  # `runs-once` names what is left
 
     async def _power_off(self, rig: VmRig, host: str) -> str:
         self._off.append(host)
