@@ -37,6 +37,23 @@ def on(store: Store, work: Callable[[Client], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("middle", [b"2", b""])
+def test_columns_have_what_get_has(store: Store, middle: bytes) -> None:
+    async def work(client: Client) -> None:
+        keys, values = [b"columns/a", b"columns/b", b"columns/c"], [b"1", middle, b"\xff" * 300]
+        revisions = [(await client.put(*pair)).header.revision for pair in zip(keys, values, strict=True)]
+        assert await client.get_columns(get("columns/", prefix=True)) == (revisions[2], keys, values, revisions, False)
+        assert (await client.get_columns(get("columns/", prefix=True, limit=2)))[2:] == (
+            values[:2],
+            revisions[:2],
+            True,
+        )
+        assert (await client.get_columns(get("columns/none")))[1:] == ([], [], [], False)
+        assert await client.get_each([b"columns/none", *keys]) == (revisions[2], keys, values, revisions, False)
+
+    on(store, work)
+
+
 def test_put_get_delete(store: Store) -> None:
     async def work(client: Client) -> None:
         first = await client.put("pgd/a", "1")

@@ -6,7 +6,7 @@ whether it was executed.
 """
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -16,7 +16,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.keys import FIRST_KEY, TO_THE_END, Key, after, key_range
 from plasmacloud.base.tls import ClientTls
-from plasmacloud.client import ops, types
+from plasmacloud.client import columns, ops, types
 from plasmacloud.client.auth import Auth, login
 from plasmacloud.client.calls import Caller, RetryPolicy
 from plasmacloud.client.election import Election
@@ -196,6 +196,15 @@ class Client:
             max_create_revision=max_create_revision,
         )
         return await self._range(op, timeout)
+
+    async def get_columns(self, op: ops.Get, *, timeout: float | None = None) -> columns.Columns:
+        """A range as lists, which costs a fraction of `get` for many keys."""
+        data = op.message().SerializeToString()
+        return columns.range_columns(await self._read(_RANGE, data, timeout, require_leader=not op.serializable))
+
+    async def get_each(self, keys: Iterable[bytes], *, timeout: float | None = None) -> columns.Columns:
+        """Those of up to 128 keys that exist, all at one revision."""
+        return columns.txn_columns(await self._read(_TXN, columns.reading_txn(keys), timeout, require_leader=True))
 
     async def scan(
         self,

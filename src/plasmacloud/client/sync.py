@@ -92,6 +92,8 @@ class SyncClient:
         client = self._client
         self.put = self._blocking(client.put)
         self.get = self._blocking(client.get)
+        self.get_columns = self._blocking(client.get_columns)
+        self.get_each = self._blocking(client.get_each)
         self.delete = self._blocking(client.delete)
         self.txn = self._blocking(client.txn)
         self.compact = self._blocking(client.compact)

@@ -12,7 +12,7 @@ verified here and travels on, so that it covers the way from one member's disk t
 
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import cast
 
@@ -44,6 +44,13 @@ def seal(key: bytes, value: bytes) -> bytes:
 def intact(key: bytes, sealed: bytes) -> bool:
     """Whether key and value are what was sealed."""
     return crc32(sealed, crc32(key)) == _RESIDUE and len(sealed) >= CRC_BYTES
+
+
+def unsealed(keys: Sequence[bytes], sealed: list[bytes]) -> list[bytes] | None:
+    """The values if all are `intact`, without a call in Python for each."""
+    if set(map(crc32, sealed, map(crc32, keys))) != {_RESIDUE} or min(map(len, sealed)) < CRC_BYTES:
+        return None
+    return [each[:-CRC_BYTES] for each in sealed]
 
 
 class PinnedState:

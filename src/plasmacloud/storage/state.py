@@ -43,14 +43,14 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Self
+from typing import Self, cast
 
 import lmdb
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.units import format_duration
 from plasmacloud.storage.disk import PAUSE_S
-from plasmacloud.storage.pinned import CRC_BYTES, RECORDS_PER_TURN, PinnedState, intact, seal
+from plasmacloud.storage.pinned import CRC_BYTES, RECORDS_PER_TURN, PinnedState, intact, seal, unsealed
 from plasmacloud.storage.record_store import DEFAULT_PIN_S, Sealed
 from plasmacloud.storage.wal_errors import (
     UPGRADE,
@@ -154,9 +154,11 @@ class StateStore:
         """The values of the keys in their order, None for a key that does not exist; all as of one commit."""
         try:
             with self._remap, self._env.begin(db=self._kv) as txn:
-                found = [txn.get(key) for key in keys]
+                found = list(map(txn.cursor().get, keys))  # a cursor looks on its own page first
         except lmdb.Error as error:
             raise _translate(error, self.path, "reading") from error
+        if all(found) and (values := unsealed(keys, cast(list[bytes], found))) is not None:
+            return cast(list[bytes | None], values)
         return [None if raw is None else self._unwrap(key, raw) for key, raw in zip(keys, found, strict=True)]
 
     def scan(self, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:

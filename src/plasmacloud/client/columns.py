@@ -1,0 +1,49 @@
+"""Many keys as lists, for readers to whom an object for each key costs too much. See ``rpc/proto/columns.proto``."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from plasmacloud.rpc.proto import columns_pb2, kv_pb2, rpc_pb2
+
+
+class Columns(NamedTuple):
+    """The keys that exist, as of ``revision`` unless another was asked for. ``more``: a limit has cut them."""
+
+    revision: int
+    keys: list[bytes]
+    values: list[bytes]
+    mod_revisions: list[int]
+    more: bool = False
+
+
+def range_columns(body: bytes) -> Columns:
+    """Of a RangeResponse."""
+    answer = columns_pb2.RangeColumns.FromString(body)
+    values = answer.kvs.values[:]
+    if len(values) < len(answer.kvs.keys):
+        values = _values(rpc_pb2.RangeResponse.FromString(body).kvs)
+    return Columns(answer.header.revision, answer.kvs.keys[:], values, answer.kvs.mod_revisions[:], answer.more)
+
+
+def reading_txn(keys: Iterable[bytes]) -> bytes:
+    """A TxnRequest that reads each of them."""
+    request = rpc_pb2.TxnRequest()
+    add = request.success.add
+    for key in keys:
+        add().request_range.key = key
+    return request.SerializeToString()
+
+
+def txn_columns(body: bytes) -> Columns:
+    """Of its TxnResponse."""
+    answer = columns_pb2.TxnColumns.FromString(body)
+    kvs = answer.responses.range.kvs
+    values = kvs.values[:]
+    if len(values) < len(kvs.keys):
+        responses = rpc_pb2.TxnResponse.FromString(body).responses
+        values = _values(kv for each in responses for kv in each.response_range.kvs)
+    return Columns(answer.header.revision, kvs.keys[:], values, kvs.mod_revisions[:])
+
+
+def _values(kvs: Iterable[kv_pb2.KeyValue]) -> list[bytes]:
+    return [kv.value for kv in kvs]
