@@ -13,7 +13,7 @@ import contextlib
 import hmac
 import socket
 import struct
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, cast
 
 from plasmacloud.base.address import Address
@@ -30,6 +30,7 @@ BulkHandler = Callable[[int, Bytes, Bytes], Awaitable[Message]]
 MAX_FRAME_BYTES: Final = 512 << 20
 _HEADER: Final = struct.Struct("!IIIB")
 _OK, _FAILED = 0, 1
+_BUFFER_BYTES: Final = 32 << 10
 _HELLO_BYTES: Final = 256
 _HELLO_S: Final = 10.0
 _CONNECT_S: Final = 2.0
@@ -44,26 +45,34 @@ class BulkFailed(PlasmaError):
     exit_code = ExitCode.UNAVAILABLE
 
 
-class _Framed(asyncio.Protocol):
+class _Framed(asyncio.BufferedProtocol):
+    """A frame that is larger than the buffer gets one of its own, which the socket fills."""
+
     transport: asyncio.Transport
 
     def __init__(self, most_bytes: int) -> None:
         self.most_bytes = most_bytes
         self.heard = 0
-        self._received: list[Bytes] = []
-        self._missing = _HEADER.size
+        self._buffer = self._usual = memoryview(bytearray(_BUFFER_BYTES))
+        self._filled = 0
         self._unsent: list[Bytes] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer[self._filled :]
+
+    def buffer_updated(self, nbytes: int) -> None:
         self.heard += 1
-        self._received.append(data)
-        self._missing -= len(data)
-        if self._missing > 0:
+        self._filled += nbytes
+        if self._buffer is self._usual:
+            rest = memoryview(bytes(self._usual[: self._filled]))
+        elif self._filled == len(self._buffer):
+            rest = self._buffer
+        else:
             return
-        rest = memoryview(b"".join(self._received))
+        self._buffer, self._filled = self._usual, 0
         while len(rest) >= (needed := _HEADER.size):
             call, head_bytes, body_bytes, kind = _HEADER.unpack_from(rest)
             if head_bytes + body_bytes > self.most_bytes or self.transport.is_closing():
@@ -74,17 +83,18 @@ class _Framed(asyncio.Protocol):
                 break
             self.frame_received(call, kind, rest[_HEADER.size : middle], rest[middle:needed])
             rest = rest[needed:]
-        self._received, self._missing = [rest] if rest else [], needed - len(rest)
+        if needed > _BUFFER_BYTES:
+            self._buffer = memoryview(bytearray(needed))
+        self._buffer[: len(rest)], self._filled = rest, len(rest)
 
     def frame_received(self, call: int, kind: int, head: Bytes, body: Bytes) -> None:
         raise NotImplementedError
 
-    def send(self, call: int, kind: int, head: Bytes, body: Bytes) -> None:
+    def send(self, call: int, kind: int, head: Bytes, *body: Bytes) -> None:
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._unsent.append(_HEADER.pack(call, len(head), len(body), kind) + head)
-        if body:
-            self._unsent.append(body)
+        self._unsent.append(_HEADER.pack(call, len(head), sum(map(len, body)), kind) + head)
+        self._unsent += filter(None, body)
 
     def _flush(self) -> None:
         unsent, self._unsent = self._unsent, []
@@ -192,15 +202,16 @@ class BulkChannel:
         self._calls = 0
         self._unanswered_bytes = 0
 
-    async def call(self, method: int, head: Bytes, body: Bytes = b"", *, timeout_s: float) -> Message:
-        """Raises `BulkFailed`; at once if the server is far behind, so that a frozen one costs bounded memory."""
+    async def call(self, method: int, head: Bytes, *body: Bytes, timeout_s: float) -> Message:
+        """``body``: one behind the other. Raises `BulkFailed`; at once if the server is far behind, so that a frozen
+        one costs bounded memory."""
         if self._unanswered_bytes > _UNANSWERED_BYTES:
             raise BulkFailed(f"{self.address}: it does not keep up")
-        self._unanswered_bytes += len(body)
+        self._unanswered_bytes += (length := sum(map(len, body)))
         try:
             return await self._call(await self._connected(), method, head, body, timeout_s)
         finally:
-            self._unanswered_bytes -= len(body)
+            self._unanswered_bytes -= length
 
     def post(self, method: int, head: Bytes) -> None:
         """Without an answer. It is dropped unless a `call` has made a connection, and that keeps up."""
@@ -215,13 +226,15 @@ class BulkChannel:
         if self._connection is not None:
             self._connection.transport.abort()
 
-    async def _call(self, connection: _Calling, method: int, head: Bytes, body: Bytes, timeout_s: float) -> Message:
+    async def _call(
+        self, connection: _Calling, method: int, head: Bytes, body: Sequence[Bytes], timeout_s: float
+    ) -> Message:
         loop = asyncio.get_running_loop()
         call = self._calls = self._calls % 0xFFFFFFFF + 1
         future: asyncio.Future[Message] = loop.create_future()
         connection.calls[call] = future
         timer = loop.call_later(timeout_s, connection.give_up, call, connection.heard)
-        connection.send(call, method, head, body)
+        connection.send(call, method, head, *body)
         try:
             return await future
         finally:
