@@ -51,7 +51,7 @@ def test_a_plan_removes_only_beside_a_complete_set_and_comes_to_rest(shards):
 def test_a_healer_that_was_frozen_cannot_remove_what_was_vouched_for(tmp_path):
     async def main():
         with contextlib.closing(LocalDisk(PieceFiles(tmp_path, "ours"), fence=1)) as disk:
-            await disk.put(b"p", piece_checksum(b"p", b"data"), b"data")
+            await disk.put([(b"p", piece_checksum(b"p", b"data"), b"data")])
             assert await disk.vouch(b"p", 7)
             with pytest.raises(StorageError):
                 await disk.remove([b"p"], 6)

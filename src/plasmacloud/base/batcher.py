@@ -22,10 +22,10 @@ class Batcher(Generic[Item, Result]):
 
     def submit(self, item: Item) -> asyncio.Future[Result]:
         """Its batch begins after this call."""
-        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self._waiting.append((item, future))
         if self._task is None:
             self._task = asyncio.create_task(self._run())
+        future: asyncio.Future[Result] = self._task.get_loop().create_future()  # to ask for the loop is a system call
+        self._waiting.append((item, future))
         return future
 
     async def _run(self) -> None:

@@ -92,6 +92,10 @@ def serve(
     Run one on each machine: they find each other in the store, and each answers for all. PLASMA_S3_ROOT_USER and
     PLASMA_S3_ROOT_PASSWORD, or MINIO_ROOT_USER and MINIO_ROOT_PASSWORD, are a key that may do everything.
     """
+    from plasmacloud.base import compiled
+
+    compiled.use_compiled(os.environ.get(compiled.VARIABLE))  # for its client of the store
+
     from plasmacloud.api.access import make_access
     from plasmacloud.api.peer_access import make_peer_access
     from plasmacloud.base.logging import configure_logging

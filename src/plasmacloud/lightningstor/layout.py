@@ -26,6 +26,7 @@ class DiskLayout:
         self.disks: dict[str, ObjectDisk] = {}
         self.servers: dict[str, ObjectServer] = {}
         self.healing = Healing()
+        self.epoch = 0
         for key, kv in view.items():
             if key.startswith(records.DISKS):
                 disk = msgspec.json.decode(kv.value, type=ObjectDisk)
@@ -33,6 +34,8 @@ class DiskLayout:
             elif key.startswith(records.SERVERS):
                 server = msgspec.json.decode(kv.value, type=ObjectServer)
                 self.servers[server.name] = server
+            elif key == records.EPOCH:
+                self.epoch = records.decode_epoch(kv.value).number
             elif key == records.HEALING:
                 self.healing = msgspec.json.decode(kv.value, type=Healing)
         told = (each for server in self.servers.values() for each in server.free_bytes.items())

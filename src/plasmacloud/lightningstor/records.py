@@ -4,6 +4,7 @@ What there is one of for each object is an array in MessagePack, and grows only 
 """
 
 import time
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -101,7 +102,8 @@ class ObjectDisk(msgspec.Struct, frozen=True, kw_only=True):
 class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     """On a lease. ``free_bytes``: of each disk that works; 0: it is full.
 
-    ``scrubbed``: the revision of the last order to scrub that all of them have carried out.
+    ``scrubbed``: the revision of the last order to scrub that all of them have carried out. ``last_call``: the newest
+    `DiskCall` that it knows; 0: those up to ``REBUILD``.
     """
 
     name: str
@@ -110,6 +112,7 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     free_bytes: dict[str, int]
     scrubbed: int = 0
     hour: int = 0
+    last_call: int = 0
 
 
 class HealTally(msgspec.Struct, kw_only=True):
@@ -263,3 +266,9 @@ decode_blob: Final = msgspec.msgpack.Decoder(Blob).decode
 decode_bucket: Final = msgspec.json.Decoder(Bucket).decode
 decode_access_key: Final = msgspec.json.Decoder(AccessKey).decode
 decode_epoch: Final = msgspec.json.Decoder(BlobEpoch).decode
+_decode_summaries: Final = msgspec.msgpack.Decoder(list[VersionSummary]).decode
+
+
+def decode_summaries(records: Sequence[bytes]) -> list[VersionSummary]:
+    """In one call: behind the head of an array in MessagePack they are its elements."""
+    return _decode_summaries(b"".join([b"\xdd", len(records).to_bytes(4), *records]))

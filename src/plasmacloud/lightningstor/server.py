@@ -11,7 +11,6 @@ from typing import Final
 import msgspec
 
 from plasmacloud.api.access import Access
-from plasmacloud.api.data_server import serve_data
 from plasmacloud.api.listening import bind
 from plasmacloud.api.peer_access import PeerAccess
 from plasmacloud.audit.writer import open_audit
@@ -23,16 +22,17 @@ from plasmacloud.client import Client, Leadership, Txn, missing, put
 from plasmacloud.control.duties import agreed_ms, announce, repeat, take_turns, this_hour, wait_for_store
 from plasmacloud.identity.verifier import open_verifier_at_once
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.api.gateway import S3Gateway
+from plasmacloud.lightningstor.api.gateway import S3Gateway, refuse_head
 from plasmacloud.lightningstor.api.request import S3Backend
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.data.garbage import advance_epoch, empty_trash
 from plasmacloud.lightningstor.data.healer import Healer
 from plasmacloud.lightningstor.data.local_disk import LocalDisk
-from plasmacloud.lightningstor.data.peers import DiskPeers
+from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
 from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.scrubber import Scrubber
 from plasmacloud.lightningstor.expiry import expire
+from plasmacloud.lightningstor.http.server import serve_http
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metrics import collect
 from plasmacloud.lightningstor.records import AccessKey, BlobEpoch, Installation, ObjectDisk, ObjectServer, now_ms
@@ -89,7 +89,7 @@ async def serve(client: Client, config: S3Config) -> None:
         peers = DiskPeers(disks, mirror, installation.secret.encode(), config.peer.client_tls)
         stack.callback(peers.close)
         server = _RunningServer(client, config, peers)
-        stack.push_async_callback(server.blobs.close)
+        stack.push_async_callback(server.blobs.writer.close)
         await mirror.reached(await wait_for_store(server.register), 30)  # or it would call an empty disk healed
         await stack.enter_async_context(
             serve_bulk(bind(config.peer.listen), peers.answer, installation.secret.encode(), config.peer.server_tls)
@@ -101,7 +101,9 @@ async def serve(client: Client, config: S3Config) -> None:
             Metrics(lambda: collect(gateway.answered, peers)).render,
             log_objects=config.log_objects,
         )
-        await stack.enter_async_context(serve_data(bind(config.access.listen), gateway.handle, config.access.tls))
+        await stack.enter_async_context(
+            serve_http(bind(config.access.listen), gateway.handle, refuse_head, config.access.tls)
+        )
         log.info("serves S3", url=config.access.url, disks=len(disks))
         await server.run()
 
@@ -196,12 +198,13 @@ class _RunningServer:
                 peer=str(config.peer.listen),
                 free_bytes=free,
                 hour=this_hour(),
+                last_call=max(DiskCall),
                 scrubbed=min((state.order for state in working), default=0),
             )
         )
 
     async def _report_shortfall(self) -> None:
-        count = self.blobs.short_writes + sum(disk.damaged for disk in self._disks)
+        count = self.blobs.writer.short_writes + sum(disk.damaged for disk in self._disks)
         if count != self._reported:
             await self._client.put(records.HEAL_WANTED)
             self._reported = count

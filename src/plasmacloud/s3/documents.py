@@ -34,7 +34,7 @@ def fields(**children: object) -> Xml:
 def document(root: str, *content: Xml) -> bytes:
     """A whole one. Errors have no namespace, and clients rely on that."""
     namespace = "" if root == "Error" else f' xmlns="{_NAMESPACE}"'
-    text = f'<?xml version="1.0" encoding="UTF-8"?>\n<{root}{namespace}>{"".join(content)}</{root}>'
+    text = "".join([f'<?xml version="1.0" encoding="UTF-8"?>\n<{root}{namespace}>', *content, f"</{root}>"])
     return text.encode(errors="replace")
 
 

@@ -43,8 +43,8 @@ def canonical_request(method: str, target: str, headers: Iterable[tuple[str, str
     """``target``: path and query as they are sent. ``headers``: the signed ones, with names in lower case."""
     path, _, query = target.partition("?")
     ordered = sorted(headers)
-    lines = "".join(f"{name}:{_trimmed(value)}\n" for name, value in ordered)
-    names = ";".join(name for name, _ in ordered)
+    lines = "".join([f"{name}:{_trimmed(value)}\n" for name, value in ordered])
+    names = ";".join([name for name, _ in ordered])
     return f"{method}\n{canonical_path(path)}\n{query and canonical_query(query)}\n{lines}\n{names}\n{payload}"
 
 

@@ -3,6 +3,7 @@
 Version 2 is taken for presigned URLs and forms only: that is what boto3 makes unless it is told otherwise.
 """
 
+import functools
 import hashlib
 import hmac
 import re
@@ -16,6 +17,7 @@ from typing import Final, NamedTuple
 from plasmacloud.lightningstor.api.bodies import read_unverified
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.http.heads import by_names
 from plasmacloud.lightningstor.records import AccessKey, decode_access_key
 from plasmacloud.lightningstor.rules.values import integer
 from plasmacloud.s3.signing import ALGORITHM, TIME_FORMAT, UNSIGNED, Signer, canonical_request, same
@@ -69,7 +71,8 @@ def find_key(request: S3Request, access_key: str, record: bytes | None) -> Acces
 
 async def verify(request: S3Request, claim: SignatureClaim, key: AccessKey, subresources: Collection[str]) -> None:
     """Makes the key the request's caller. ``subresources``: the parameters that choose an operation."""
-    hoisted = {name.lower(): value for name, value in request.query.items() if name.lower().startswith("x-amz-")}
+    query = request.query if claim.presigned else {}
+    hoisted = {name.lower(): value for name, value in query.items() if name.lower().startswith("x-amz-")}
     if claim.scope:
         expected = await _version_4(request, claim, key)
     else:
@@ -124,9 +127,8 @@ def _of_query(query: dict[str, str]) -> SignatureClaim:
 
 
 async def _version_4(request: S3Request, claim: SignatureClaim, key: AccessKey) -> str:
-    headers, names = request.headers, claim.names.split(";")
-    if unsigned := {"host", *(name for name in headers if name.startswith("x-amz-"))} - {*names, _PAYLOAD}:
-        raise S3Error("AccessDenied", f"headers are not signed: {', '.join(sorted(unsigned))}")
+    headers = request.headers
+    names = _signed_names(claim.names, *headers)
     if claim.presigned and _PAYLOAD not in names:
         payload = request.query.get("X-Amz-Content-Sha256", UNSIGNED)
     elif _PAYLOAD in headers:
@@ -137,7 +139,15 @@ async def _version_4(request: S3Request, claim: SignatureClaim, key: AccessKey) 
     signer = Signer(key.secret, claim.timestamp, claim.scope)
     request.signed = signer, claim.signature
     signed = [(name, headers.get(name, "")) for name in names]
-    return signer.request(canonical_request(request.http.method, request.http.raw_path, signed, payload))
+    return signer.request(canonical_request(request.http.method, request.http.target, signed, payload))
+
+
+@by_names
+def _signed_names(signed: str, *sent: str) -> list[str]:
+    names = signed.split(";")
+    if unsigned := {"host", *(name for name in sent if name.startswith("x-amz-"))} - {*names, _PAYLOAD}:
+        raise S3Error("AccessDenied", f"headers are not signed: {', '.join(sorted(unsigned))}")
+    return names
 
 
 def _text_of_version_2(request: S3Request, hoisted: dict[str, str], subresources: Collection[str]) -> str:
@@ -146,11 +156,12 @@ def _text_of_version_2(request: S3Request, hoisted: dict[str, str], subresources
     lines += [f"{name}:{headers[name]}" for name in sorted(headers) if name.startswith("x-amz-")]
     signed = {*subresources, "versionId", "partNumber"}
     names = sorted(name for name in query if name in signed or name.startswith("response-"))
-    path = (request.host_bucket and f"/{request.host_bucket}") + request.http.raw_path.partition("?")[0]
+    path = (request.host_bucket and f"/{request.host_bucket}") + request.http.target.partition("?")[0]
     parameters = "&".join(f"{name}={query[name]}" if query[name] else name for name in names)
     return "\n".join([*lines, f"{path}?{parameters}" if names else path])
 
 
+@functools.lru_cache(maxsize=64)
 def _seconds(timestamp: str, code: str) -> float:
     try:
         return datetime.fromisoformat(timestamp if _TIMESTAMP.fullmatch(timestamp) else "").timestamp()

@@ -48,8 +48,8 @@ def _iam_allows(request: S3Request, caller: AccessKey, action: str, project: str
 def _facts(request: S3Request, owner: str) -> dict[str, str]:
     facts = {
         "aws:username": request.user or None,
-        "aws:sourceip": (request.http.remote or "").removeprefix("::ffff:") or None,
-        "aws:securetransport": str(request.http.get_extra_info("sslcontext") is not None).lower(),
+        "aws:sourceip": request.http.stream.address.removeprefix("::ffff:") or None,
+        "aws:securetransport": str(request.http.stream.secure).lower(),
         "aws:referer": request.headers.get("referer"),
         "aws:useragent": request.headers.get("user-agent"),
         "aws:currenttime": iso_time(now_ms()),

@@ -3,13 +3,13 @@
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from aiohttp import web
 from msgspec.structs import replace
 
 from plasmacloud.base.text_file import decode_text
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.records import Bucket
 from plasmacloud.lightningstor.rules import object_lock
 from plasmacloud.lightningstor.rules.cors import read_cors
@@ -29,7 +29,7 @@ class BucketSetting(NamedTuple):
     missing: str
     check: Callable[[str], object]
 
-    async def get(self, request: S3Request) -> web.Response:
+    async def get(self, request: S3Request) -> Response:
         """As it was put."""
         if self.name not in request.bucket.settings:
             raise S3Error(self.missing, f"{request.bucket_name} has no {self.name}")
@@ -38,7 +38,7 @@ class BucketSetting(NamedTuple):
             headers["x-amz-transition-default-minimum-object-size"] = "all_storage_classes_128K"
         return request.reply(200, headers, request.bucket.settings[self.name].encode())
 
-    async def put(self, request: S3Request) -> web.Response:
+    async def put(self, request: S3Request) -> Response:
         """In place of the one before."""
         text = decode_text(await read_document(request))
         self.check(text)
@@ -48,7 +48,7 @@ class BucketSetting(NamedTuple):
         )
         return request.reply(204 if self.name in ("policy", "tagging") else 200)
 
-    async def delete(self, request: S3Request) -> web.Response:
+    async def delete(self, request: S3Request) -> Response:
         """Also if there is none."""
 
         def update(bucket: Bucket) -> Bucket:
@@ -104,7 +104,7 @@ FIXED: Final = (*_NEVER_SET, *_ALWAYS)
 """What cannot be put, and tools ask every bucket for."""
 
 
-async def get_fixed(request: S3Request) -> web.Response:
+async def get_fixed(request: S3Request) -> Response:
     """That it is off."""
     name = next(name for name in FIXED if name in request.query)
     if name in _NEVER_SET:
@@ -112,6 +112,6 @@ async def get_fixed(request: S3Request) -> web.Response:
     return request.xml(*_ALWAYS[name])
 
 
-async def get_policy_status(request: S3Request) -> web.Response:
+async def get_policy_status(request: S3Request) -> Response:
     """Whether anybody may do something."""
     return request.xml("PolicyStatus", fields(IsPublic=_is_public(request.bucket)))

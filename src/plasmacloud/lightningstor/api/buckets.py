@@ -1,6 +1,5 @@
 """Buckets themselves, and their versioning."""
 
-from aiohttp import web
 from msgspec.structs import replace
 
 from plasmacloud.lightningstor.api.authorization import authorize, may
@@ -9,6 +8,7 @@ from plasmacloud.lightningstor.api.listings import person
 from plasmacloud.lightningstor.api.object_reads import wanted_version
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.records import Bucket, now_ms
 from plasmacloud.lightningstor.rules import object_lock
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml, tags_in
@@ -17,7 +17,7 @@ from plasmacloud.s3.documents import Xml, document, escape, fields
 _GRANTEE = '<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">{}</Grantee>'
 
 
-async def list_buckets(request: S3Request) -> web.Response:
+async def list_buckets(request: S3Request) -> Response:
     """Those that the caller's own rights cover: nobody can put a bucket into another one's list by its policy."""
     if request.caller is None:
         raise S3Error("AccessDenied", "this is LightningStor, which speaks S3: sign the request")
@@ -35,7 +35,7 @@ async def list_buckets(request: S3Request) -> web.Response:
     return request.xml("ListAllMyBucketsResult", result)
 
 
-async def create_bucket(request: S3Request) -> web.Response:
+async def create_bucket(request: S3Request) -> Response:
     """In the one region that there is, whatever a client calls it."""
     authorize(request, "CreateBucket", None, "")
     settings, versioning = {}, ""
@@ -53,28 +53,28 @@ async def create_bucket(request: S3Request) -> web.Response:
     return request.reply(headers={"Location": f"/{name}"})
 
 
-async def head_bucket(request: S3Request) -> web.Response:
+async def head_bucket(request: S3Request) -> Response:
     """That it exists, the gateway has seen."""
     return request.reply(headers={"x-amz-bucket-region": request.backend.region})
 
 
-async def delete_bucket(request: S3Request) -> web.Response:
+async def delete_bucket(request: S3Request) -> Response:
     """An empty one."""
     await request.catalog.delete_bucket(request.bucket_name)
     return request.reply(204)
 
 
-async def get_location(request: S3Request) -> web.Response:
+async def get_location(request: S3Request) -> Response:
     """S3 has no name for its first region."""
     return request.xml("LocationConstraint", Xml(escape(request.backend.region.replace("us-east-1", ""))))
 
 
-async def get_versioning(request: S3Request) -> web.Response:
+async def get_versioning(request: S3Request) -> Response:
     """Without a Status if it never had any."""
     return request.xml("VersioningConfiguration", fields(Status=request.bucket.versioning or None))
 
 
-async def put_versioning(request: S3Request) -> web.Response:
+async def put_versioning(request: S3Request) -> Response:
     """It holds for the very next write, on every server."""
     root = read_xml(await read_document(request), "VersioningConfiguration")
     status = root.findtext("Status", "")
@@ -92,7 +92,7 @@ async def put_versioning(request: S3Request) -> web.Response:
     return request.reply()
 
 
-async def get_acl(request: S3Request) -> web.Response:
+async def get_acl(request: S3Request) -> Response:
     """Of a bucket or an object. As in S3 without ACLs: all belongs to the bucket's owner, and policies say the rest."""
     if request.key:
         await wanted_version(request)
@@ -101,7 +101,7 @@ async def get_acl(request: S3Request) -> web.Response:
     return request.xml("AccessControlPolicy", fields(Owner=owner, AccessControlList=fields(Grant=grant)))
 
 
-async def put_acl(request: S3Request) -> web.Response:
+async def put_acl(request: S3Request) -> Response:
     """Only the one that there is."""
     if request.key:
         await wanted_version(request)

@@ -8,6 +8,7 @@ from typing import Final
 from awscrt import checksums
 
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.http.heads import by_names
 from plasmacloud.lightningstor.records import Part
 from plasmacloud.rpc.bulk import Bytes
 
@@ -54,14 +55,19 @@ class RunningChecksum:
 
 def algorithm_of(headers: Mapping[str, str]) -> str:
     """The one that a request sends, announces or asks for; empty: none."""
-    names = [name for name in (*headers, headers.get("x-amz-trailer", "").lower()) if name.startswith(HEADER)]
-    found = {name.removeprefix(HEADER).upper() for name in names} - {"ALGORITHM", "MODE", "TYPE"}
+    found = _algorithms_named(*headers, headers.get("x-amz-trailer", "").lower()[:64])
     if len(found) > 1:
         raise S3Error("InvalidRequest", "a request has one checksum at most")
-    algorithm = found.pop() if found else headers.get(f"{HEADER}algorithm", "").upper()
+    algorithm = found[0] if found else headers.get(f"{HEADER}algorithm", "").upper()
     if algorithm and algorithm not in TYPES:
         raise not_implemented(f"the checksum {algorithm}")
     return algorithm
+
+
+@by_names
+def _algorithms_named(*names: str) -> list[str]:
+    found = {name.removeprefix(HEADER).upper() for name in names if name.startswith(HEADER)}
+    return list(found - {"ALGORITHM", "MODE", "TYPE"})
 
 
 def combine(algorithm: str, kind: str, parts: Sequence[Part]) -> str:

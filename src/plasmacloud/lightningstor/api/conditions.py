@@ -46,7 +46,9 @@ def matches(etags: str, version: Version) -> bool:
 
 def wanted_range(headers: Mapping[str, str], version: Version) -> tuple[int, int] | None:
     """Start and end, which is not part of it. None: all, also for several ranges and for what is none."""
-    found, size = _RANGE.fullmatch(headers.get("range", "")), version.size
+    if "range" not in headers:
+        return None
+    found, size = _RANGE.fullmatch(headers["range"]), version.size
     if found is None or not (found[1] or found[2]) or (found[1] and found[2] and int(found[2]) < int(found[1])):
         return None
     known = headers.get("if-range", "*")

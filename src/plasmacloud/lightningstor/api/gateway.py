@@ -1,12 +1,12 @@
 """The way of every request: one read of the store for key, bucket and object; signature; policies; its handler."""
 
-import os
+import functools
+import itertools
+import secrets
 import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Final
-
-from aiohttp import web
 
 from plasmacloud.audit.entries import AuditOutcome, Event
 from plasmacloud.audit.writer import Audit
@@ -20,13 +20,17 @@ from plasmacloud.lightningstor.api.object_headers import refuse_missing
 from plasmacloud.lightningstor.api.request import S3Backend, S3Request
 from plasmacloud.lightningstor.api.routes import SUBRESOURCES, find_route
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.http.exchange import Exchange, Response
+from plasmacloud.lightningstor.http.heads import HeadTooLarge
 from plasmacloud.lightningstor.rules.cors import cors_headers
-from plasmacloud.s3.documents import fields
+from plasmacloud.s3.documents import document, fields
 
 MOST_REQUESTS: Final = 512
 _LIVE: Final = ("/livez", "/minio/health/live")
 _READY: Final = ("/readyz", "/minio/health/ready", "/minio/health/cluster")
 _OWN: Final = frozenset({*_LIVE, *_READY, "/metrics"})
+
+_decode_bucket: Final = functools.lru_cache(maxsize=64)(records.decode_bucket)
 
 log = get_logger("s3")
 
@@ -41,27 +45,29 @@ class S3Gateway:
         self._metrics = metrics
         self._log_objects = log_objects
         self._at_work = 0
+        self._ids = itertools.count(secrets.randbits(63))
 
-    async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
-        """Whatever goes wrong is one of S3's error documents."""
-        request, why = S3Request(http, self._backend, os.urandom(8).hex()), ""
+    async def handle(self, http: Exchange) -> None:
+        """Whatever goes wrong before the status is sent is one of S3's error documents."""
+        request, why = S3Request(http, self._backend, f"{next(self._ids):016x}"), ""
         self._at_work += 1
         try:
-            answer = await self._answer(request)
-        except Exception as failure:  # noqa: BLE001 - logged there
-            error = _as_s3_error(request, failure)
-            told = fields(Code=error.code, Message=str(error), Resource=http.rel_url.raw_path, RequestId=request.id)
-            answer, why = request.xml("Error", told, status=error.status, headers=error.headers), error.code
+            try:
+                answer = await self._answer(request)
+            except Exception as failure:  # noqa: BLE001 - logged there
+                error, path = _as_s3_error(request, failure), http.target.partition("?")[0]
+                told = fields(Code=error.code, Message=str(error), Resource=path, RequestId=request.id)
+                answer, why = request.xml("Error", told, status=error.status, headers=error.headers), error.code
+            await self._record(request, answer.status, why)
+            await http.answer(answer)
+        except S3Error as error:
+            log.error("an answer breaks off", bucket=request.bucket_name, key=request.key, problem=str(error))
         finally:
             self._at_work -= 1
-        if (request.waits_to_send and http.body_exists) or why in ("IncompleteBody", "RequestTimeout"):
-            answer.force_close()  # nobody knows where the next request begins
-        await self._record(request, answer.status, why)
-        return answer
 
-    async def _answer(self, request: S3Request) -> web.StreamResponse:
+    async def _answer(self, request: S3Request) -> Response:
         http = request.http
-        if http.raw_path in _OWN and not request.host_bucket and "authorization" not in request.headers:
+        if http.target in _OWN and not request.host_bucket and "authorization" not in request.headers:
             return await self._about_itself(request)
         if self._at_work > MOST_REQUESTS:
             raise S3Error("SlowDown", f"this server has {MOST_REQUESTS} requests at work", {"Retry-After": "1"})
@@ -83,10 +89,10 @@ class S3Gateway:
         refuse_missing(request.headers)
         return await route.answer(request)
 
-    async def _about_itself(self, request: S3Request) -> web.Response:
-        if request.http.raw_path == "/metrics":
+    async def _about_itself(self, request: S3Request) -> Response:
+        if request.http.target == "/metrics":
             return request.reply(200, {"Content-Type": CONTENT_TYPE}, self._metrics())
-        if request.http.raw_path in _READY:
+        if request.http.target in _READY:
             await request.catalog.read(records.EPOCH.encode())
             if not self._backend.blobs.has_machines():
                 raise S3Error("ServiceUnavailable", "too few machines are there to write to")
@@ -105,7 +111,7 @@ class S3Gateway:
             who=request.user,
             what=f"s3:{request.action or request.http.method} {request.bucket_name[:63]}",
             outcome=AuditOutcome.REFUSED if why else AuditOutcome.DONE,
-            address=request.http.remote or "",
+            address=request.http.stream.address,
             why=why,
             token_id="" if request.caller is None else request.caller.id,
             request_id=request.id,
@@ -118,18 +124,26 @@ class S3Gateway:
             self._audit.record_refusal(event)
 
 
+def refuse_head(error: Exception) -> Response:
+    """The answer to what is no request."""
+    code = "RequestHeaderSectionTooLarge" if isinstance(error, HeadTooLarge) else "BadRequest"
+    told = fields(Code=code, Message=f"this request cannot be read: {error}")
+    return Response(400, {"Content-Type": "application/xml", "Server": "LightningStor"}, document("Error", told))
+
+
 async def _load(request: S3Request, access_key: str) -> bytes | None:
     """Bucket and head into the request; returns the record of the access key."""
     key, bucket = records.ACCESS_KEYS + access_key.encode()[:256], records.BUCKETS + request.bucket_name.encode()[:64]
     head = records.head_key(request.bucket_name[:64], request.key)
-    request.revision, found = await request.catalog.read(key, bucket, head)
+    request.revision, found, mod_revisions = await request.catalog.read(key, bucket, head)
+    request.head_revision, request.read_at_s = mod_revisions.get(head, 0), time.monotonic()
     if bucket in found:
-        request.found_bucket = records.decode_bucket(found[bucket])
+        request.found_bucket = _decode_bucket(found[bucket])
         request.head = records.decode_version(found[head]) if head in found else None
     return found.get(key)
 
 
-def _preflight(request: S3Request) -> web.Response:
+def _preflight(request: S3Request) -> Response:
     origin, method = request.headers.get("origin"), request.headers.get("access-control-request-method")
     if not origin or not method:
         raise S3Error("BadRequest", "OPTIONS needs Origin and Access-Control-Request-Method")

@@ -1,15 +1,16 @@
 """Lists of objects, of versions and of unfinished uploads."""
 
 import functools
+from collections.abc import Callable, Sequence
+from typing import cast
 from urllib.parse import quote
-
-from aiohttp import web
 
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.listing import Row, walk, walk_versions
-from plasmacloud.lightningstor.records import VersionSummary, decode_summary
+from plasmacloud.lightningstor.records import VersionSummary, decode_summaries, decode_summary
 from plasmacloud.lightningstor.rules.values import integer, iso_time
 from plasmacloud.s3.documents import Xml, escape, fields
 from plasmacloud.s3.signing import UNRESERVED
@@ -60,7 +61,7 @@ def person(user: str) -> Xml:
     return fields(ID=user, DisplayName=user)
 
 
-async def list_objects(request: S3Request) -> web.Response:
+async def list_objects(request: S3Request) -> Response:
     """Both versions of the call."""
     bucket, query, asked = request.bucket, request.query, _ListQuery(request, "max-keys")
     second, token = query.get("list-type") == "2", query.get("continuation-token")
@@ -81,18 +82,28 @@ async def list_objects(request: S3Request) -> web.Response:
     else:
         position = fields(Marker=asked.text(after), NextMarker=asked.text(rows[-1][0]) if more else None)
     owner = fields(Owner=person(bucket.owner)) if not second or query.get("fetch-owner") == "true" else ""
-    encode = str if UNRESERVED.fullmatch("".join([key for key, _ in rows])) else asked.encode
-    contents = [
-        f"<Contents><Key>{encode(key)}</Key>{_facts(decode_summary(value))}{owner}</Contents>"
-        for key, value in rows
-        if value is not None
-    ]
-    echo = asked.echo([key for key, value in rows if value is None], truncated=more)
+    prefixes = [key for key, value in rows if value is None] if asked.delimiter else []
+    contents = _contents([row for row in rows if row[1] is not None] if prefixes else rows, asked.encode, owner)
     name = fields(Name=bucket.name, MaxKeys=asked.most)
-    return request.xml("ListBucketResult", name, position, echo, Xml("".join(contents)))
+    return request.xml("ListBucketResult", name, position, asked.echo(prefixes, truncated=more), *contents)
 
 
-async def list_versions(request: S3Request) -> web.Response:
+def _contents(rows: list[Row], encode: Callable[[str], str], owner: str) -> list[Xml]:
+    """Of objects, none of them a delete marker. What is done for each of a thousand is one expression."""
+    if not rows:
+        return []
+    keys, values = zip(*rows, strict=True)
+    names = keys if UNRESERVED.fullmatch("".join(keys)) else map(encode, keys)
+    end = f"</Size><StorageClass>STANDARD</StorageClass>{owner}</Contents>"
+    entries = [
+        f"<Contents><Key>{name}</Key>{_modified(each.modified_ms // 1000)}"
+        f'<ETag>"{each.etag}"</ETag><Size>{each.size}{end}'
+        for name, each in zip(names, decode_summaries(cast(Sequence[bytes], values)), strict=True)
+    ]
+    return cast(list[Xml], entries)
+
+
+async def list_versions(request: S3Request) -> Response:
     """Of each key from new to old."""
     bucket, asked = request.bucket, _ListQuery(request, "max-keys")
     after = request.query.get("key-marker", ""), request.query.get("version-id-marker", "")
@@ -123,7 +134,7 @@ async def list_versions(request: S3Request) -> web.Response:
     return request.xml("ListVersionsResult", echo, *content)
 
 
-async def list_uploads(request: S3Request) -> web.Response:
+async def list_uploads(request: S3Request) -> Response:
     """Of each key from old to new."""
     bucket, asked = request.bucket, _ListQuery(request, "max-uploads")
     key, upload_id = request.query.get("key-marker", ""), request.query.get("upload-id-marker", "")

@@ -8,7 +8,6 @@ from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
-from aiohttp import web
 from msgspec.structs import replace
 
 from plasmacloud.base.keys import prefix_end
@@ -22,6 +21,7 @@ from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
 from plasmacloud.lightningstor.api.object_writes import store_blob
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange
 from plasmacloud.lightningstor.records import Blob, Part, Upload, Version, decode_part, now_ms, pack, part_key
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml
@@ -32,7 +32,7 @@ _MOST_PARTS: Final = 10_000
 _LEAST_BYTES: Final = 5 << 20
 
 
-async def create_upload(request: S3Request) -> web.Response:
+async def create_upload(request: S3Request) -> Response:
     """Its ID begins with the time, which uploads of one key are listed by."""
     algorithm = checksums.algorithm_of(request.headers)
     kinds = checksums.TYPES.get(algorithm, ("",))
@@ -51,7 +51,7 @@ async def create_upload(request: S3Request) -> web.Response:
     return request.xml("InitiateMultipartUploadResult", result, headers=headers)
 
 
-async def upload_part(request: S3Request) -> web.Response:
+async def upload_part(request: S3Request) -> Response:
     """From the body, or from another object. It replaces one of the same number."""
     number = integer(request.query.get("partNumber", ""), "partNumber", 1, _MOST_PARTS)
     wanted, sent = (await _find(request)).draft.algorithm, checksums.algorithm_of(request.headers)
@@ -75,14 +75,14 @@ async def upload_part(request: S3Request) -> web.Response:
         change.ops.append(put(key, pack(part)))
         return part
 
-    part = await store_blob(request, digests.of(data), decide)
+    part = await store_blob(request, digests, data, decide)
     if copied:
         return request.xml("CopyPartResult", fields(**_part_fields(part, wanted)))
     checksum = checksums.as_headers(digests.checksum.algorithm, digests.checksum.text())
     return request.reply(headers={"ETag": f'"{part.etag}"', **checksum})
 
 
-async def complete_upload(request: S3Request) -> web.Response:
+async def complete_upload(request: S3Request) -> Response:
     """Asked again, it answers the same while that version is the newest."""
     listed = read_xml(await read_document(request, 4 << 20, own_checksum=False), "CompleteMultipartUpload").findall(
         "Part"
@@ -117,14 +117,14 @@ async def complete_upload(request: S3Request) -> web.Response:
     return request.xml("CompleteMultipartUploadResult", result, headers=written_headers(request, version))
 
 
-async def abort_upload(request: S3Request) -> web.Response:
+async def abort_upload(request: S3Request) -> Response:
     """A part that is under way is refused when it has arrived."""
     if not await request.catalog.abort_upload(request.bucket, request.key, request.query["uploadId"]):
         _existing(None)
     return request.reply(204)
 
 
-async def list_parts(request: S3Request) -> web.Response:
+async def list_parts(request: S3Request) -> Response:
     """By their numbers."""
     upload, upload_id = await _find(request), request.query["uploadId"]
     marker = min(_MOST_PARTS, integer(request.query.get("part-number-marker") or "0", "part-number-marker"))
@@ -190,7 +190,7 @@ def _key(request: S3Request) -> bytes:
 
 
 async def _find(request: S3Request) -> Upload:
-    _, found = await request.catalog.read(_key(request))
+    found = (await request.catalog.read(_key(request))).values
     return _existing(found.get(_key(request)))
 
 

@@ -3,13 +3,13 @@
 import re
 from typing import Final
 from urllib.parse import parse_qsl, quote
-from wsgiref.handlers import format_date_time
 
 from msgspec.structs import replace
 
 from plasmacloud.lightningstor.api.authorization import authorize
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.http.heads import by_names, http_date
 from plasmacloud.lightningstor.records import Bucket, Version, now_ms
 from plasmacloud.lightningstor.rules import object_lock
 from plasmacloud.lightningstor.rules.lifecycle import expiry
@@ -48,11 +48,26 @@ _ONLY: Final = {
 
 def refuse_missing(headers: dict[str, str]) -> None:
     """Headers that ask for what is not there."""
-    for name, value in headers.items():
-        if name.startswith(_MISSING):
+    for name in _doubtful(*headers):
+        if name not in _ONLY:
             raise not_implemented(name)
-        if name in _ONLY and value and value not in _ONLY[name]:
+        if (value := headers[name]) and value not in _ONLY[name]:
             raise not_implemented(f"{name}: {value}, only {' and '.join(_ONLY[name])}")
+
+
+@by_names
+def _doubtful(*names: str) -> list[str]:
+    return [name for name in names if name.startswith(_MISSING) or name in _ONLY]
+
+
+@by_names
+def _kept(*names: str) -> list[str]:
+    return [name for name in names if name in KEPT or name.startswith(_META)]
+
+
+@by_names
+def _has_tags_or_lock(*names: str) -> bool:
+    return any(name.startswith((_LOCK, "x-amz-tagging")) for name in names)
 
 
 def check_header(name: str, value: str) -> str:
@@ -65,15 +80,15 @@ def check_header(name: str, value: str) -> str:
 def draft_of(request: S3Request) -> Version:
     """Metadata, tags and locks of a new version."""
     headers = request.headers
-    kept = {
-        name: check_header(name, value) for name, value in headers.items() if name in KEPT or name.startswith(_META)
-    }
-    if encodings := [
-        each for each in kept.pop("content-encoding", "").split(",") if each.strip() not in ("", "aws-chunked")
-    ]:
+    kept = {name: check_header(name, headers[name]) for name in _kept(*headers)}
+    if (encoding := kept.pop("content-encoding", None)) and (
+        encodings := [each for each in encoding.split(",") if each.strip() not in ("", "aws-chunked")]
+    ):
         kept["content-encoding"] = ",".join(encodings).strip()
     if sum(len(name) + len(value.encode()) for name, value in kept.items()) > _MOST_BYTES:
         raise S3Error("MetadataTooLarge", f"metadata may have {_MOST_BYTES} bytes")
+    if not _has_tags_or_lock(*headers):
+        return Version(headers=kept)
     mode, until, hold = (headers.get(_LOCK + name, "") for name in ("mode", "retain-until-date", "legal-hold"))
     tagging = headers.get("x-amz-tagging", "")
     for given, action in ((tagging, "Tagging"), (mode, "Retention"), (hold, "LegalHold")):
@@ -113,7 +128,7 @@ def written_headers(request: S3Request, version: Version) -> dict[str, str]:
     """Of a version that was put, or is read."""
     headers = {"ETag": f'"{version.etag}"'} | ({} if version.null else {"x-amz-version-id": version.id})
     if not version.replaced_ms and (due := expiry(request.bucket, request.key, version)):
-        headers["x-amz-expiration"] = f'expiry-date="{format_date_time(due[0] // 1000)}", rule-id="{quote(due[1])}"'
+        headers["x-amz-expiration"] = f'expiry-date="{http_date(due[0] // 1000)}", rule-id="{quote(due[1])}"'
     return headers
 
 
@@ -121,7 +136,7 @@ def read_headers(request: S3Request, version: Version) -> dict[str, str]:
     """Of a version that is read."""
     headers = {"content-type": "binary/octet-stream", **version.headers, **written_headers(request, version)}
     headers |= version_headers(request.bucket, version)
-    headers |= {"Last-Modified": format_date_time(version.modified_ms // 1000), "Accept-Ranges": "bytes"}
+    headers |= {"Last-Modified": http_date(version.modified_ms // 1000), "Accept-Ranges": "bytes"}
     if version.tags:
         headers["x-amz-tagging-count"] = str(len(version.tags))
     if version.lock_mode:

@@ -1,27 +1,21 @@
 """GetObject, HeadObject and GetObjectAttributes; and the source of a copy."""
 
-import asyncio
-import contextlib
 from collections.abc import AsyncGenerator
 from urllib.parse import parse_qsl
 
-from aiohttp import web
-
-from plasmacloud.base.logging import get_logger
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import checksums, conditions
 from plasmacloud.lightningstor.api.authorization import authorize
-from plasmacloud.lightningstor.api.bodies import IDLE_S
 from plasmacloud.lightningstor.api.object_headers import read_headers, version_headers
 from plasmacloud.lightningstor.api.request import S3Request, split_path
+from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
+from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import find_version
 from plasmacloud.lightningstor.records import Bucket, Part, Version
 from plasmacloud.lightningstor.rules.values import integer
 from plasmacloud.rpc.bulk import Bytes
 from plasmacloud.s3.documents import Xml, fields
-
-log = get_logger("s3")
 
 
 def existing(bucket: Bucket, version: Version | None, version_id: str | None) -> Version:
@@ -37,8 +31,9 @@ def existing(bucket: Bucket, version: Version | None, version_id: str | None) ->
 async def wanted_version(request: S3Request) -> Version:
     """The one that a request is about."""
     bucket, version_id = request.bucket, request.query.get("versionId")
-    client = request.catalog.client
-    found = await find_version(client, request.revision, bucket.name, request.key, request.head, version_id)
+    client, found = request.catalog.client, request.head
+    if version_id is not None:
+        found = await find_version(client, request.revision, bucket.name, request.key, found, version_id)
     return existing(bucket, found, version_id)
 
 
@@ -49,7 +44,7 @@ async def copy_source(request: S3Request) -> tuple[str, str, Version]:
     if not key:
         raise S3Error("InvalidArgument", "x-amz-copy-source must be BUCKET/KEY")
     bucket_key, head_key = records.BUCKETS + name.encode(), records.head_key(name, key)
-    revision, found = await request.catalog.read(bucket_key, head_key)
+    revision, found, _ = await request.catalog.read(bucket_key, head_key)
     if bucket_key not in found:
         raise no_such_bucket(name)
     bucket = records.decode_bucket(found[bucket_key])
@@ -69,7 +64,7 @@ async def bytes_of(request: S3Request, version: Version, start: int, end: int) -
     return request.backend.blobs.read([part.blob for part in await request.catalog.parts_of(version)], start, end)
 
 
-async def get_object(request: S3Request) -> web.StreamResponse:
+async def get_object(request: S3Request) -> Response:
     """And HEAD."""
     version = await wanted_version(request)
     headers = read_headers(request, version)
@@ -92,32 +87,11 @@ async def get_object(request: S3Request) -> web.StreamResponse:
         status, headers["Content-Range"] = 206, f"bytes {start}-{end - 1}/{version.size}"
     if request.http.method == "HEAD" or start == end:
         return request.reply(status, headers)
-    async with contextlib.aclosing(await bytes_of(request, version, start, end)) as stripes:
-        first = await anext(stripes)
-        if len(first) == end - start <= 32 << 10:
-            return request.reply(status, headers, bytes(first))
-        return await _stream(
-            request, web.StreamResponse(status=status, headers=request.answer | headers), first, stripes
-        )
-
-
-async def _stream(
-    request: S3Request, answer: web.StreamResponse, first: Bytes, rest: AsyncGenerator[Bytes, None]
-) -> web.StreamResponse:
-    """Behind the status, the only way to tell of an error is to break the connection."""
-    try:
-        await answer.prepare(request.http)
-        stripe: Bytes | None = first
-        while stripe is not None:
-            async with asyncio.timeout(10 * IDLE_S):
-                await answer.write(stripe)
-            stripe = await anext(rest, None)
-    except (OSError, S3Error) as error:
-        if isinstance(error, S3Error):
-            log.error("an answer breaks off", bucket=request.bucket_name, key=request.key, problem=str(error))
-        if request.http.transport is not None:
-            request.http.transport.abort()
-    return answer
+    if version.blob is not None and end <= STRIPE_BYTES:
+        stripe = await request.backend.blobs.read_stripe(version.blob, 0)
+        return Response(status, request.answer | headers, memoryview(stripe)[start:end])
+    stripes = await bytes_of(request, version, start, end)
+    return Response(status, request.answer | headers, await anext(stripes), stripes)
 
 
 def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
@@ -127,7 +101,7 @@ def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
     return (start, start + part.blob.size), part.checksum
 
 
-async def get_attributes(request: S3Request) -> web.Response:
+async def get_attributes(request: S3Request) -> Response:
     """Those that are asked for."""
     version = await wanted_version(request)
     checksum = checksums.as_fields(version.algorithm, version.checksum.partition("-")[0])

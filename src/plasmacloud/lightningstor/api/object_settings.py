@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-from aiohttp import web
 from msgspec.structs import replace
 
 from plasmacloud.lightningstor.api.bodies import read_document
@@ -11,6 +10,7 @@ from plasmacloud.lightningstor.api.object_reads import existing, wanted_version
 from plasmacloud.lightningstor.api.object_writes import bypasses_governance
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange, is_retained
 from plasmacloud.lightningstor.records import Version
 from plasmacloud.lightningstor.rules.object_lock import MODES, require_lock
@@ -18,25 +18,25 @@ from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
 from plasmacloud.s3.documents import fields
 
 
-async def get_tagging(request: S3Request) -> web.Response:
+async def get_tagging(request: S3Request) -> Response:
     """By their keys."""
     version = await wanted_version(request)
     tags = fields(Tag=[fields(Key=key, Value=value) for key, value in version.tags.items()])
     return request.xml("Tagging", fields(TagSet=tags), headers=version_headers(request.bucket, version))
 
 
-async def put_tagging(request: S3Request) -> web.Response:
+async def put_tagging(request: S3Request) -> Response:
     """In place of all that it has."""
     tags = tags_in(read_xml(await read_document(request), "Tagging"))
     return await _update(request, lambda version: replace(version, tags=tags))
 
 
-async def delete_tagging(request: S3Request) -> web.Response:
+async def delete_tagging(request: S3Request) -> Response:
     """All."""
     return await _update(request, lambda version: replace(version, tags={}), 204)
 
 
-async def get_retention(request: S3Request) -> web.Response:
+async def get_retention(request: S3Request) -> Response:
     """Also one that is over."""
     require_lock(request.bucket)
     version = await wanted_version(request)
@@ -45,7 +45,7 @@ async def get_retention(request: S3Request) -> web.Response:
     return request.xml("Retention", fields(Mode=version.lock_mode, RetainUntilDate=iso_time(version.locked_until_ms)))
 
 
-async def put_retention(request: S3Request) -> web.Response:
+async def put_retention(request: S3Request) -> Response:
     """One that lasts can only be made longer."""
     require_lock(request.bucket)
     root = read_xml(await read_document(request), "Retention", "ObjectLockRetention")
@@ -62,7 +62,7 @@ async def put_retention(request: S3Request) -> web.Response:
     return await _update(request, retain)
 
 
-async def get_legal_hold(request: S3Request) -> web.Response:
+async def get_legal_hold(request: S3Request) -> Response:
     """If it was ever set."""
     require_lock(request.bucket)
     if not (status := (await wanted_version(request)).legal_hold):
@@ -70,7 +70,7 @@ async def get_legal_hold(request: S3Request) -> web.Response:
     return request.xml("LegalHold", fields(Status=status))
 
 
-async def put_legal_hold(request: S3Request) -> web.Response:
+async def put_legal_hold(request: S3Request) -> Response:
     """ON or OFF."""
     require_lock(request.bucket)
     status = read_xml(await read_document(request), "LegalHold", "ObjectLockLegalHold").findtext("Status", "")
@@ -79,7 +79,7 @@ async def put_legal_hold(request: S3Request) -> web.Response:
     return await _update(request, lambda version: replace(version, legal_hold=status))
 
 
-async def _update(request: S3Request, update: Callable[[Version], Version], status: int = 200) -> web.Response:
+async def _update(request: S3Request, update: Callable[[Version], Version], status: int = 200) -> Response:
     version_id = request.query.get("versionId")
 
     async def decide(change: ObjectChange) -> Version:

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 from xml.etree.ElementTree import Element
 
-from aiohttp import web
 from msgspec.structs import replace
 
 from plasmacloud.client import ClientError, Txn
@@ -22,6 +21,7 @@ from plasmacloud.lightningstor.api.object_headers import (
 from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
 from plasmacloud.lightningstor.api.request import S3Request, check_key
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
+from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange, throw_away
 from plasmacloud.lightningstor.records import Blob, Trash, Version
 from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
@@ -32,17 +32,27 @@ T = TypeVar("T")
 
 
 async def store_blob(
-    request: S3Request, data: AsyncIterator[Bytes], decide: Callable[[ObjectChange, Blob], Awaitable[T]]
+    request: S3Request,
+    digests: Digests,
+    data: AsyncIterator[Bytes],
+    decide: Callable[[ObjectChange, Blob], Awaitable[T]],
 ) -> T:
     """Write the bytes, then commit what refers to them. If that has certainly failed, their space is given back."""
-    blob_id = request.backend.blobs.new_id()
+    writer = request.backend.blobs.begin()
     try:
-        blob = await request.backend.blobs.write(blob_id, data)
-        return await request.catalog.change(request.bucket, request.key, lambda change: decide(change, blob))
+        async for piece in data:
+            digests.update(piece)
+            if writer.add(piece):
+                await writer.write_stripes()
+        digests.verify()
+        blob = await writer.finish()
+        return await request.catalog.change(
+            request.bucket, request.key, lambda change: decide(change, blob), request.recent_head
+        )
     except S3Error as error:
         if error.code != "InternalError":
             with contextlib.suppress(ClientError):
-                await request.catalog.client.txn(Txn().then(throw_away(Trash([blob_id], []))), timeout=0.5)
+                await request.catalog.client.txn(Txn().then(throw_away(Trash([writer.id], []))), timeout=0.5)
         raise
 
 
@@ -52,15 +62,16 @@ async def store_object(request: S3Request, draft: Version, digests: Digests, dat
     async def decide(change: ObjectChange, blob: Blob) -> Version:
         conditions.check_write(request.headers, change.head)
         change.adopt(blob)
-        version = replace(draft, size=blob.size, blob=blob, etag=digests.md5.hexdigest())
-        version = replace(version, algorithm=digests.checksum.algorithm, checksum=digests.checksum.text())
+        etag, checksum = digests.md5.hexdigest(), digests.checksum
+        version = replace(
+            draft, size=blob.size, blob=blob, etag=etag, algorithm=checksum.algorithm, checksum=checksum.text()
+        )
         return await change.add(with_default_retention(change.bucket, version))
 
-    conditions.check_write(request.headers, request.head)
-    return await store_blob(request, digests.of(data), decide)
+    return await store_blob(request, digests, data, decide)
 
 
-async def put_object(request: S3Request) -> web.Response:
+async def put_object(request: S3Request) -> Response:
     """Or copy one."""
     if "partNumber" in request.query or "versionId" in request.query:
         raise S3Error("InvalidArgument", "a part needs its uploadId, and a version cannot be written")
@@ -69,12 +80,14 @@ async def put_object(request: S3Request) -> web.Response:
     if "content-length" not in request.headers and "transfer-encoding" not in request.headers:
         raise S3Error("MissingContentLength", "a body needs its Content-Length")
     digests = Digests(checksums.algorithm_of(request.headers), request.headers)
-    version = await store_object(request, draft_of(request), digests, payload(request))
+    draft = draft_of(request)
+    conditions.check_write(request.headers, request.head)  # before the body is asked for
+    version = await store_object(request, draft, digests, payload(request))
     headers = written_headers(request, version) | checksums.as_headers(version.algorithm, version.checksum)
     return request.reply(headers=headers)
 
 
-async def _copy_object(request: S3Request) -> web.Response:
+async def _copy_object(request: S3Request) -> Response:
     bucket, key, source = await copy_source(request)
     draft, algorithm = draft_of(request), checksums.algorithm_of(request.headers)
     metadata, tagging = (request.headers.get(f"x-amz-{name}-directive", "COPY") for name in ("metadata", "tagging"))
@@ -92,6 +105,7 @@ async def _copy_object(request: S3Request) -> web.Response:
         headers=(source if metadata == "COPY" else draft).headers,
         tags=(source if tagging == "COPY" else draft).tags,
     )
+    conditions.check_write(request.headers, request.head)
     digests = Digests(algorithm or source.algorithm, {})
     version = await store_object(request, draft, digests, await bytes_of(request, source, 0, source.size))
     checksum = checksums.as_fields(version.algorithm, version.checksum)
@@ -105,13 +119,13 @@ def bypasses_governance(request: S3Request, key: str) -> bool:
     return asked and may(request, "BypassGovernanceRetention", request.bucket, key)
 
 
-async def delete_object(request: S3Request) -> web.Response:
+async def delete_object(request: S3Request) -> Response:
     """What is not there counts as deleted."""
     version = await _delete(request, request.key, request.query.get("versionId"), request.headers.get("if-match", "*"))
     return request.reply(204, None if version is None else version_headers(request.bucket, version))
 
 
-async def delete_objects(request: S3Request) -> web.Response:
+async def delete_objects(request: S3Request) -> Response:
     """Each by itself, with an answer of its own."""
     if request.caller is None and "policy" not in request.bucket.settings:
         authorize(request, "DeleteObject", request.bucket, "")

@@ -4,21 +4,23 @@ import re
 import time
 from base64 import b64decode
 from collections.abc import AsyncIterator
-from typing import Final
+from typing import Final, cast
 from urllib.parse import quote, urlencode
 
 import msgspec
-from aiohttp import BodyPartReader, web
+from aiohttp import BodyPartReader, MultipartReader, StreamReader
 
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import checksums
 from plasmacloud.lightningstor.api.authentication import find_key, sign_version_2, split_credential
 from plasmacloud.lightningstor.api.authorization import authorize
-from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, ask_for_body, from_client
+from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests
+from plasmacloud.lightningstor.api.client_errors import from_client, from_stranger
 from plasmacloud.lightningstor.api.object_headers import check_header, draft_of, refuse_missing, written_headers
 from plasmacloud.lightningstor.api.object_writes import store_object
 from plasmacloud.lightningstor.api.request import S3Request, check_key
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.rules.values import integer, read_time, read_xml, tags_in
 from plasmacloud.s3.documents import fields
 from plasmacloud.s3.signing import Signer, same
@@ -34,15 +36,17 @@ class _PostPolicy(msgspec.Struct):
     conditions: list[dict[str, str] | tuple[str, str | int, str | int]]
 
 
-async def post_object(request: S3Request) -> web.Response:
+async def post_object(request: S3Request) -> Response:
     """The fields take the place of headers."""
-    if request.http.content_type != "multipart/form-data" or request.caller is not None:
+    kind = request.headers.get("content-type", "")
+    if kind.partition(";")[0].strip().lower() != "multipart/form-data" or request.caller is not None:
         raise S3Error("InvalidArgument", "a POST to a bucket is multipart/form-data, with its signature in the form")
-    ask_for_body(request)
-    form, file = await from_client(_read_fields(request))
+    request.http.ask_for_body()
+    form, file = await from_stranger(_read_fields(request))
     if not form.get("key"):
         raise S3Error("InvalidArgument", "the form has no key before its file")
     form["bucket"], request.key = request.bucket_name, check_key(form["key"])
+    request.read_at_s = None  # what was read is not of this key
     least, most = await _check_signed(request, form) if any(map(_FREE.fullmatch, form)) else (0, MOST_BYTES)
     tags = tags_in(read_xml(form["tagging"], "Tagging")) if "tagging" in form else {}
     sent = {name: request.headers.get(name, "") for name in ("referer", "user-agent")}
@@ -63,7 +67,8 @@ async def post_object(request: S3Request) -> web.Response:
 
 
 async def _read_fields(request: S3Request) -> tuple[dict[str, str], BodyPartReader]:
-    form, left, reader = dict[str, str](), _FIELDS_BYTES, await request.http.multipart()
+    reader = MultipartReader({"Content-Type": request.headers["content-type"]}, cast(StreamReader, request.http.body))
+    form, left = dict[str, str](), _FIELDS_BYTES
     while isinstance(part := await reader.next(), BodyPartReader):
         name, value = (part.name or "").lower(), b""
         if name == "file":
@@ -95,7 +100,7 @@ async def _check_signed(request: S3Request, form: dict[str, str]) -> tuple[int, 
     if "x-amz-signature" in form:
         credential = form.get("x-amz-credential", "")
         access_key, scope = split_credential(credential, form.get("x-amz-date", ""), "InvalidArgument")
-    _, found = await request.catalog.read(record := records.ACCESS_KEYS + access_key.encode())
+    found = (await request.catalog.read(record := records.ACCESS_KEYS + access_key.encode())).values
     key = find_key(request, access_key, found.get(record))
     if not same(Signer(key.secret, "", scope).sign(policy) if scope else sign_version_2(key, policy), signature):
         raise S3Error("SignatureDoesNotMatch", "the signature is not that of this policy")

@@ -1,20 +1,22 @@
 """One request, with all that its handler needs."""
 
+import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from aiohttp import web
-
 from plasmacloud.identity.verifier import Verifier
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
+from plasmacloud.lightningstor.http.exchange import Exchange, Response
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.object_change import HeadState
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
 from plasmacloud.s3.documents import Xml, document
 from plasmacloud.s3.signing import Signer, split_query
 
 _MOST_KEY_BYTES: Final = 1024
+_RECENT_S: Final = 1.0
 
 
 class S3Backend(NamedTuple):
@@ -29,36 +31,38 @@ class S3Backend(NamedTuple):
 
 
 class S3Request:
-    """``headers``: by names in lower case. ``caller`` None: anonymous. ``head``: the newest version as of ``revision``.
+    """``headers``: by names in lower case. ``caller`` None: anonymous. ``head``: the newest version as of ``revision``;
+    its record is of ``head_revision``.
 
     ``answer``: headers that the answer gets, whatever it is. ``signed``: what the chunks of a body are chained to.
     """
 
-    bucket_name = key = action = ""
-    revision = 0
-    caller: AccessKey | None = None
-    found_bucket: Bucket | None = None
-    head: Version | None = None
-    signed: tuple[Signer, str] | None = None
-    early_body: bytes | None = None
-
-    def __init__(self, http: web.BaseRequest, backend: S3Backend, request_id: str) -> None:
+    def __init__(self, http: Exchange, backend: S3Backend, request_id: str) -> None:
         self.http, self.backend, self.id = http, backend, request_id
         self.catalog = backend.catalog
         self.answer = {"x-amz-request-id": request_id, "Server": "LightningStor"}
         self.query: dict[str, str] = {}
-        self.headers: dict[str, str] = {}
-        for raw_name, raw_value in http.raw_headers:
-            name, value = raw_name.decode("latin-1").lower(), _header_text(raw_value.strip(b" \t"))
-            self.headers[name] = f"{self.headers[name]},{value}" if name in self.headers else value
-        self.waits_to_send = self.headers.get("expect", "").lower() == "100-continue"
-        host = self.headers.get("host", "").partition(":")[0].lower()
-        self.host_bucket = next((host[: -len(each) - 1] for each in backend.domains if host.endswith(f".{each}")), "")
+        self.headers = http.headers
+        self.bucket_name = self.host_bucket = self.key = self.action = ""
+        self.revision = self.head_revision = 0
+        self.caller: AccessKey | None = None
+        self.found_bucket: Bucket | None = None
+        self.head: Version | None = None
+        self.signed: tuple[Signer, str] | None = None
+        self.read_at_s: float | None = None
+        self.early_body: bytes | None = None
+        if backend.domains:
+            host = self.headers.get("host", "").partition(":")[0].lower()
+            self.host_bucket = next(
+                (host[: -len(each) - 1] for each in backend.domains if host.endswith(f".{each}")), ""
+            )
 
     def read_target(self) -> None:
         """Bucket, key and query."""
-        path, _, query = self.http.raw_path.partition("?")
+        path, _, query = self.http.target.partition("?")
         self.bucket_name, self.key = split_path(f"/{self.host_bucket}{path}" if self.host_bucket else path)
+        if not query:
+            return
         pairs = [(_text(name), _text(value)) for name, value in split_query(query)]
         self.query = dict(pairs)
         if len(self.query) < len(set(pairs)):  # their order is not signed
@@ -72,22 +76,31 @@ class S3Request:
         return self.found_bucket
 
     @property
+    def recent_head(self) -> HeadState | None:
+        """None: it was read too long ago to be worth a try."""
+        if self.read_at_s is None or time.monotonic() - self.read_at_s > _RECENT_S:
+            return None
+        return HeadState(self.revision, self.head, self.head_revision)
+
+    @property
     def user(self) -> str:
         """Empty: anonymous."""
         return "" if self.caller is None else self.caller.user
 
-    def reply(self, status: int = 200, headers: dict[str, str] | None = None, body: bytes = b"") -> web.Response:
+    def reply(self, status: int = 200, headers: dict[str, str] | None = None, body: bytes = b"") -> Response:
         """Any answer that is at hand."""
-        return web.Response(status=status, headers=self.answer | (headers or {}), body=body or None)
+        return Response(status, self.answer | (headers or {}), body)
 
-    def xml(self, root: str, *content: Xml, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    def xml(self, root: str, *content: Xml, status: int = 200, headers: dict[str, str] | None = None) -> Response:
         """A document."""
         return self.reply(status, {"Content-Type": "application/xml", **(headers or {})}, document(root, *content))
 
 
 def split_path(raw: str) -> tuple[str, str]:
     """Bucket and key."""
-    bucket, _, key = _text(unquote_to_bytes(raw.encode(errors="surrogateescape"))).removeprefix("/").partition("/")
+    if "%" in raw or not raw.isascii():
+        raw = _text(unquote_to_bytes(raw.encode(errors="surrogateescape")))
+    bucket, _, key = raw.removeprefix("/").partition("/")
     return bucket, check_key(key)
 
 
@@ -105,11 +118,3 @@ def _text(raw: bytes) -> str:
         return raw.decode()
     except UnicodeDecodeError:
         raise S3Error("InvalidURI", "the path and the query must be UTF-8") from None
-
-
-def _header_text(raw: bytes) -> str:
-    """Python's clients send Latin-1, and sign the same text as UTF-8."""
-    try:
-        return raw.decode()
-    except UnicodeDecodeError:
-        return raw.decode("latin-1")

@@ -3,8 +3,6 @@
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
-from aiohttp import web
-
 from plasmacloud.lightningstor.api import (
     bucket_settings,
     buckets,
@@ -17,13 +15,14 @@ from plasmacloud.lightningstor.api import (
 )
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import not_implemented
+from plasmacloud.lightningstor.http.exchange import Response
 
 
 class S3Route(NamedTuple):
     """``guarded`` false: only the handler knows what the action is about, and asks itself."""
 
     action: str
-    answer: Callable[[S3Request], Awaitable[web.StreamResponse]]
+    answer: Callable[[S3Request], Awaitable[Response]]
     guarded: bool = True
 
 

@@ -203,7 +203,7 @@ class Healer:
     async def _remove_orphans(self, layout: DiskLayout, orphans: dict[bytes, list[Holding]]) -> None:
         """Stripes without a record, if they are too old to get one. Younger ones may be of an upload under way: those
         on a disk that leaves get another home."""
-        oldest = records.decode_epoch(layout.view[records.EPOCH].value).number - 1
+        oldest = layout.epoch - 1
         garbage = defaultdict(list)
         for name, have in orphans.items():
             for disk, shard in have:

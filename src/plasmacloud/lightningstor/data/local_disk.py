@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from plasmacloud.base.batcher import Batcher
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, Piece, PieceFiles
+from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, NewPiece, Piece, PieceFiles
 from plasmacloud.rpc.bulk import Bytes
 
 T = TypeVar("T")
@@ -37,21 +37,23 @@ class LocalDisk:
         self._healing = asyncio.Lock()
         self._unwritten_bytes = 0
         self._writer, self._reader, self._others = (ThreadPoolExecutor(1) for _ in range(3))
-        self._small, self._large = Batcher(self._write, 256), Batcher(self._write, 16)  # they take turns
+        self._small, self._large = Batcher(self._write, 64), Batcher(self._write, 16)  # they take turns
         self._reads = Batcher[bytes, list[Piece]](self._read_all, 32)
+        self._quick_reads = Batcher[bytes, Bytes | None](self._read_named, 64)
 
-    async def put(self, name: bytes, checksum: int, data: Bytes) -> None:
-        """It is on the disk when this returns."""
-        if len(data) > self.free_bytes:
+    async def put(self, pieces: list[NewPiece]) -> None:
+        """Up to 64. They are on the disk when this returns."""
+        lengths = [len(data) for _, _, data in pieces]
+        if (length := sum(lengths)) > self.free_bytes:
             raise StorageError(f"{self.path} is full")
         if self._unwritten_bytes > _UNWRITTEN_BYTES:
             raise StorageError(f"{self.path} does not keep up")
-        self.free_bytes -= len(data)
-        self._unwritten_bytes += len(data)
+        self.free_bytes -= length
+        self._unwritten_bytes += length
         try:
-            await (self._large if len(data) > SMALL_BYTES else self._small).submit((name, checksum, data))
+            await (self._large if max(lengths) > SMALL_BYTES else self._small).submit(pieces)
         finally:
-            self._unwritten_bytes -= len(data)
+            self._unwritten_bytes -= length
 
     async def get(self, prefix: bytes) -> list[tuple[bytes, int, Bytes]]:
         """Name, checksum and bytes of the whole pieces whose names begin so."""
@@ -63,15 +65,14 @@ class LocalDisk:
 
     async def get_quickly(self, name: bytes, within_s: float) -> Bytes | None:
         """The bytes of one piece. None: it is missing, damaged or late, or the disk fails; `get` deals with that."""
-        reading = self._reads.submit(name)
-        timer = reading.get_loop().call_later(within_s, lambda: None if reading.done() else reading.set_result([]))
+        reading = self._quick_reads.submit(name)
+        timer = reading.get_loop().call_later(within_s, _give_up, reading)
         try:
-            found = await reading
+            return await reading
         except StorageError:
             return None
         finally:
             timer.cancel()
-        return found[0].data if found else None
 
     async def names(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
         """Of its pieces, in order."""
@@ -117,9 +118,12 @@ class LocalDisk:
                 await self._on(self._writer, self._files.remove, [piece.name])
                 self.damaged += 1
 
-    async def _write(self, pieces: list[tuple[bytes, int, Bytes]]) -> list[None]:
-        await self._on(self._writer, self._files.write, pieces)
-        return [None] * len(pieces)
+    async def _write(self, groups: list[list[NewPiece]]) -> list[None]:
+        await self._on(self._writer, self._files.write, [piece for pieces in groups for piece in pieces])
+        return [None] * len(groups)
+
+    async def _read_named(self, names: list[bytes]) -> list[Bytes | None]:
+        return await self._on(self._reader, self._files.read_named, names)
 
     async def _read_all(self, prefixes: list[bytes]) -> list[list[Piece]]:
         return await self._on(self._reader, lambda: [self._files.read(prefix) for prefix in prefixes])
@@ -135,3 +139,8 @@ class LocalDisk:
                 self.problem = str(error)
                 log.error("a disk has failed, and is used no more", disk=str(self.path), problem=self.problem)
             raise StorageError(f"{self.path}: {error}") from error
+
+
+def _give_up(reading: asyncio.Future[Bytes | None]) -> None:
+    if not reading.done():
+        reading.set_result(None)

@@ -1,6 +1,7 @@
 """The disks of all servers, asked alike whether they are here or elsewhere."""
 
-from collections.abc import Awaitable, Callable, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import IntEnum
 from typing import Any, Final
 
@@ -11,12 +12,13 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Mirror
 from plasmacloud.lightningstor.data.local_disk import LocalDisk
+from plasmacloud.lightningstor.data.piece_files import NewPiece
 from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.lightningstor.layout import DiskLayout
-from plasmacloud.lightningstor.records import ObjectDisk, pack
+from plasmacloud.lightningstor.records import ObjectDisk, ObjectServer, pack
 from plasmacloud.rpc.bulk import BulkChannel, BulkFailed, Bytes, Message
 
-_ANSWER_S: Final = 15.0
+ANSWER_S: Final = 15.0
 _unpack: Final = msgspec.msgpack.Decoder().decode
 
 
@@ -29,6 +31,7 @@ class DiskCall(IntEnum):
     VOUCH = 4  # name, fence -> whether it is whole
     REMOVE = 5  # prefixes, fence
     REBUILD = 6  # name, coded -> its length
+    PUT_MANY = 7  # name, checksum and length of each piece; the body has one after the other
 
 
 class DiskPeers:
@@ -56,23 +59,23 @@ class DiskPeers:
         """The result, and the body of the answer."""
         if disk.id in self.local:
             return await self._do(self.local[disk.id], method, arguments, body)
-        server = self.layout.servers.get(disk.server)
-        if server is None:
-            raise BulkFailed(f"{disk.server} is away")
-        if server.peer not in self._channels:
-            self._channels[server.peer] = BulkChannel(parse_address(server.peer), self._secret, self._tls)
-        head, body = await self._channels[server.peer].call(
-            method, pack((disk.id, *arguments)), body, timeout_s=_ANSWER_S
-        )
-        return _unpack(head), body
+        return await self._call(disk, method, arguments, body)
+
+    async def put(self, disk: ObjectDisk, pieces: list[NewPiece]) -> None:
+        """Up to 64. After an error some of them may be there."""
+        if disk.id in self.local:
+            await self.local[disk.id].put(pieces)
+        elif self._server_of(disk).last_call >= DiskCall.PUT_MANY:
+            heads = [(name, checksum, len(data)) for name, checksum, data in pieces]
+            await self._call(disk, DiskCall.PUT_MANY, heads, *[data for _, _, data in pieces])
+        else:
+            await asyncio.gather(*(self._call(disk, DiskCall.PUT, head, data) for *head, data in pieces))
 
     async def answer(self, method: int, head: Bytes, body: Bytes) -> Message:
         """What another server asks."""
         disk, *arguments = _unpack(head)
         if disk not in self.local:
             raise StorageError(f"the disk {disk} is not here")
-        if method == DiskCall.PUT and piece_checksum(arguments[0], body) != arguments[1]:
-            raise StorageError("the piece was damaged on its way")
         result, body = await self._do(self.local[disk], method, arguments, body)
         return pack(result), body
 
@@ -81,10 +84,25 @@ class DiskPeers:
         for channel in self._channels.values():
             channel.close()
 
+    def _server_of(self, disk: ObjectDisk) -> ObjectServer:
+        if (server := self.layout.servers.get(disk.server)) is None:
+            raise BulkFailed(f"{disk.server} is away")
+        return server
+
+    async def _call(
+        self, disk: ObjectDisk, method: DiskCall, arguments: Iterable[object], *body: Bytes
+    ) -> tuple[Any, Bytes]:
+        if (peer := self._server_of(disk).peer) not in self._channels:
+            self._channels[peer] = BulkChannel(parse_address(peer), self._secret, self._tls)
+        head, data = await self._channels[peer].call(method, pack((disk.id, *arguments)), *body, timeout_s=ANSWER_S)
+        return _unpack(head), data
+
     async def _do(self, disk: LocalDisk, method: int, arguments: Any, body: Bytes) -> tuple[Any, Bytes]:
         match method:
             case DiskCall.PUT:
-                await disk.put(arguments[0], arguments[1], body)
+                await disk.put(_arrived([(*arguments, len(body))], body))
+            case DiskCall.PUT_MANY:
+                await disk.put(_arrived(arguments, body))
             case DiskCall.GET:
                 found = await disk.get(*arguments)
                 heads = [(name, checksum, len(data)) for name, checksum, data in found]
@@ -97,8 +115,18 @@ class DiskPeers:
                 await disk.remove(*arguments)
             case DiskCall.REBUILD:
                 data = await self.rebuild(*arguments)
-                await disk.put(arguments[0], piece_checksum(arguments[0], data), data)
+                await disk.put([(arguments[0], piece_checksum(arguments[0], data), data)])
                 return len(data), b""
             case _:
                 raise StorageError(f"this release does not know the call {method}")
         return None, b""
+
+
+def _arrived(heads: Iterable[tuple[bytes, int, int]], body: Bytes) -> list[NewPiece]:
+    pieces, at = list[NewPiece](), 0
+    for name, checksum, length in heads:
+        data, at = body[at : at + length], at + length
+        if piece_checksum(name, data) != checksum:
+            raise StorageError("a piece was damaged on its way")
+        pieces.append((name, checksum, data))
+    return pieces

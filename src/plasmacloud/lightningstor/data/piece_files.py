@@ -35,12 +35,17 @@ SMALL_BYTES: Final = 32 << 10
 _LABEL: Final = "disk.json"
 _STRAY_AFTER_S: Final = 86_400
 _BEHIND: Final = b"\xff" * 22
+_SELECT: Final = "SELECT name, checksum, data, pack, start, length FROM pieces WHERE"
 _ADD_PLACES: Final = """
     BEGIN;
     ALTER TABLE pieces ADD pack INTEGER; ALTER TABLE pieces ADD start INTEGER; ALTER TABLE pieces ADD length INTEGER;
     CREATE INDEX places ON pieces (pack, start, length) WHERE pack IS NOT NULL;
     COMMIT;
 """
+
+
+NewPiece = tuple[bytes, int, Bytes]
+"""Name, checksum and bytes."""
 
 
 class DiskLabel(msgspec.Struct, frozen=True):
@@ -89,8 +94,8 @@ class PieceFiles:
             sync_directory(path)
             self.close = opened.pop_all().close
 
-    def write(self, pieces: list[tuple[bytes, int, Bytes]]) -> None:
-        """Of name, checksum and bytes. With one sync, or two if some are large."""
+    def write(self, pieces: list[NewPiece]) -> None:
+        """With one sync, or two if some are large."""
         large = [data for _, _, data in pieces if len(data) > SMALL_BYTES]
         places, values = iter(self._packs.append(large) if large else ()), list[object]()
         for name, checksum, data in pieces:
@@ -117,19 +122,13 @@ class PieceFiles:
 
     def read(self, prefix: bytes) -> list[Piece]:
         """The pieces whose names begin so; one that is damaged has no data."""
-        query = "SELECT name, checksum, data, pack, start, length FROM pieces WHERE name BETWEEN ? AND ?"
-        found = []
-        for name, checksum, data, *place in self._reading.execute(query, (prefix, prefix + _BEHIND)).fetchall():
-            if data is None:
-                try:
-                    packed = place[0] is not None
-                    data = self._packs.read(PackPlace(*place)) if packed else read_direct(str(self._file(name)))
-                except OSError as error:
-                    if error.errno not in (errno.ENOENT, errno.EIO):
-                        raise
-            whole = isinstance(data, bytes) and piece_checksum(name, data) == checksum
-            found.append(Piece(name, checksum, data if whole else None))
-        return found
+        query = f"{_SELECT} name BETWEEN ? AND ?"
+        return [self._checked(*row) for row in self._reading.execute(query, (prefix, prefix + _BEHIND)).fetchall()]
+
+    def read_named(self, names: list[bytes]) -> list[Bytes | None]:
+        """The bytes of each; None: it is missing or damaged."""
+        rows = self._reading.execute(f"{_SELECT} name IN ({','.join('?' * len(names))})", names).fetchall()
+        return list(map({row[0]: self._checked(*row).data for row in rows}.get, names))
 
     def names(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
         """In order; without ``end``."""
@@ -159,6 +158,18 @@ class PieceFiles:
     def space(self) -> tuple[int, int]:
         """See `usable_space`; it fails when the directory is gone."""
         return usable_space(self.path / _LABEL)
+
+    def _checked(self, name: bytes, checksum: int, data: object, pack: int | None, start: int, length: int) -> Piece:
+        if data is None:
+            try:
+                packed = pack is not None and PackPlace(pack, start, length)
+                data = self._packs.read(packed) if packed else read_direct(str(self._file(name)))
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.EIO):
+                    raise
+        return Piece(
+            name, checksum, data if isinstance(data, bytes) and piece_checksum(name, data) == checksum else None
+        )
 
     def _places(self, pack: int, limit: int) -> list[PackPlace]:
         query = "SELECT pack, start, length FROM pieces WHERE pack = ? ORDER BY start LIMIT ?"

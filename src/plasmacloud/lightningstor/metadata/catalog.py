@@ -2,24 +2,29 @@
 
 import re
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from plasmacloud.base.batcher import Batcher
-from plasmacloud.client import Client, Txn, delete, get, missing, mod_revision, put
-from plasmacloud.client.types import RangeResult
+from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.metadata.committer import MOST_CHANGES, Committer, Intent
-from plasmacloud.lightningstor.metadata.object_change import ObjectChange
+from plasmacloud.lightningstor.metadata.object_change import HeadState, ObjectChange
 from plasmacloud.lightningstor.records import BUCKETS, Bucket, BucketUsage, Part, Version, decode_bucket
 
 T = TypeVar("T")
-Records = tuple[int, dict[bytes, bytes]]
-"""A revision, and values by their keys."""
 _NAME: Final = re.compile(r"(?!\d+\.\d+\.\d+\.\d+$)(?!.*(\.\.|\.-|-\.))[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _ATTEMPTS: Final = 20
+
+
+class Records(NamedTuple):
+    """Those that exist, by their keys."""
+
+    revision: int
+    values: dict[bytes, bytes]
+    mod_revisions: dict[bytes, int]
 
 
 class Catalog:
@@ -35,12 +40,14 @@ class Catalog:
         """Up to three records, of one moment after this call."""
         return self._reads.submit(keys)
 
-    def change(self, bucket: Bucket, key: str, decide: Callable[[ObjectChange], Awaitable[T]]) -> Awaitable[T]:
+    def change(
+        self, bucket: Bucket, key: str, decide: Callable[[ObjectChange], Awaitable[T]], seen: HeadState | None = None
+    ) -> Awaitable[T]:
         """Atomically; see `Intent`."""
         if bucket.name not in self._committers:
             committer = Committer(self.client, bucket.name, self._server)
             self._committers[bucket.name] = Batcher(committer.commit, MOST_CHANGES)
-        return self._committers[bucket.name].submit(Intent(bucket, key, decide))
+        return self._committers[bucket.name].submit(Intent(bucket, key, decide, seen))
 
     async def parts_of(self, version: Version) -> list[Part]:
         """One, if it was put as a whole."""
@@ -116,6 +123,6 @@ class Catalog:
         return decode_bucket(found.value), found.mod_revision
 
     async def _read_all(self, wanted: list[tuple[bytes, ...]]) -> list[Records]:
-        answer = await self.client.txn(Txn().then(*map(get, {key for keys in wanted for key in keys})))
-        found = {kv.key: kv.value for each in cast(tuple[RangeResult, ...], answer.responses) for kv in each.kvs}
-        return [(answer.header.revision, found)] * len(wanted)
+        revision, keys, values, mod_revisions, _ = await self.client.get_each({key for keys in wanted for key in keys})
+        found = Records(revision, dict(zip(keys, values, strict=True)), dict(zip(keys, mod_revisions, strict=True)))
+        return [found] * len(wanted)

@@ -2,6 +2,9 @@
 
 Each server counts what it adds to the bucket in a record of its own, in that same transaction. So servers get in each
 other's way only over a key or a quota, and the record tells what became of a transaction whose answer was lost.
+
+The read is left out where the requests have just read their keys: what the last round knew of the bucket is compared in
+the transaction like everything else.
 """
 
 import asyncio
@@ -11,13 +14,13 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, cast
 
-from plasmacloud.client import Client, ClientError, KeyValue, OutcomeUnknown, Txn, get, mod_revision, put
+from plasmacloud.client import Client, ClientError, OutcomeUnknown, Txn, get, mod_revision, put
 from plasmacloud.client.ops import Compare, Op, Put
 from plasmacloud.client.types import RangeResult
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.stripes import epoch_of
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
-from plasmacloud.lightningstor.metadata.object_change import ObjectChange, throw_away
+from plasmacloud.lightningstor.metadata.object_change import HeadState, ObjectChange, throw_away
 from plasmacloud.lightningstor.records import Bucket, BucketUsage, Trash, decode_usage, pack, usage_key
 
 MOST_CHANGES: Final = 48
@@ -28,11 +31,29 @@ _DEADLINE_S: Final = 15.0
 
 
 class Intent(NamedTuple):
-    """``bucket``: as it was when the request was allowed. ``decide`` may be called more than once."""
+    """``bucket``: as it was when the request was allowed. ``decide`` may be called more than once.
+
+    ``seen``: read since the request came, and a moment ago.
+    """
 
     bucket: Bucket
     key: str
     decide: Callable[[ObjectChange], Awaitable[Any]]
+    seen: HeadState | None
+
+
+class _Basis(NamedTuple):
+    """What all changes of a round are decided on. ``unchanged``: holds while the first two are so.
+
+    ``usage``: this server's record, as written in ``usage_revision``. ``used``: bytes, by the records of all servers.
+    """
+
+    bucket: Bucket
+    oldest_epoch: int
+    unchanged: list[Compare]
+    usage: BucketUsage
+    usage_revision: int
+    used: int
 
 
 class _Transaction:
@@ -66,6 +87,8 @@ class Committer:
         self._bucket = bucket
         self._bucket_key = records.BUCKETS + bucket.encode()
         self._usage_key = usage_key(bucket, server)
+        self._known: _Basis | None = None
+        self._keys: set[str] = set()  # of the last round, which may have changed them since they were seen
 
     async def commit(self, intents: list[Intent]) -> list[Any]:
         """For each what its ``decide`` has returned, or an `S3Error`."""
@@ -86,23 +109,21 @@ class Committer:
 
     async def _round(self, intents: dict[int, Intent]) -> dict[int, Any]:
         """The results of those that are settled. With a `ClientError` nothing was written."""
-        reads = [get(self._bucket_key), get(records.EPOCH), get(usage_key(self._bucket), prefix=True)]
-        reads += [get(records.head_key(self._bucket, intent.key)) for intent in intents.values()]
-        answer = await self._client.txn(Txn().then(*reads))
-        stored, epoch, usages, *heads = cast(tuple[RangeResult, ...], answer.responses)
-        if stored.first is None:
+        basis, self._known = self._known, None
+        keys_before, self._keys = self._keys, {intent.key for intent in intents.values()}
+        heads = [each.seen for each in intents.values() if each.seen and basis and each.bucket == basis.bucket]
+        if basis is None or len(heads) < len(intents) or basis.bucket.quota_bytes or keys_before & self._keys:
+            basis, heads = await self._read([intent.key for intent in intents.values()])
+        if basis is None:
             return dict.fromkeys(intents, no_such_bucket(self._bucket))
-        bucket, revision = records.decode_bucket(stored.first.value), answer.header.revision
-        oldest_epoch = records.decode_epoch(epoch.kvs[0].value).number - 1
-        used = sum(decode_usage(kv.value).size for kv in usages.kvs)
         together, results = _Transaction(), {}
         for (at, intent), head in zip(intents.items(), heads, strict=True):
-            change = ObjectChange(self._client, revision, bucket, intent.key, head.first)
+            change = ObjectChange(self._client, basis.bucket, intent.key, head)
             try:
-                if intent.bucket.created_ms != bucket.created_ms:
+                if intent.bucket.created_ms != basis.bucket.created_ms:
                     raise no_such_bucket(self._bucket)
                 results[at] = await intent.decide(change)
-                _check(change, used + together.size, oldest_epoch)
+                _check(change, basis.used + together.size, basis.oldest_epoch)
                 together.take(change)
             except S3Error as error:
                 results[at] = error
@@ -110,25 +131,52 @@ class Committer:
                 break
         if not together.ops:
             return results
-        together.compares += [mod_revision(kv.key) == kv.mod_revision for kv in (stored.first, epoch.kvs[0])]
-        if bucket.quota_bytes and together.size > 0:
-            together.compares.append(mod_revision(usage_key(self._bucket), prefix=True) < revision + 1)
-        written = await self._write(together, next((kv for kv in usages.kvs if kv.key == self._usage_key), None))
+        together.compares += basis.unchanged
+        if basis.bucket.quota_bytes and together.size > 0:
+            together.compares.append(mod_revision(usage_key(self._bucket), prefix=True) < heads[0].revision + 1)
+        written = await self._write(together, basis)
         if written is None:
             return dict.fromkeys(results, S3Error("InternalError", "it may or may not have been done: ask again"))
         return results if written else {}
 
-    async def _write(self, together: _Transaction, own: KeyValue | None) -> bool | None:
+    async def _read(self, keys: list[str]) -> tuple[_Basis | None, list[HeadState]]:
+        """None: the bucket is gone."""
+        reads = [get(self._bucket_key), get(records.EPOCH), get(usage_key(self._bucket), prefix=True)]
+        answer = await self._client.txn(Txn().then(*reads, *(get(records.head_key(self._bucket, key)) for key in keys)))
+        stored, epoch, usages, *heads = cast(tuple[RangeResult, ...], answer.responses)
+        if stored.first is None:
+            return None, []
+        own, revision = next((kv for kv in usages.kvs if kv.key == self._usage_key), None), answer.header.revision
+        basis = _Basis(
+            bucket=records.decode_bucket(stored.first.value),
+            oldest_epoch=records.decode_epoch(epoch.kvs[0].value).number - 1,
+            unchanged=[mod_revision(kv.key) == kv.mod_revision for kv in (stored.first, epoch.kvs[0])],
+            usage=BucketUsage() if own is None else decode_usage(own.value),
+            usage_revision=0 if own is None else own.mod_revision,
+            used=sum(decode_usage(kv.value).size for kv in usages.kvs),
+        )
+        return basis, [
+            HeadState(revision, records.decode_version(kv.value), kv.mod_revision)
+            if kv
+            else HeadState(revision, None, 0)
+            for kv in (head.first for head in heads)
+        ]
+
+    async def _write(self, together: _Transaction, basis: _Basis) -> bool | None:
         """Whether it was executed; None: nobody can tell."""
-        before = BucketUsage() if own is None else decode_usage(own.value)
-        after = pack(BucketUsage(before.size + together.size, before.versions + together.versions, os.urandom(8)))
-        unchanged = mod_revision(self._usage_key) == (0 if own is None else own.mod_revision)
+        before = basis.usage
+        usage = BucketUsage(before.size + together.size, before.versions + together.versions, os.urandom(8))
+        after, unchanged = pack(usage), mod_revision(self._usage_key) == basis.usage_revision
         trash = [throw_away(together.trash)] if together.trash.blobs or together.trash.manifests else []
         txn = Txn().when(unchanged, *together.compares).then(put(self._usage_key, after), *together.ops, *trash)
         try:
-            return (await self._client.txn(txn)).succeeded
+            done = await self._client.txn(txn)
         except OutcomeUnknown:
             pass
+        else:
+            if done.succeeded:
+                self._known = basis._replace(usage=usage, usage_revision=done.header.revision)
+            return done.succeeded
         fence = Txn().when(unchanged).then(put(self._usage_key, pack(before))).otherwise(get(self._usage_key))
         try:
             done = await self._client.txn(fence)

@@ -1,10 +1,15 @@
 """Keys in their order, with common prefixes. A page is of one revision; what a prefix hides is skipped, not read."""
 
+import contextlib
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
+from msgspec.structs import replace
+
 from plasmacloud.base.keys import prefix_end
-from plasmacloud.client import Client
+from plasmacloud.client import Client, RequestRefused, get
+from plasmacloud.client.columns import Columns
+from plasmacloud.client.ops import Get
 from plasmacloud.lightningstor.records import NULL, Version, decode_version, head_key, older_key
 
 Row = tuple[str, bytes | None]
@@ -29,29 +34,43 @@ async def walk(
     at, end = base + max(prefix, start).encode(), prefix_end(base + prefix.encode())
     page, skip = min(limit, 64) if delimiter else limit, len(base)
     while at < end:
-        found, used = await client.get(at, range_end=end, limit=page, revision=revision), 0
+        found, used = await _read_page(client, get(at, range_end=end, limit=page, revision=revision)), 0
         if not delimiter and visible is None:
-            return [(kv.key[skip:].decode(), kv.value) for kv in found.kvs]
-        for kv in found.kvs:
-            if kv.key < at:
+            return list(zip(_texts_behind(base, found.keys), found.values, strict=True))
+        for whole_key, value in zip(found.keys, found.values, strict=True):
+            if whole_key < at:
                 continue
             used += 1
-            if visible is not None and not visible(kv.value):
+            if visible is not None and not visible(value):
                 continue
-            key = kv.key[skip:].decode()
+            key = whole_key[skip:].decode()
             if delimiter and (cut := key.partition("\0")[0].find(delimiter, len(prefix))) >= 0:
                 common = key[: cut + len(delimiter)]
                 at = prefix_end(base + common.encode())
                 if common >= start:
                     rows.append((common, None))
             else:
-                rows.append((key, kv.value))
+                rows.append((key, value))
             if len(rows) == limit:
                 return rows
         if not found.more:
             break
-        at, page = max(at, found.kvs[-1].key + b"\0"), min(_MOST, _FEWEST * used)
+        at, page = max(at, found.keys[-1] + b"\0"), min(_MOST, _FEWEST * used)
     return rows
+
+
+async def _read_page(client: Client, page: Get) -> Columns:
+    """A revision is the same on every member that has it, so no quorum is asked unless this one does not."""
+    if page.revision:
+        with contextlib.suppress(RequestRefused):
+            return await client.get_columns(replace(page, serializable=True))
+    return await client.get_columns(page)
+
+
+def _texts_behind(base: bytes, keys: list[bytes]) -> list[str]:
+    """All at once, unless a key has what separates them here."""
+    texts = b"\0".join([b"", *keys]).decode().split(f"\0{base.decode()}")[1:]
+    return texts if len(texts) == len(keys) else [key[len(base) :].decode() for key in keys]
 
 
 async def walk_versions(

@@ -1,12 +1,12 @@
 """One change of one key, decided on one revision of the store: the rules of versioning and of object lock."""
 
 import os
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from plasmacloud.client import Client, KeyValue, delete, mod_revision, put
-from plasmacloud.client.ops import Compare, Op
+from plasmacloud.client import Client, delete, mod_revision, put
+from plasmacloud.client.ops import Compare, CompareTarget, Op, Relation
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import (
@@ -24,21 +24,28 @@ from plasmacloud.lightningstor.records import (
 _LAST_PLACE: Final = 2**63 - 1
 
 
+class HeadState(NamedTuple):
+    """The newest version of a key as of ``revision``. ``mod_revision``: of its record; 0: there is none."""
+
+    revision: int
+    version: Version | None
+    mod_revision: int
+
+
 class ObjectChange:
     """Collects comparisons and operations; nothing is written here. It adds, updates or removes one version at most.
 
     ``size``, ``versions``: by how much the bucket grows.
     """
 
-    def __init__(self, client: Client, revision: int, bucket: Bucket, key: str, head: KeyValue | None) -> None:
-        self.bucket, self.key, self.revision = bucket, key, revision
-        self.head = None if head is None else decode_version(head.value)
+    def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState) -> None:
+        self.bucket, self.key, self.revision, self.head = bucket, key, head.revision, head.version
         self.size = self.versions = 0
         self.adopted: list[Blob] = []
         self.trash = Trash([], [])
         self.ops: list[Op] = []
         self._head_key = records.head_key(bucket.name, key)
-        self.compares: list[Compare] = [mod_revision(self._head_key) == (0 if head is None else head.mod_revision)]
+        self.compares: list[Compare] = [Compare(self._head_key, CompareTarget.MOD, Relation.EQUAL, head.mod_revision)]
         self._client = client
 
     async def read(self, key: bytes) -> bytes | None:

@@ -48,6 +48,8 @@ def rules_of(bucket: Bucket) -> list[ExpiryRule]:
 
 def expiry(bucket: Bucket, key: str, head: Version) -> tuple[int, str] | None:
     """When the newest version expires, and by which rule."""
+    if "lifecycle" not in bucket.settings:
+        return None
     rules = [rule for rule in rules_of(bucket) if (rule.days or rule.date_ms) and rule.covers(key, head)]
     return min(((rule.date_ms or due_ms(head.modified_ms, rule.days), rule.id) for rule in rules), default=None)
 

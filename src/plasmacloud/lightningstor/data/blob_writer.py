@@ -1,0 +1,66 @@
+"""Cuts one blob into stripes as its bytes come. One stripe is on its way to the disks while the next one fills."""
+
+import asyncio
+import random
+from typing import Final
+
+from plasmacloud.lightningstor.data.stripe_writer import StripeWriter
+from plasmacloud.lightningstor.data.stripes import CODED_FROM_BYTES, SHARDS, STRIPE_BYTES, stripe_name
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.layout import DiskLayout, one_of_each_server
+from plasmacloud.lightningstor.records import Blob
+from plasmacloud.rpc.bulk import Bytes
+
+_MOST_HELD: Final = 1024
+"""Who sends byte by byte costs no more memory for that."""
+_random: Final = random.Random()
+"""Seeded by the kernel. An ID has to be unique, not secret."""
+
+
+class BlobWriter:
+    """Raises `S3Error`."""
+
+    def __init__(self, stripes: StripeWriter, layout: DiskLayout) -> None:
+        self.id = _random.randbytes(12) + layout.epoch.to_bytes(4)
+        self._stripes = stripes
+        self._layout = layout
+        self._held: list[Bytes] = []
+        self._held_bytes = self._written_bytes = 0
+        self._coded = False
+        self._durable: asyncio.Future[S3Error | None] | None = None
+
+    def add(self, piece: Bytes) -> bool:
+        """Whether it is time for `write_stripes`."""
+        self._held.append(piece)
+        self._held_bytes += len(piece)
+        if len(self._held) > _MOST_HELD:
+            self._held = [b"".join(self._held)]
+        return self._held_bytes >= STRIPE_BYTES
+
+    async def write_stripes(self) -> None:
+        """Those that are full."""
+        while self._held_bytes >= STRIPE_BYTES:
+            last = memoryview(self._held.pop())
+            self._held_bytes -= STRIPE_BYTES
+            cut = len(last) - self._held_bytes
+            stripe, self._held = b"".join([*self._held, last[:cut]]), [last[cut:]]
+            await self._write(stripe)
+
+    async def finish(self) -> Blob:
+        """Returns when it survives the loss of any machine: a majority of its copies, or five shards, are on disk."""
+        if self._held_bytes:
+            stripe, self._held = b"".join(self._held), []
+            await self._write(stripe)
+        if self._durable is not None and (error := await self._durable):
+            raise error
+        return Blob(self.id, self._written_bytes, self._coded)
+
+    async def _write(self, stripe: bytes) -> None:
+        if self._durable is None:
+            may_code = len(stripe) >= CODED_FROM_BYTES and self._stripes.copies == 3
+            self._coded = may_code and len(one_of_each_server(self._layout.writable(self.id))) >= SHARDS
+        elif error := await self._durable:
+            raise error
+        name = stripe_name(self.id, self._written_bytes // STRIPE_BYTES)
+        self._durable = self._stripes.write(name, stripe, coded=self._coded)
+        self._written_bytes += len(stripe)

@@ -1,0 +1,140 @@
+"""Gets the pieces of stripes onto disks. All that one disk is to take in one turn of the loop goes in one call."""
+
+import asyncio
+import time
+from typing import Final
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.lightningstor.data import stripes
+from plasmacloud.lightningstor.data.peers import ANSWER_S, DiskPeers
+from plasmacloud.lightningstor.data.piece_files import NewPiece
+from plasmacloud.lightningstor.data.stripes import DATA_SHARDS, piece_checksum
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.records import ObjectDisk
+from plasmacloud.rpc.bulk import Bytes
+
+_OTHER_DISKS_S: Final = 25.0
+"""After so long a piece that a disk has not taken is offered to no other."""
+_CALL_PIECES: Final = 64
+_CALL_BYTES: Final = 4 << 20
+
+
+class _Stripe:
+    """``taken``: the servers that have a piece of it, or are being asked."""
+
+    __slots__ = ("durable", "needed", "pieces", "taken", "unsettled", "until_s", "untried", "written")
+
+    def __init__(
+        self, durable: asyncio.Future[S3Error | None], pieces: int, needed: int, disks: list[ObjectDisk]
+    ) -> None:
+        self.durable = durable
+        self.pieces, self.unsettled, self.needed, self.written = pieces, pieces, needed, 0
+        self.untried, self.taken = disks, set[str]()
+        self.until_s = time.monotonic() + _OTHER_DISKS_S
+
+    def next_disk(self) -> ObjectDisk | None:
+        for at, disk in enumerate(self.untried):
+            if disk.server not in self.taken:
+                self.taken.add(disk.server)
+                return self.untried.pop(at)
+        return None
+
+
+_Placed = tuple[_Stripe, NewPiece]
+
+
+class StripeWriter:
+    """``short_writes``: stripes that were acknowledged and have not got all their pieces."""
+
+    def __init__(self, peers: DiskPeers, copies: int) -> None:
+        self.short_writes = 0
+        self._peers = peers
+        self._loop = asyncio.get_running_loop()
+        self.copies = copies
+        self._queued: dict[ObjectDisk, list[_Placed]] = {}
+        self._queued_stripes = self._queued_bytes = 0
+        self._calls: set[asyncio.Task[None]] = set()
+
+    def write(self, name: bytes, data: Bytes, *, coded: bool) -> asyncio.Future[S3Error | None]:
+        """Done when enough pieces are on disk, or cannot be, within 40 s; the others are still written."""
+        if coded:
+            pieces = [_piece(name + bytes([shard]), each) for shard, each in enumerate(stripes.encode(data))]
+        else:
+            pieces = [_piece(name + b"\0", data)] * self.copies
+        needed = DATA_SHARDS + 1 if coded else self.copies // 2 + 1
+        stripe = _Stripe(self._loop.create_future(), len(pieces), needed, self._peers.layout.writable(name))
+        for piece in pieces:
+            self._place(stripe, piece, "no other one is there and has room")
+        self._queued_stripes += 1
+        self._queued_bytes += len(data)
+        if self._queued_stripes >= _CALL_PIECES or self._queued_bytes >= _CALL_BYTES:
+            self._flush()
+        return stripe.durable
+
+    async def close(self) -> None:
+        """The last copies get a moment."""
+        self._flush()
+        if self._calls:
+            await asyncio.wait(self._calls, timeout=1.0)
+        self._queued = {}
+        await cancel_all(*self._calls)
+
+    def _place(self, stripe: _Stripe, piece: NewPiece, problem: str) -> None:
+        """On the best disk that is left, of a server that has no other piece."""
+        if (disk := stripe.next_disk()) is None:
+            self._settle(stripe, problem)
+            return
+        if not self._queued:
+            self._loop.call_soon(self._flush)
+        self._queued.setdefault(disk, []).append((stripe, piece))
+
+    def _flush(self) -> None:
+        queued, self._queued = self._queued, {}
+        self._queued_stripes = self._queued_bytes = 0
+        for disk, placed in queued.items():
+            for at in range(0, len(placed), _CALL_PIECES):
+                call = asyncio.create_task(self._call(disk, placed[at : at + _CALL_PIECES]))
+                self._calls.add(call)
+                call.add_done_callback(self._calls.discard)
+
+    async def _call(self, disk: ObjectDisk, placed: list[_Placed]) -> None:
+        """One that is late is given up but not cancelled: a disk that hangs must go on counting what it holds."""
+        timer = self._loop.call_later(
+            ANSWER_S, self._place_elsewhere, disk, placed, f"{disk.server} has not taken it in time"
+        )
+        try:
+            await self._peers.put(disk, [piece for _, piece in placed])
+        except PlasmaError as error:
+            self._place_elsewhere(disk, placed, str(error) or "it has failed")
+        timer.cancel()
+        for stripe, _ in placed:
+            self._settle(stripe, "")
+
+    def _place_elsewhere(self, disk: ObjectDisk, placed: list[_Placed], problem: str) -> None:
+        """Empties the list."""
+        for stripe, piece in placed:
+            stripe.taken.remove(disk.server)
+            if time.monotonic() < stripe.until_s:
+                self._place(stripe, piece, problem)
+            else:
+                self._settle(stripe, problem)
+        placed.clear()
+
+    def _settle(self, stripe: _Stripe, problem: str) -> None:
+        """One piece is written, or with a problem never will be."""
+        stripe.unsettled -= 1
+        stripe.written += not problem
+        if not stripe.unsettled and stripe.needed <= stripe.written < stripe.pieces:
+            self.short_writes += 1
+        if stripe.durable.done():
+            return
+        if stripe.written == stripe.needed:
+            stripe.durable.set_result(None)
+        elif stripe.written + stripe.unsettled < stripe.needed:
+            code = "ServiceUnavailable" if all(self._peers.layout.free_bytes.values()) else "InsufficientStorage"
+            stripe.durable.set_result(S3Error(code, f"fewer than {stripe.needed} machines have taken it: {problem}"))
+
+
+def _piece(name: bytes, data: Bytes) -> NewPiece:
+    return name, piece_checksum(name, data), data

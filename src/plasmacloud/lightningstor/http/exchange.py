@@ -1,0 +1,63 @@
+"""One request and its answer."""
+
+import time
+from collections.abc import AsyncGenerator
+from typing import Final, NamedTuple
+
+from plasmacloud.lightningstor.http.body import RequestBody
+from plasmacloud.lightningstor.http.heads import RequestHead, encode_head, http_date
+from plasmacloud.lightningstor.http.stream import ClientStream
+from plasmacloud.rpc.bulk import Bytes
+
+_TAKEN_S: Final = 300.0
+"""A client has so long for each piece of an answer."""
+
+
+class Response(NamedTuple):
+    """``rest``: what follows ``body``; the headers then have the Content-Length of both."""
+
+    status: int
+    headers: dict[str, str]
+    body: Bytes = b""
+    rest: AsyncGenerator[Bytes, None] | None = None
+
+
+class Exchange:
+    """``answered``: with all that the answer has promised."""
+
+    def __init__(self, stream: ClientStream, head: RequestHead) -> None:
+        self.stream = stream
+        self.method, self.target, self.headers, self.length, self.keep_alive = head
+        self.body = RequestBody(stream, head.length)
+        self.answered = False
+        self._waits_to_send = head.headers.get("expect", "").lower() == "100-continue"
+
+    def ask_for_body(self) -> None:
+        """If the client waits for that."""
+        if self._waits_to_send:
+            self.stream.send([b"HTTP/1.1 100 Continue\r\n\r\n"])
+        self._waits_to_send = False
+
+    async def answer(self, response: Response) -> None:
+        """Raises what `ClientStream` and the rest of the body raise; the connection is then closed, which is the
+        only way to tell of an error behind the status."""
+        status, headers, body, rest = response
+        if self.body.broken or (self._waits_to_send and not self.body.at_eof()):
+            self.keep_alive = False  # nobody knows where the next request begins
+        headers["Date"] = http_date(int(time.time()))
+        if "Content-Length" not in headers and status not in (204, 304):
+            headers["Content-Length"] = str(len(body))
+        if not self.keep_alive:
+            headers["Connection"] = "close"
+        try:
+            head = encode_head(status, headers)
+            self.stream.send([head, body] if body and self.method != "HEAD" else [head])
+            await self.stream.drain(_TAKEN_S)
+            if rest is not None:
+                async for piece in rest:
+                    self.stream.send([piece])
+                    await self.stream.drain(_TAKEN_S)
+        finally:
+            if rest is not None:
+                await rest.aclose()
+        self.answered = True

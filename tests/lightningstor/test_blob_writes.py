@@ -1,0 +1,132 @@
+"""From the bytes of a body to pieces on disks that fail, hang, or belong to an earlier release."""
+
+import asyncio
+import contextlib
+import itertools
+import random
+import socket
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.client import KeyValue
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.data import stripe_writer
+from plasmacloud.lightningstor.data.blobs import Blobs
+from plasmacloud.lightningstor.data.local_disk import LocalDisk
+from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
+from plasmacloud.lightningstor.data.piece_files import PieceFiles
+from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.records import ObjectDisk, ObjectServer
+from plasmacloud.rpc.bulk import serve_bulk
+
+
+@contextlib.asynccontextmanager
+async def machines(path, count, last_call=DiskCall.PUT_MANY):
+    """The blobs of one more that has no disk, the disks, and the calls that these have got."""
+    mirror, disks, calls = SimpleNamespace(view={}), [], []
+    async with asyncio.timeout(60), contextlib.AsyncExitStack() as stack:
+        for name in map(str, range(count)):
+            disks.append(disk := LocalDisk(PieceFiles(path / name, "ours"), 0))
+            stack.callback(disk.close)
+            sock = socket.create_server(("127.0.0.1", 0))
+            peer = f"127.0.0.1:{sock.getsockname()[1]}"
+            server = ObjectServer(name=name, url="", peer=peer, free_bytes={disk.id: 1}, last_call=last_call)
+            record = ObjectDisk(id=disk.id, server=name, path="", size_bytes=1)
+            for key, value in ((records.SERVERS + name, server), (records.DISKS + disk.id, record)):
+                mirror.view[key] = KeyValue(key.encode(), msgspec.json.encode(value), 1, 1, 1, 0)
+            answer = DiskPeers({disk.id: disk}, mirror, b"", None).answer
+
+            def counted(method, *message, answer=answer):
+                calls.append(method)
+                return answer(method, *message)
+
+            await stack.enter_async_context(serve_bulk(sock, counted, b"s", None))
+        stack.callback((peers := DiskPeers({}, mirror, b"s", None)).close)
+        stack.push_async_callback((blobs := Blobs(peers, 3)).writer.close)
+        yield blobs, disks, calls
+
+
+async def write(blobs, *pieces):
+    writer = blobs.begin()
+    for piece in pieces:
+        if writer.add(piece):
+            await writer.write_stripes()
+    return await writer.finish()
+
+
+async def read(blobs, blob):
+    return b"".join([stripe async for stripe in blobs.read([blob], 0, blob.size)])
+
+
+async def held(disks):
+    return [len(await disk.names(b"", b"\xff" * 32, 1000)) for disk in disks]
+
+
+async def refuse(_):
+    raise StorageError("it is broken")
+
+
+@pytest.mark.parametrize(
+    "cuts", [[], [STRIPE_BYTES], [1, STRIPE_BYTES - 1, STRIPE_BYTES + 1], range(3000), [2 * STRIPE_BYTES + 5]], ids=str
+)
+def test_a_blob_is_its_bytes_however_they_come(tmp_path, cuts):
+    async def main():
+        async with machines(tmp_path, 3) as (blobs, _, _):
+            spans = itertools.pairwise([0, *cuts, len(data)])
+            assert await read(blobs, await write(blobs, *(data[start:end] for start, end in spans))) == data
+
+    data = random.randbytes(3 * STRIPE_BYTES + len(cuts) % 2)
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("last_call", "calls"),
+    [(DiskCall.PUT_MANY, [DiskCall.PUT_MANY] * 6), (0, [DiskCall.PUT] * 300)],
+    ids=["new", "old"],
+)
+def test_what_comes_together_goes_together_to_servers_that_know_how(tmp_path, last_call, calls):
+    async def main():
+        async with machines(tmp_path, 3, last_call) as (blobs, disks, made):
+            bodies = [random.randbytes(number + 1) for number in range(100)]
+            written = await asyncio.gather(*(write(blobs, body) for body in bodies))
+            while await held(disks) != [100] * 3:
+                await asyncio.sleep(0.01)
+            assert (made, blobs.writer.short_writes) == (calls, 0)
+            assert [await read(blobs, blob) for blob in written] == bodies
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("fault", [refuse, lambda _: asyncio.Event().wait()], ids=["fails", "hangs"])
+def test_other_disks_take_the_place_of_one_and_a_single_copy_is_no_success(tmp_path, fault, monkeypatch):
+    async def main():
+        async with machines(tmp_path, 4) as (blobs, disks, _):
+            disks[0].put = fault
+            await asyncio.gather(*(write(blobs, b"a") for _ in range(20)))
+            while await held(disks) != [0, 20, 20, 20]:
+                await asyncio.sleep(0.01)
+            disks[1].put = fault
+            await write(blobs, b"b")
+            while not blobs.writer.short_writes:
+                await asyncio.sleep(0.01)
+            disks[2].put = fault
+            with pytest.raises(S3Error, match="fewer than 2 machines"):
+                await write(blobs, b"c")
+
+    monkeypatch.setattr(stripe_writer, "ANSWER_S", 1.5)
+    asyncio.run(main())
+
+
+def test_a_piece_that_was_damaged_on_its_way_is_not_taken(tmp_path, monkeypatch):
+    async def main():
+        async with machines(tmp_path, 3) as (blobs, disks, _):
+            with pytest.raises(S3Error, match="damaged on its way"):
+                await write(blobs, b"a")
+            assert await held(disks) == [0, 0, 0]
+
+    monkeypatch.setattr(stripe_writer, "piece_checksum", lambda *_: 1)
+    asyncio.run(main())

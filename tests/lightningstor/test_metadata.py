@@ -1,0 +1,98 @@
+"""Reads that are left out, or made cheaper, must not change what is decided."""
+
+import asyncio
+import contextlib
+
+import pytest
+from msgspec.structs import replace
+
+from plasmacloud.client import Client, RequestRefused
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.listing import walk
+from plasmacloud.lightningstor.metadata.object_change import HeadState
+from plasmacloud.lightningstor.records import Blob, Version
+from plasmacloud.rpc.status import StatusCode
+
+
+class Counting(Client):
+    reads = 0
+
+    async def txn(self, txn):
+        self.reads += txn.read_only
+        return await super().txn(txn)
+
+
+@contextlib.asynccontextmanager
+async def writing(objects, name):
+    """``put`` writes as a request does that has found no such key at the beginning, and returns the head it met."""
+    async with Counting([objects.endpoint]) as client:
+        catalog = Catalog(client, "test")
+        bucket = next(each for each in await catalog.buckets() if each.name == name)
+        seen = HeadState((await catalog.read(b"any")).revision, None, 0)
+
+        async def decide(change):
+            change.adopt(blob := Blob(change.key.encode().rjust(12) + (1).to_bytes(4), 100, False))
+            await change.add(Version(size=100, blob=blob))
+            return change.head
+
+        await catalog.change(bucket, "first", decide, seen)
+        client.reads = 0
+        yield catalog, lambda key: catalog.change(bucket, key, decide, seen)
+
+
+def test_what_was_just_read_is_read_again_only_if_it_has_changed(objects, s3, bucket):
+    async def main():
+        async with writing(objects, bucket) as (catalog, put):
+            assert (await put("a"), await put("b"), catalog.client.reads) == (None, None, 0)
+            s3.put_object(Bucket=bucket, Key="c", Body=b"abc")
+            assert (await put("c")).size == 3
+            assert (await catalog.usage(bucket)).size == 400
+
+    asyncio.run(main())
+
+
+def test_a_bucket_is_judged_as_it_is_when_the_write_happens(objects, s3, bucket):
+    async def main():
+        async with writing(objects, bucket) as (catalog, put):
+            s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+            await put("a")
+            assert s3.head_object(Bucket=bucket, Key="a")["VersionId"] != "null"
+        async with writing(objects, bucket) as (catalog, put):
+            await catalog.update_bucket(bucket, lambda found: replace(found, quota_bytes=350))
+            with pytest.raises(S3Error, match="may hold 350 bytes"):
+                await put("b")
+
+    asyncio.run(main())
+
+
+def test_nothing_is_written_to_a_bucket_of_the_same_name(objects, s3, bucket):
+    async def main():
+        async with writing(objects, bucket) as (_, put):
+            s3.delete_object(Bucket=bucket, Key="first")
+            s3.delete_bucket(Bucket=bucket)
+            s3.create_bucket(Bucket=bucket)
+            with pytest.raises(S3Error, match="there is no bucket"):
+                await put("a")
+
+    asyncio.run(main())
+
+
+def test_a_listing_at_a_member_that_lags_and_of_keys_that_look_like_two(objects, bucket):
+    class Lagging(Client):
+        async def get_columns(self, op):
+            if op.serializable:
+                raise RequestRefused("a future revision", code=StatusCode.OUT_OF_RANGE, reason="")
+            return await super().get_columns(op)
+
+    async def main():
+        base = records.upload_key(bucket)
+        async with Lagging([objects.endpoint]) as client:
+            for key in (keys := ["a", f"b\0{base.decode()}c", "é"]):
+                revision = (await client.put(base + key.encode(), b"")).header.revision
+            await client.delete(base, prefix=True)
+            rows = await walk(client, base, prefix="", delimiter="", start="", limit=9, revision=revision)
+            assert rows == [(key, b"") for key in keys]
+
+    asyncio.run(main())
