@@ -67,6 +67,20 @@ def test_a_bucket_is_judged_as_it_is_when_the_write_happens(objects, s3, bucket)
     asyncio.run(main())
 
 
+def test_a_new_version_does_not_get_the_id_of_one_that_came_and_went_meanwhile(objects, s3, bucket):
+    async def main():
+        async with writing(objects, bucket) as (_, put):
+            await put("a")
+            gone = s3.head_object(Bucket=bucket, Key="a")["VersionId"]
+            s3.delete_object(Bucket=bucket, Key="a", VersionId=gone)
+            await put("b")
+            await put("a")
+            assert s3.head_object(Bucket=bucket, Key="a")["VersionId"] != gone
+
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    asyncio.run(main())
+
+
 def test_nothing_is_written_to_a_bucket_of_the_same_name(objects, s3, bucket):
     async def main():
         async with writing(objects, bucket) as (_, put):

@@ -111,7 +111,7 @@ class Committer:
         """The results of those that are settled. With a `ClientError` nothing was written."""
         basis, self._known = self._known, None
         keys_before, self._keys = self._keys, {intent.key for intent in intents.values()}
-        heads = [each.seen for each in intents.values() if each.seen and basis and each.bucket == basis.bucket]
+        heads = [each.seen for each in intents.values() if each.seen and basis and _may_rely(each, basis.bucket)]
         if basis is None or len(heads) < len(intents) or basis.bucket.quota_bytes or keys_before & self._keys:
             basis, heads = await self._read([intent.key for intent in intents.values()])
         if basis is None:
@@ -185,6 +185,12 @@ class Committer:
         if done.succeeded:  # it has not been executed, and now never will be
             return False
         return True if [kv.value for kv in cast(RangeResult, done.responses[0]).kvs] == [after] else None
+
+
+def _may_rely(intent: Intent, bucket: Bucket) -> bool:
+    """That a key is missing again does not show that it had no version meanwhile, whose ID the new one would repeat."""
+    is_missing = intent.seen is None or intent.seen.version is None
+    return intent.bucket == bucket and not (is_missing and bucket.versioning)
 
 
 def _check(change: ObjectChange, used: int, oldest_epoch: int) -> None:
