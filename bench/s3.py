@@ -1,7 +1,9 @@
 """LightningStor beside SeaweedFS, three synced copies each: CPU time for requests, listings and healing.
 
 SeaweedFS is run if `weed` is on the PATH. Its metadata are in one filer, ours in three members of ChainFire, whose time
-counts. Bodies are random, signed, and compared when they are read.
+counts. Bodies are random, have a Content-MD5, and are compared when they are read. They are put twice: signed, and
+unsigned as SDKs do over TLS. SeaweedFS 4.48 does not compare a body with the SHA-256 that was signed, so only for the
+second do both have the same work.
 """
 
 import argparse
@@ -26,6 +28,7 @@ from plasmacloud.client import Client, Txn, ops
 from plasmacloud.lightningstor.records import head_key
 from plasmacloud.s3.accounts import S3Account, S3Path
 from plasmacloud.s3.client import S3Client
+from plasmacloud.s3.signing import UNSIGNED
 
 SIZES = {"4 KiB": (4 << 10, 6000, 64), "256 KiB": (256 << 10, 800, 16), "8 MiB": (8 << 20, 40, 4)}
 """Bytes, requests, and how many at a time."""
@@ -68,16 +71,20 @@ def seaweedfs(servers: Servers) -> None:
 
 
 async def measure(servers: Servers, more_keys: int) -> dict[str, float]:
-    costs, took_ms = {}, []
+    costs, wall, took_ms = {}, {}, []
 
     async def cost(row: str, count: int, at_once: int, work: Callable[[int], Awaitable[None]]) -> None:
-        before_s = servers.cpu_s()
+        before_s, began_s = servers.cpu_s(), time.perf_counter()
         await in_flight(at_once, range(count), work)
+        wall[f"{row}, wall ms"] = (time.perf_counter() - began_s) * 1000 / count
         await asyncio.sleep(0.2)  # the third copies
         costs[f"{row}, CPU ms"] = (servers.cpu_s() - before_s) * 1000 / count
 
     async def put(number: int) -> None:
         await s3.ask("PUT", S3Path("bench", f"{len(body)}/{number:08d}"), body)
+
+    async def put_unsigned(number: int) -> None:
+        await s3.ask("PUT", S3Path("bench", f"u{len(body)}/{number:08d}"), body, {"x-amz-content-sha256": UNSIGNED})
 
     async def get(number: int) -> None:
         if await s3.ask("GET", S3Path("bench", f"{len(body)}/{number:08d}")) != body:
@@ -100,14 +107,19 @@ async def measure(servers: Servers, more_keys: int) -> dict[str, float]:
         for name, (size, count, at_once) in SIZES.items():
             body = os.urandom(size)
             await cost(f"PUT of {name}", count, at_once, put)
+            await cost(f"PUT of {name}, unsigned", count, at_once, put_unsigned)
             await cost(f"GET of {name}", count, at_once, get)
         body = b""
         await in_flight(64, range(more_keys), put)
         await cost("a page of 1000 keys", 100, 1, page)
-    return costs | {
-        "a page of 1000 keys, p99 ms": percentile(sorted(took_ms), 0.99),
-        "memory, MiB": servers.resident_mib(),
-    }
+    return (
+        costs
+        | wall
+        | {
+            "a page of 1000 keys, p99 ms": percentile(sorted(took_ms), 0.99),
+            "memory, MiB": servers.resident_mib(),
+        }
+    )
 
 
 async def heal(servers: Servers) -> dict[str, float]:

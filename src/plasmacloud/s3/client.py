@@ -159,7 +159,7 @@ class S3Client:
 
     async def _send(self, method: str, target: str, body: bytes, given: Mapping[str, str]) -> aiohttp.ClientResponse:
         account, now = self._account, time.strftime(TIME_FORMAT, time.gmtime())
-        digest = hashlib.sha256(body).hexdigest()
+        digest = given.get("x-amz-content-sha256") or hashlib.sha256(body).hexdigest()
         headers = {**given, "host": self._host, "x-amz-date": now, "x-amz-content-sha256": digest}
         if body:  # buckets with object lock insist
             headers["content-md5"] = b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
