@@ -21,6 +21,7 @@ from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import ObjectDisk, ObjectServer
+from plasmacloud.rpc import bulk
 from plasmacloud.rpc.bulk import serve_bulk
 
 
@@ -118,6 +119,24 @@ def test_other_disks_take_the_place_of_one_and_a_single_copy_is_no_success(tmp_p
                 await write(blobs, b"c")
 
     monkeypatch.setattr(stripe_writer, "ANSWER_S", 1.5)
+    asyncio.run(main())
+
+
+def test_small_pieces_pass_large_ones_that_are_stuck_on_their_way(tmp_path, monkeypatch):
+    def stuck(connection):
+        if sum(map(len, connection._unsent)) < 1 << 20:
+            flush(connection)
+
+    async def main():
+        async with machines(tmp_path, 3) as (blobs, _, _):
+            large = asyncio.create_task(write(blobs, bytes(1 << 20)))
+            for _ in range(2):
+                await asyncio.create_task(write(blobs, b"small"))
+            assert not large.done()
+            large.cancel()
+
+    flush = bulk._Framed._flush
+    monkeypatch.setattr(bulk._Framed, "_flush", stuck)
     asyncio.run(main())
 
 

@@ -49,6 +49,7 @@ def test_what_was_just_read_is_read_again_only_if_it_has_changed(objects, s3, bu
             s3.put_object(Bucket=bucket, Key="c", Body=b"abc")
             assert (await put("c")).size == 3
             assert (await catalog.usage(bucket)).size == 400
+            assert (await put("d"), catalog.client.reads) == (None, 2), "after a conflict it reads first"
 
     asyncio.run(main())
 

@@ -12,7 +12,7 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Mirror
 from plasmacloud.lightningstor.data.local_disk import LocalDisk
-from plasmacloud.lightningstor.data.piece_files import NewPiece
+from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, NewPiece
 from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.records import ObjectDisk, ObjectServer, pack
@@ -46,7 +46,7 @@ class DiskPeers:
         self._secret = secret
         self._tls = tls
         self._layout = DiskLayout(mirror.view)
-        self._channels: dict[str, BulkChannel] = {}
+        self._channels: dict[tuple[str, bool], BulkChannel] = {}
 
     @property
     def layout(self) -> DiskLayout:
@@ -92,9 +92,11 @@ class DiskPeers:
     async def _call(
         self, disk: ObjectDisk, method: DiskCall, arguments: Iterable[object], *body: Bytes
     ) -> tuple[Any, Bytes]:
-        if (peer := self._server_of(disk).peer) not in self._channels:
-            self._channels[peer] = BulkChannel(parse_address(peer), self._secret, self._tls)
-        head, data = await self._channels[peer].call(method, pack((disk.id, *arguments)), *body, timeout_s=ANSWER_S)
+        """Large pieces have a connection of their own: on a narrow line they would hold up everything behind them."""
+        lane = self._server_of(disk).peer, any(len(each) > SMALL_BYTES for each in body)
+        if lane not in self._channels:
+            self._channels[lane] = BulkChannel(parse_address(lane[0]), self._secret, self._tls)
+        head, data = await self._channels[lane].call(method, pack((disk.id, *arguments)), *body, timeout_s=ANSWER_S)
         return _unpack(head), data
 
     async def _do(self, disk: LocalDisk, method: int, arguments: Any, body: Bytes) -> tuple[Any, Bytes]:

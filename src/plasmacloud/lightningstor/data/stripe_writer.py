@@ -1,4 +1,7 @@
-"""Gets the pieces of stripes onto disks. All that one disk is to take in one turn of the loop goes in one call."""
+"""Gets the pieces of stripes onto disks.
+
+All that one disk is to take in one turn of the loop goes in one call, or in two: small pieces do not wait for large.
+"""
 
 import asyncio
 import time
@@ -8,7 +11,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lightningstor.data import stripes
 from plasmacloud.lightningstor.data.peers import ANSWER_S, DiskPeers
-from plasmacloud.lightningstor.data.piece_files import NewPiece
+from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, NewPiece
 from plasmacloud.lightningstor.data.stripes import DATA_SHARDS, piece_checksum
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import ObjectDisk
@@ -52,7 +55,7 @@ class StripeWriter:
         self._peers = peers
         self._loop = asyncio.get_running_loop()
         self.copies = copies
-        self._queued: dict[ObjectDisk, list[_Placed]] = {}
+        self._queued: dict[tuple[ObjectDisk, bool], list[_Placed]] = {}
         self._queued_stripes = self._queued_bytes = 0
         self._calls: set[asyncio.Task[None]] = set()
 
@@ -87,12 +90,12 @@ class StripeWriter:
             return
         if not self._queued:
             self._loop.call_soon(self._flush)
-        self._queued.setdefault(disk, []).append((stripe, piece))
+        self._queued.setdefault((disk, len(piece[2]) > SMALL_BYTES), []).append((stripe, piece))
 
     def _flush(self) -> None:
         queued, self._queued = self._queued, {}
         self._queued_stripes = self._queued_bytes = 0
-        for disk, placed in queued.items():
+        for (disk, _), placed in queued.items():
             for at in range(0, len(placed), _CALL_PIECES):
                 call = asyncio.create_task(self._call(disk, placed[at : at + _CALL_PIECES]))
                 self._calls.add(call)

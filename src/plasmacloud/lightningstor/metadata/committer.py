@@ -28,6 +28,8 @@ _MOST_OPS: Final = 110
 """etcd takes 128, and 1.5 MiB."""
 _MOST_BYTES: Final = 256 << 10
 _DEADLINE_S: Final = 15.0
+_CALM_ROUNDS: Final = 32
+"""After a conflict so many rounds read first: where keys are contended, what a request has seen is seldom still so."""
 
 
 class Intent(NamedTuple):
@@ -88,6 +90,7 @@ class Committer:
         self._bucket_key = records.BUCKETS + bucket.encode()
         self._usage_key = usage_key(bucket, server)
         self._known: _Basis | None = None
+        self._calm_rounds = _CALM_ROUNDS
         self._keys: set[str] = set()  # of the last round, which may have changed them since they were seen
 
     async def commit(self, intents: list[Intent]) -> list[Any]:
@@ -174,8 +177,9 @@ class Committer:
         except OutcomeUnknown:
             pass
         else:
-            if done.succeeded:
+            if done.succeeded and self._calm_rounds >= _CALM_ROUNDS:
                 self._known = basis._replace(usage=usage, usage_revision=done.header.revision)
+            self._calm_rounds = self._calm_rounds + 1 if done.succeeded else 0
             return done.succeeded
         fence = Txn().when(unchanged).then(put(self._usage_key, pack(before))).otherwise(get(self._usage_key))
         try:
