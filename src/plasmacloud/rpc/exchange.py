@@ -23,16 +23,15 @@ if TYPE_CHECKING:
 class Inbound:
     """Assembles the messages of one stream and keeps its receive window; memory counts on the connection."""
 
-    __slots__ = ("_assembler", "_closed", "_connection", "_counted", "_stream", "_unreleased", "_window")
+    __slots__ = ("_assembler", "_connection", "_counted", "_stream", "_unreleased", "_window")
 
     def __init__(self, stream: Stream, encoding: bytes) -> None:
         self._connection = stream.connection
-        self._stream = stream
+        self._stream: Stream | None = stream
         self._assembler = MessageAssembler(self._connection.limits.max_recv_bytes, encoding)
         self._window = self._connection.receive_window(stream.id)
         self._counted = 0
         self._unreleased = 0
-        self._closed = False
 
     def feed(self, data: bytes, frame_bytes: int) -> list[bytes]:
         """The messages that one DATA frame completes. Raises RpcError, StreamFault."""
@@ -62,19 +61,19 @@ class Inbound:
         """Credit ``size`` bytes (None: all) back to the peer, when that is worth a frame."""
         size = self._unreleased if size is None else min(size, self._unreleased)
         self._unreleased -= size
-        if self._closed:
+        if (stream := self._stream) is None:
             return
         self._count()
         self._window.release(size)
-        state = self._stream.state
+        state = stream.state
         if state is StreamState.OPEN or state is HALF_CLOSED_LOCAL:
             increment = self._window.take_update()
             if increment:
-                self._connection.write(window_update_frame(self._stream.id, increment))
+                self._connection.write(window_update_frame(stream.id, increment))
 
     def close(self) -> None:
         """Nothing more arrives: what is still held no longer counts."""
-        self._closed = True
+        self._stream = None  # which refers to this: its messages would stay until the next collection of cycles
         self._connection.buffered_bytes -= self._counted
         self._counted = 0
         assert self._connection.buffered_bytes >= 0
