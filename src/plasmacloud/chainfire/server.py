@@ -9,6 +9,7 @@ import gc
 
 import uvloop
 
+from plasmacloud.base.allocator import keep_large_buffers
 from plasmacloud.base.descriptors import connections_within, raise_descriptor_limit
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
@@ -36,6 +37,7 @@ from plasmacloud.rpc.server import Server
 from plasmacloud.rpc.service import ServiceTable
 
 _DRAIN_S = 3.0  # how long requests under way may take when the member stops
+_KEPT_BYTES = 16 << 20  # of freed memory, for the next large answer
 
 _SERVICES = tuple(f"etcdserverpb.{name}" for name in ("KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"))
 
@@ -44,6 +46,7 @@ log = get_logger("chainfire")
 
 def run(config: ServerConfig) -> None:
     """Serve until a signal says stop. Blocks. Raises `ConfigError` and `StorageError`."""
+    keep_large_buffers(_KEPT_BYTES)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve(config, Environment.production(config.security)))
 
