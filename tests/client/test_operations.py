@@ -1,6 +1,8 @@
 """Every operation against real servers: etcd and ChainFire."""
 
 import asyncio
+import gc
+import tracemalloc
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -50,8 +52,28 @@ def test_columns_have_what_get_has(store: Store, middle: bytes) -> None:
         )
         assert (await client.get_columns(get("columns/none")))[1:] == ([], [], [], False)
         assert await client.get_each([b"columns/none", *keys]) == (revisions[2], keys, values, revisions, False)
+        holds, two = [mod_revision(keys[0]) == revisions[0]], get("columns/", prefix=True, limit=2)
+        assert await client.get_columns_if(holds, two) == (revisions[2], keys[:2], values[:2], revisions[:2], True)
+        assert await client.get_columns_if(holds, get("columns/none")) == (revisions[2], [], [], [], False)
+        assert await client.get_columns_if([*holds, missing(keys[1])], two) is None
 
     on(store, work)
+
+
+def test_a_large_answer_is_freed_without_the_collector(store: Store) -> None:
+    async def work(client: Client) -> None:
+        await client.put("large", bytes(1 << 20))
+        tracemalloc.start()
+        for _ in range(20):
+            await client.get("large")
+        assert tracemalloc.get_traced_memory()[0] < 5 << 20
+
+    gc.disable()
+    try:
+        on(store, work)
+    finally:
+        tracemalloc.stop()
+        gc.enable()
 
 
 def test_put_get_delete(store: Store) -> None:

@@ -108,6 +108,6 @@ def test_a_listing_at_a_member_that_lags_and_of_keys_that_look_like_two(objects,
                 revision = (await client.put(base + key.encode(), b"")).header.revision
             await client.delete(base, prefix=True)
             rows = await walk(client, base, prefix="", delimiter="", start="", limit=9, revision=revision)
-            assert rows == [(key, b"") for key in keys]
+            assert rows == (keys, [b""] * 3)
 
     asyncio.run(main())

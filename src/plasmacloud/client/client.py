@@ -202,6 +202,13 @@ class Client:
         data = op.message().SerializeToString()
         return columns.range_columns(await self._read(_RANGE, data, timeout, require_leader=not op.serializable))
 
+    async def get_columns_if(
+        self, compares: Iterable[ops.Compare], op: ops.Get, *, timeout: float | None = None
+    ) -> columns.Columns | None:
+        """The same if all comparisons hold at that revision, else None."""
+        data = Txn(tuple(compares), (op,)).message().SerializeToString()
+        return columns.guarded_columns(await self._read(_TXN, data, timeout, require_leader=not op.serializable))
+
     async def get_each(self, keys: Iterable[bytes], *, timeout: float | None = None) -> columns.Columns:
         """Those of up to 128 keys that exist, all at one revision."""
         return columns.txn_columns(await self._read(_TXN, columns.reading_txn(keys), timeout, require_leader=True))

@@ -36,13 +36,22 @@ def reading_txn(keys: Iterable[bytes]) -> bytes:
 
 def txn_columns(body: bytes) -> Columns:
     """Of its TxnResponse."""
+    return _of_txn(columns_pb2.TxnColumns.FromString(body), body)
+
+
+def guarded_columns(body: bytes) -> Columns | None:
+    """Of a TxnResponse that has one range if it has succeeded, and else nothing."""
     answer = columns_pb2.TxnColumns.FromString(body)
+    return _of_txn(answer, body) if answer.HasField("responses") else None
+
+
+def _of_txn(answer: columns_pb2.TxnColumns, body: bytes) -> Columns:
     kvs = answer.responses.range.kvs
     values = kvs.values[:]
     if len(values) < len(kvs.keys):
         responses = rpc_pb2.TxnResponse.FromString(body).responses
         values = _values(kv for each in responses for kv in each.response_range.kvs)
-    return Columns(answer.header.revision, kvs.keys[:], values, kvs.mod_revisions[:])
+    return Columns(answer.header.revision, kvs.keys[:], values, kvs.mod_revisions[:], answer.responses.range.more)
 
 
 def _values(kvs: Iterable[kv_pb2.KeyValue]) -> list[bytes]:

@@ -93,6 +93,7 @@ class SyncClient:
         self.put = self._blocking(client.put)
         self.get = self._blocking(client.get)
         self.get_columns = self._blocking(client.get_columns)
+        self.get_columns_if = self._blocking(client.get_columns_if)
         self.get_each = self._blocking(client.get_each)
         self.delete = self._blocking(client.delete)
         self.txn = self._blocking(client.txn)

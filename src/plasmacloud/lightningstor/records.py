@@ -206,12 +206,17 @@ class Part(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     modified_ms: int = 0
 
 
-class VersionSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """What listings read. ``place``: among the versions of its key; the newer, the smaller."""
+class ListedVersion(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """What a listing of objects reads."""
 
     size: int = 0
     etag: str = ""
     modified_ms: int = 0
+
+
+class VersionSummary(ListedVersion, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """And one of versions. ``place``: among those of its key; the newer, the smaller."""
+
     place: str = ""
     null: bool = False
     marker: bool = False
@@ -266,9 +271,9 @@ decode_blob: Final = msgspec.msgpack.Decoder(Blob).decode
 decode_bucket: Final = msgspec.json.Decoder(Bucket).decode
 decode_access_key: Final = msgspec.json.Decoder(AccessKey).decode
 decode_epoch: Final = msgspec.json.Decoder(BlobEpoch).decode
-_decode_summaries: Final = msgspec.msgpack.Decoder(list[VersionSummary]).decode
+_decode_listed: Final = msgspec.msgpack.Decoder(list[ListedVersion]).decode
 
 
-def decode_summaries(records: Sequence[bytes]) -> list[VersionSummary]:
+def decode_listed(records: Sequence[bytes]) -> list[ListedVersion]:
     """In one call: behind the head of an array in MessagePack they are its elements."""
-    return _decode_summaries(b"".join([b"\xdd", len(records).to_bytes(4), *records]))
+    return _decode_listed(b"".join([b"\xdd", len(records).to_bytes(4), *records]))

@@ -1,6 +1,5 @@
-"""The way of every request: one read of the store for key, bucket and object; signature; policies; its handler."""
+"""The way of every request: its admission, its handler, and what is recorded of it."""
 
-import functools
 import itertools
 import secrets
 import time
@@ -14,11 +13,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.client import ClientError, OutcomeUnknown
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.api.authentication import find_key, read_claim, verify
-from plasmacloud.lightningstor.api.authorization import authorize
-from plasmacloud.lightningstor.api.object_headers import refuse_missing
+from plasmacloud.lightningstor.api.admission import S3Admission, load
 from plasmacloud.lightningstor.api.request import S3Backend, S3Request
-from plasmacloud.lightningstor.api.routes import SUBRESOURCES, find_route
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
 from plasmacloud.lightningstor.http.heads import HeadTooLarge
@@ -30,8 +26,6 @@ _LIVE: Final = ("/livez", "/minio/health/live")
 _READY: Final = ("/readyz", "/minio/health/ready", "/minio/health/cluster")
 _OWN: Final = frozenset({*_LIVE, *_READY, "/metrics"})
 
-_decode_bucket: Final = functools.lru_cache(maxsize=64)(records.decode_bucket)
-
 log = get_logger("s3")
 
 
@@ -41,6 +35,7 @@ class S3Gateway:
     def __init__(self, backend: S3Backend, audit: Audit, metrics: Callable[[], bytes], *, log_objects: bool) -> None:
         self.answered: Counter[tuple[str, int]] = Counter()
         self._backend = backend
+        self._admission = S3Admission()
         self._audit = audit
         self._metrics = metrics
         self._log_objects = log_objects
@@ -72,21 +67,10 @@ class S3Gateway:
         if self._at_work > MOST_REQUESTS:
             raise S3Error("SlowDown", f"this server has {MOST_REQUESTS} requests at work", {"Retry-After": "1"})
         request.read_target()
-        claim = None if http.method == "OPTIONS" else read_claim(request)
-        record = await _load(request, "" if claim is None else claim.access_key)
         if http.method == "OPTIONS":
+            await load(request, "")
             return _preflight(request)
-        if "origin" in request.headers and request.found_bucket and (cors := request.bucket.settings.get("cors")):
-            request.answer |= cors_headers(cors, request.headers["origin"], http.method, "")
-        if claim is not None:
-            await verify(request, claim, find_key(request, claim.access_key, record), SUBRESOURCES)
-        route = find_route(request)
-        request.action = route.action
-        if route.guarded:
-            authorize(request, route.action, request.bucket, request.key)
-        if (owner := request.headers.get("x-amz-expected-bucket-owner")) and owner != request.bucket.owner:
-            raise S3Error("AccessDenied", "the bucket has another owner")
-        refuse_missing(request.headers)
+        route = await self._admission.admit(request)
         return await route.answer(request)
 
     async def _about_itself(self, request: S3Request) -> Response:
@@ -129,18 +113,6 @@ def refuse_head(error: Exception) -> Response:
     code = "RequestHeaderSectionTooLarge" if isinstance(error, HeadTooLarge) else "BadRequest"
     told = fields(Code=code, Message=f"this request cannot be read: {error}")
     return Response(400, {"Content-Type": "application/xml", "Server": "LightningStor"}, document("Error", told))
-
-
-async def _load(request: S3Request, access_key: str) -> bytes | None:
-    """Bucket and head into the request; returns the record of the access key."""
-    key, bucket = records.ACCESS_KEYS + access_key.encode()[:256], records.BUCKETS + request.bucket_name.encode()[:64]
-    head = records.head_key(request.bucket_name[:64], request.key)
-    request.revision, found, mod_revisions = await request.catalog.read(key, bucket, head)
-    request.head_revision, request.read_at_s = mod_revisions.get(head, 0), time.monotonic()
-    if bucket in found:
-        request.found_bucket = _decode_bucket(found[bucket])
-        request.head = records.decode_version(found[head]) if head in found else None
-    return found.get(key)
 
 
 def _preflight(request: S3Request) -> Response:

@@ -1,7 +1,10 @@
 """Lists of objects, of versions and of unfinished uploads."""
 
+import contextlib
 import functools
-from collections.abc import Callable, Sequence
+import itertools
+import time
+from collections.abc import Callable
 from typing import cast
 from urllib.parse import quote
 
@@ -9,8 +12,8 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Response
-from plasmacloud.lightningstor.metadata.listing import Row, walk, walk_versions
-from plasmacloud.lightningstor.records import VersionSummary, decode_summaries, decode_summary
+from plasmacloud.lightningstor.metadata.listing import PresumptionFailed, Rows, walk, walk_versions
+from plasmacloud.lightningstor.records import VersionSummary, decode_listed, decode_summary
 from plasmacloud.lightningstor.rules.values import integer, iso_time
 from plasmacloud.s3.documents import Xml, escape, fields
 from plasmacloud.s3.signing import UNRESERVED
@@ -41,8 +44,9 @@ class _ListQuery:
             CommonPrefixes=[fields(Prefix=self.text(each)) for each in prefixes],
         )
 
-    async def page(self, base: bytes, start: str, *, hide_markers: bool = False) -> tuple[list[Row], bool]:
+    async def page(self, base: bytes, start: str, *, hide_markers: bool = False) -> tuple[Rows, bool]:
         """And whether there is more."""
+        presumption = self._request.presumption
         rows = await walk(
             self._request.catalog.client,
             base,
@@ -52,8 +56,11 @@ class _ListQuery:
             limit=self.most + 1,
             revision=self._request.revision,
             visible=(lambda value: not decode_summary(value).marker) if hide_markers else None,
+            presumed=() if presumption is None else presumption.mod_revisions,
         )
-        return rows[: self.most], 0 < self.most < len(rows)
+        more = 0 < self.most < len(rows.keys)
+        del rows.keys[self.most :], rows.values[self.most :]
+        return rows, more
 
 
 def person(user: str) -> Xml:
@@ -63,6 +70,14 @@ def person(user: str) -> Xml:
 
 async def list_objects(request: S3Request) -> Response:
     """Both versions of the call."""
+    if request.presumption is not None:
+        with contextlib.suppress(PresumptionFailed, S3Error):
+            return await _list_objects(request)
+        await request.presumption.admit_anew(request)
+    return await _list_objects(request)
+
+
+async def _list_objects(request: S3Request) -> Response:
     bucket, query, asked = request.bucket, request.query, _ListQuery(request, "max-keys")
     second, token = query.get("list-type") == "2", query.get("continuation-token")
     after = query.get("start-after" if second else "marker", "")
@@ -74,33 +89,33 @@ async def list_objects(request: S3Request) -> Response:
     rows, more = await asked.page(records.head_key(bucket.name), after + "\0", hide_markers=bool(bucket.versioning))
     if second:
         position = fields(
-            KeyCount=len(rows),
+            KeyCount=len(rows.keys),
             StartAfter=asked.text(query.get("start-after")),
             ContinuationToken=token,
-            NextContinuationToken=rows[-1][0].encode().hex() if more else None,
+            NextContinuationToken=rows.keys[-1].encode().hex() if more else None,
         )
     else:
-        position = fields(Marker=asked.text(after), NextMarker=asked.text(rows[-1][0]) if more else None)
+        position = fields(Marker=asked.text(after), NextMarker=asked.text(rows.keys[-1]) if more else None)
     owner = fields(Owner=person(bucket.owner)) if not second or query.get("fetch-owner") == "true" else ""
-    prefixes = [key for key, value in rows if value is None] if asked.delimiter else []
-    contents = _contents([row for row in rows if row[1] is not None] if prefixes else rows, asked.encode, owner)
+    keys, values, prefixes = *rows, []
+    if asked.delimiter:
+        prefixes = [key for key, value in zip(*rows, strict=True) if value is None]
+        keys, values = list(itertools.compress(keys, values)), list(filter(None, values))
+    contents = _contents(keys, cast(list[bytes], values), asked.encode, owner)
     name = fields(Name=bucket.name, MaxKeys=asked.most)
-    return request.xml("ListBucketResult", name, position, asked.echo(prefixes, truncated=more), *contents)
+    return request.xml("ListBucketResult", name, position, asked.echo(prefixes, truncated=more), contents)
 
 
-def _contents(rows: list[Row], encode: Callable[[str], str], owner: str) -> list[Xml]:
-    """Of objects, none of them a delete marker. What is done for each of a thousand is one expression."""
-    if not rows:
-        return []
-    keys, values = zip(*rows, strict=True)
-    names = keys if UNRESERVED.fullmatch("".join(keys)) else map(encode, keys)
+def _contents(keys: list[str], values: list[bytes], encode: Callable[[str], str], owner: str) -> Xml:
+    """Of objects, none of them a delete marker. Column by column, which makes the fewest strings."""
+    versions = decode_listed(values)
     end = f"</Size><StorageClass>STANDARD</StorageClass>{owner}</Contents>"
-    entries = [
-        f"<Contents><Key>{name}</Key>{_modified(each.modified_ms // 1000)}"
-        f'<ETag>"{each.etag}"</ETag><Size>{each.size}{end}'
-        for name, each in zip(names, decode_summaries(cast(Sequence[bytes], values)), strict=True)
-    ]
-    return cast(list[Xml], entries)
+    parts = ["<Contents><Key>", "", "</Key>", "", '<ETag>"', "", '"</ETag><Size>', "", end] * len(keys)
+    parts[1::9] = keys if UNRESERVED.fullmatch("".join(keys)) else map(encode, keys)
+    parts[3::9] = [_modified(each.modified_ms // 1000) for each in versions]
+    parts[5::9] = [each.etag for each in versions]
+    parts[7::9] = [f"{each.size}" for each in versions]
+    return Xml("".join(parts))
 
 
 async def list_versions(request: S3Request) -> Response:
@@ -140,7 +155,7 @@ async def list_uploads(request: S3Request) -> Response:
     key, upload_id = request.query.get("key-marker", ""), request.query.get("upload-id-marker", "")
     content = [fields(Bucket=bucket.name, MaxUploads=asked.most, KeyMarker=asked.text(key), UploadIdMarker=upload_id)]
     rows, more = await asked.page(records.upload_key(bucket.name), f"{key}\0{upload_id}\0" if upload_id else key + "\1")
-    for name, value in rows:
+    for name, value in zip(*rows, strict=True):
         key, _, upload_id = name.partition("\0")
         if value is not None:
             upload = records.decode_upload(value)
@@ -155,14 +170,14 @@ async def list_uploads(request: S3Request) -> Response:
             content.append(fields(Upload=entry))
     if more:
         content.append(fields(NextKeyMarker=asked.text(key), NextUploadIdMarker=upload_id))
-    echo = asked.echo([name for name, value in rows if value is None], truncated=more)
+    echo = asked.echo([name for name, value in zip(*rows, strict=True) if value is None], truncated=more)
     return request.xml("ListMultipartUploadsResult", echo, *content)
 
 
 @functools.lru_cache(maxsize=4096)
 def _modified(second: int) -> str:
     """Whole seconds, as the header Last-Modified has them: clients compare the two."""
-    return f"<LastModified>{iso_time(second * 1000)}</LastModified>"
+    return time.strftime("<LastModified>%Y-%m-%dT%H:%M:%S.000Z</LastModified>", time.gmtime(second))
 
 
 def _facts(version: VersionSummary) -> str:

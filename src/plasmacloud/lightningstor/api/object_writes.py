@@ -46,14 +46,32 @@ async def store_blob(
                 await writer.write_stripes()
         digests.verify()
         blob = await writer.finish()
-        return await request.catalog.change(
-            request.bucket, request.key, lambda change: decide(change, blob), request.recent_head
-        )
+        return await _commit(request, lambda change: decide(change, blob))
     except S3Error as error:
         if error.code != "InternalError":
             with contextlib.suppress(ClientError):
                 await request.catalog.client.txn(Txn().then(throw_away(Trash([writer.id], []))), timeout=0.5)
         raise
+
+
+async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable[T]]) -> T:
+    """What was presumed gets one transaction, and is no reason for a refusal."""
+    if (presumption := request.presumption) is not None:
+        untried = [presumption.mod_revisions]
+
+        def decide_once(change: ObjectChange) -> Awaitable[T]:
+            if not untried:
+                raise S3Error("OperationAborted", "something has changed")
+            change.presumed = untried.pop()
+            return decide(change)
+
+        try:
+            return await request.catalog.change(request.bucket, request.key, decide_once, request.recent_head)
+        except S3Error as error:
+            if error.status >= 500:
+                raise
+        await presumption.admit_anew(request)
+    return await request.catalog.change(request.bucket, request.key, decide, request.recent_head)
 
 
 async def store_object(request: S3Request, draft: Version, digests: Digests, data: AsyncIterator[Bytes]) -> Version:

@@ -1,7 +1,7 @@
 """One request, with all that its handler needs."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
@@ -10,7 +10,7 @@ from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.metadata.object_change import HeadState
+from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
 from plasmacloud.s3.documents import Xml, document
 from plasmacloud.s3.signing import Signer, split_query
@@ -28,6 +28,16 @@ class S3Backend(NamedTuple):
     root: AccessKey | None
     region: str
     domains: Sequence[str]
+
+
+class Presumption(NamedTuple):
+    """A request was let in on records that were read before it came, and its head was not read.
+
+    ``admit_anew``: on a read of its own; afterwards it has no presumption.
+    """
+
+    mod_revisions: ModRevisions
+    admit_anew: Callable[["S3Request"], Awaitable[object]]
 
 
 class S3Request:
@@ -50,6 +60,7 @@ class S3Request:
         self.head: Version | None = None
         self.signed: tuple[Signer, str] | None = None
         self.read_at_s: float | None = None
+        self.presumption: Presumption | None = None
         self.early_body: bytes | None = None
         if backend.domains:
             host = self.headers.get("host", "").partition(":")[0].lower()

@@ -8,7 +8,6 @@ the transaction like everything else.
 """
 
 import asyncio
-import os
 import random
 import time
 from collections.abc import Awaitable, Callable
@@ -20,7 +19,13 @@ from plasmacloud.client.types import RangeResult
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.stripes import epoch_of
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
-from plasmacloud.lightningstor.metadata.object_change import HeadState, ObjectChange, throw_away
+from plasmacloud.lightningstor.metadata.object_change import (
+    HeadState,
+    ModRevisions,
+    ObjectChange,
+    as_compares,
+    throw_away,
+)
 from plasmacloud.lightningstor.records import Bucket, BucketUsage, Trash, decode_usage, pack, usage_key
 
 MOST_CHANGES: Final = 48
@@ -30,12 +35,13 @@ _MOST_BYTES: Final = 256 << 10
 _DEADLINE_S: Final = 15.0
 _CALM_ROUNDS: Final = 32
 """After a conflict so many rounds read first: where keys are contended, what a request has seen is seldom still so."""
+_random: Final = random.Random()
 
 
 class Intent(NamedTuple):
     """``bucket``: as it was when the request was allowed. ``decide`` may be called more than once.
 
-    ``seen``: read since the request came, and a moment ago.
+    ``seen``: read since the request came, and a moment ago; or presumed, by a change that refuses nothing for it.
     """
 
     bucket: Bucket
@@ -45,14 +51,14 @@ class Intent(NamedTuple):
 
 
 class _Basis(NamedTuple):
-    """What all changes of a round are decided on. ``unchanged``: holds while the first two are so.
+    """What all changes of a round are decided on. ``unchanged``: of the first two.
 
     ``usage``: this server's record, as written in ``usage_revision``. ``used``: bytes, by the records of all servers.
     """
 
     bucket: Bucket
     oldest_epoch: int
-    unchanged: list[Compare]
+    unchanged: ModRevisions
     usage: BucketUsage
     usage_revision: int
     used: int
@@ -63,16 +69,18 @@ class _Transaction:
 
     def __init__(self) -> None:
         self.compares: list[Compare] = []
+        self.presumed: set[tuple[bytes, int]] = set()
         self.ops: list[Op] = []
         self.trash = Trash([], [])
         self.size = self.versions = self._bytes = 0
 
     @property
     def full(self) -> bool:
-        return max(len(self.ops), len(self.compares)) > _MOST_OPS or self._bytes > _MOST_BYTES
+        return max(len(self.ops), len(self.compares) + len(self.presumed)) > _MOST_OPS or self._bytes > _MOST_BYTES
 
     def take(self, change: ObjectChange) -> None:
         self.compares += change.compares
+        self.presumed.update(change.presumed)
         self.ops += change.ops
         self.trash.blobs.extend(change.trash.blobs)
         self.trash.manifests.extend(change.trash.manifests)
@@ -134,7 +142,7 @@ class Committer:
                 break
         if not together.ops:
             return results
-        together.compares += basis.unchanged
+        together.compares += as_compares(together.presumed.union(basis.unchanged))
         if basis.bucket.quota_bytes and together.size > 0:
             together.compares.append(mod_revision(usage_key(self._bucket), prefix=True) < heads[0].revision + 1)
         written = await self._write(together, basis)
@@ -153,7 +161,7 @@ class Committer:
         basis = _Basis(
             bucket=records.decode_bucket(stored.first.value),
             oldest_epoch=records.decode_epoch(epoch.kvs[0].value).number - 1,
-            unchanged=[mod_revision(kv.key) == kv.mod_revision for kv in (stored.first, epoch.kvs[0])],
+            unchanged=tuple((kv.key, kv.mod_revision) for kv in (stored.first, epoch.kvs[0])),
             usage=BucketUsage() if own is None else decode_usage(own.value),
             usage_revision=0 if own is None else own.mod_revision,
             used=sum(decode_usage(kv.value).size for kv in usages.kvs),
@@ -168,7 +176,7 @@ class Committer:
     async def _write(self, together: _Transaction, basis: _Basis) -> bool | None:
         """Whether it was executed; None: nobody can tell."""
         before = basis.usage
-        usage = BucketUsage(before.size + together.size, before.versions + together.versions, os.urandom(8))
+        usage = BucketUsage(before.size + together.size, before.versions + together.versions, _random.randbytes(8))
         after, unchanged = pack(usage), mod_revision(self._usage_key) == basis.usage_revision
         trash = [throw_away(together.trash)] if together.trash.blobs or together.trash.manifests else []
         txn = Txn().when(unchanged, *together.compares).then(put(self._usage_key, after), *together.ops, *trash)

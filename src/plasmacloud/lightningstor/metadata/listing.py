@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from typing import Final
+from typing import Final, NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -10,12 +10,22 @@ from plasmacloud.base.keys import prefix_end
 from plasmacloud.client import Client, RequestRefused, get
 from plasmacloud.client.columns import Columns
 from plasmacloud.client.ops import Get
+from plasmacloud.lightningstor.metadata.object_change import ModRevisions, as_compares
 from plasmacloud.lightningstor.records import NULL, Version, decode_version, head_key, older_key
 
-Row = tuple[str, bytes | None]
-"""A key and its record, or a common prefix and None."""
 _FEWEST: Final = 4
 _MOST: Final = 1001
+
+
+class Rows(NamedTuple):
+    """Keys and their records; a common prefix has None."""
+
+    keys: list[str]
+    values: list[bytes | None]
+
+
+class PresumptionFailed(Exception):
+    """A record has changed on which a listing was allowed."""
 
 
 async def walk(
@@ -28,15 +38,26 @@ async def walk(
     limit: int,
     revision: int,
     visible: Callable[[bytes], bool] | None = None,
-) -> list[Row]:
-    """Up to ``limit`` rows of the keys under ``base``, from ``start`` on. What follows a NUL has no delimiters."""
-    rows: list[Row] = []
+    presumed: ModRevisions = (),
+) -> Rows:
+    """Up to ``limit`` rows of the keys under ``base``, from ``start`` on. What follows a NUL has no delimiters.
+
+    With ``presumed`` they are of the newest revision, at which these must hold.
+    """
+    rows = Rows([], [])
     at, end = base + max(prefix, start).encode(), prefix_end(base + prefix.encode())
     page, skip = min(limit, 64) if delimiter else limit, len(base)
-    while at < end:
-        found, used = await _read_page(client, get(at, range_end=end, limit=page, revision=revision)), 0
+    while at < end or presumed:
+        if presumed:
+            first = await client.get_columns_if(as_compares(presumed), get(min(at, end), range_end=end, limit=page))
+            if first is None:
+                raise PresumptionFailed
+            found, revision, presumed = first, first.revision, ()
+        else:
+            found = await _read_page(client, get(at, range_end=end, limit=page, revision=revision))
         if not delimiter and visible is None:
-            return list(zip(_texts_behind(base, found.keys), found.values, strict=True))
+            return Rows([key[skip:].decode() for key in found.keys], cast(list[bytes | None], found.values))
+        used = 0
         for whole_key, value in zip(found.keys, found.values, strict=True):
             if whole_key < at:
                 continue
@@ -48,10 +69,12 @@ async def walk(
                 common = key[: cut + len(delimiter)]
                 at = prefix_end(base + common.encode())
                 if common >= start:
-                    rows.append((common, None))
+                    rows.keys.append(common)
+                    rows.values.append(None)
             else:
-                rows.append((key, value))
-            if len(rows) == limit:
+                rows.keys.append(key)
+                rows.values.append(value)
+            if len(rows.keys) == limit:
                 return rows
         if not found.more:
             break
@@ -67,12 +90,6 @@ async def _read_page(client: Client, page: Get) -> Columns:
     return await client.get_columns(page)
 
 
-def _texts_behind(base: bytes, keys: list[bytes]) -> list[str]:
-    """All at once, unless a key has what separates them here."""
-    texts = b"\0".join([b"", *keys]).decode().split(f"\0{base.decode()}")[1:]
-    return texts if len(texts) == len(keys) else [key[len(base) :].decode() for key in keys]
-
-
 async def walk_versions(
     client: Client, bucket: str, *, prefix: str, delimiter: str, after: tuple[str, str], limit: int, revision: int
 ) -> list[tuple[str, Version | None, bool]]:
@@ -82,7 +99,7 @@ async def walk_versions(
     heads = await walk(
         client, head_key(bucket), prefix=prefix, delimiter=delimiter, start=start, limit=limit + 1, revision=revision
     )
-    rows = [(key, None if value is None else decode_version(value), True) for key, value in heads]
+    rows = [(key, None if value is None else decode_version(value), True) for key, value in zip(*heads, strict=True)]
     if after_place and rows and rows[0][0] == after_key:
         head = rows[0][1]
         if after_place == NULL:  # if that is gone, versions come twice rather than never
@@ -93,14 +110,16 @@ async def walk_versions(
     older = await walk(
         client, older_key(bucket), prefix=prefix, delimiter=delimiter, start=start, limit=limit, revision=revision
     )
-    rows += [(key.partition("\0")[0], decode_version(value), False) for key, value in older if value is not None]
+    for key, value in zip(*older, strict=True):
+        if value is not None:
+            rows.append((key.partition("\0")[0], decode_version(value), False))
     return sorted(rows, key=lambda row: row[0])[:limit]
 
 
 async def scan_slowly(client: Client, base: bytes, prefix: str = "") -> AsyncIterator[tuple[str, bytes]]:
     """For work that outlasts the store's history: each page is of its own moment."""
     start = ""
-    while rows := await walk(client, base, prefix=prefix, delimiter="", start=start, limit=500, revision=0):
-        for key, value in rows:
+    while (rows := await walk(client, base, prefix=prefix, delimiter="", start=start, limit=500, revision=0)).keys:
+        for key, value in zip(*rows, strict=True):
             yield key, value or b""
-        start = rows[-1][0] + "\0"
+        start = rows.keys[-1] + "\0"

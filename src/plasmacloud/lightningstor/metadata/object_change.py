@@ -1,6 +1,7 @@
 """One change of one key, decided on one revision of the store: the rules of versioning and of object lock."""
 
 import os
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -23,6 +24,9 @@ from plasmacloud.lightningstor.records import (
 
 _LAST_PLACE: Final = 2**63 - 1
 
+ModRevisions = tuple[tuple[bytes, int], ...]
+"""Keys of records, and when each was last written; 0: it is missing."""
+
 
 class HeadState(NamedTuple):
     """The newest version of a key as of ``revision``. ``mod_revision``: of its record; 0: there is none."""
@@ -35,7 +39,7 @@ class HeadState(NamedTuple):
 class ObjectChange:
     """Collects comparisons and operations; nothing is written here. It adds, updates or removes one version at most.
 
-    ``size``, ``versions``: by how much the bucket grows.
+    ``size``, ``versions``: by how much the bucket grows. ``presumed``: it holds only if these are still so.
     """
 
     def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState) -> None:
@@ -44,6 +48,7 @@ class ObjectChange:
         self.adopted: list[Blob] = []
         self.trash = Trash([], [])
         self.ops: list[Op] = []
+        self.presumed: ModRevisions = ()
         self._head_key = records.head_key(bucket.name, key)
         self.compares: list[Compare] = [Compare(self._head_key, CompareTarget.MOD, Relation.EQUAL, head.mod_revision)]
         self._client = client
@@ -155,6 +160,11 @@ async def find_version(
     place = head.null_place if version_id == NULL else version_id
     found = (await client.get(older_key(bucket, key, place), revision=revision)).first if place else None
     return None if found is None else decode_version(found.value)
+
+
+def as_compares(mod_revisions: Iterable[tuple[bytes, int]]) -> list[Compare]:
+    """That they are still so."""
+    return [Compare(key, CompareTarget.MOD, Relation.EQUAL, revision) for key, revision in mod_revisions]
 
 
 def is_retained(version: Version, *, bypass: bool) -> bool:

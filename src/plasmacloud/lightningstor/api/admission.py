@@ -1,0 +1,115 @@
+"""Lets a request in: one read of the store for key, bucket and object; its signature; the policies.
+
+A plain upload and a listing need not wait for that read. They are judged by the key and the bucket as a request has
+read them a moment ago, and the transaction that commits or lists compares the two. If one has changed, or anything
+speaks against the request, it is judged again on a read of its own: what is remembered decides nothing.
+"""
+
+import contextlib
+import functools
+import time
+from typing import Final, NamedTuple
+
+from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api.authentication import SignatureClaim, find_key, read_claim, verify
+from plasmacloud.lightningstor.api.authorization import authorize
+from plasmacloud.lightningstor.api.listings import list_objects
+from plasmacloud.lightningstor.api.object_headers import refuse_missing
+from plasmacloud.lightningstor.api.object_writes import put_object
+from plasmacloud.lightningstor.api.request import Presumption, S3Request
+from plasmacloud.lightningstor.api.routes import SUBRESOURCES, S3Route, find_route
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.http.heads import by_names
+from plasmacloud.lightningstor.metadata.object_change import ModRevisions
+from plasmacloud.lightningstor.rules.cors import cors_headers
+
+_REMEMBERED_S: Final = 1.0
+_MOST_PRESUMED_BYTES: Final = 1 << 20
+"""A key that has just been removed may send so much in vain. Beside more, the read costs nothing."""
+_NOT_PLAIN: Final = ("if-", "origin", "x-amz-copy-source", "x-amz-tagging", "x-amz-object-lock-")
+
+_decode_bucket: Final = functools.lru_cache(maxsize=64)(records.decode_bucket)
+
+
+class _Remembered(NamedTuple):
+    """``record``: of the access key."""
+
+    revision: int
+    bucket: records.Bucket
+    record: bytes | None
+    mod_revisions: ModRevisions
+
+
+class S3Admission:
+    """Of one server. Raises `S3Error` and `ClientError`."""
+
+    def __init__(self) -> None:
+        self._remembered: dict[tuple[str, str], _Remembered] = {}  # by access key and bucket
+        self._since_s = 0.0
+
+    async def admit(self, request: S3Request) -> S3Route:
+        """Its handler, which has to confirm `S3Request.presumption` if there is one."""
+        claim = read_claim(request)
+        if (now_s := time.monotonic()) - self._since_s > _REMEMBERED_S:
+            self._remembered, self._since_s = {}, now_s
+        if claim is not None and (known := self._remembered.get((claim.access_key, request.bucket_name))):
+            with contextlib.suppress(S3Error):
+                if _may_presume(request, claim):
+                    request.revision, request.found_bucket, request.read_at_s = known.revision, known.bucket, now_s
+                    request.presumption = Presumption(known.mod_revisions, functools.partial(self._admit_anew, claim))
+                    return await _judge(request, claim, known.record)
+        return await self._admit_anew(claim, request)
+
+    async def _admit_anew(self, claim: SignatureClaim | None, request: S3Request) -> S3Route:
+        access_key = "" if claim is None else claim.access_key
+        record, mod_revisions = await load(request, access_key)
+        if "origin" in request.headers and request.found_bucket and (cors := request.bucket.settings.get("cors")):
+            request.answer |= cors_headers(cors, request.headers["origin"], request.http.method, "")
+        self._remembered.pop((access_key, request.bucket_name), None)
+        route = await _judge(request, claim, record)
+        if claim is not None and request.found_bucket is not None:
+            known = _Remembered(request.revision, request.found_bucket, record, mod_revisions)
+            self._remembered[access_key, request.bucket_name] = known
+        return route
+
+
+async def load(request: S3Request, access_key: str) -> tuple[bytes | None, ModRevisions]:
+    """Bucket and head into the request. Returns the record of the access key, and when it and the bucket were
+    written."""
+    key, bucket = records.ACCESS_KEYS + access_key.encode()[:256], records.BUCKETS + request.bucket_name.encode()[:64]
+    head = records.head_key(request.bucket_name[:64], request.key)
+    request.presumption = request.caller = request.found_bucket = None
+    request.revision, found, mod_revisions = await request.catalog.read(key, bucket, head)
+    request.head_revision, request.read_at_s = mod_revisions.get(head, 0), time.monotonic()
+    if bucket in found:
+        request.found_bucket = _decode_bucket(found[bucket])
+        request.head = records.decode_version(found[head]) if head in found else None
+    return found.get(key), ((key, mod_revisions.get(key, 0)), (bucket, mod_revisions.get(bucket, 0)))
+
+
+async def _judge(request: S3Request, claim: SignatureClaim | None, record: bytes | None) -> S3Route:
+    if claim is not None:
+        await verify(request, claim, find_key(request, claim.access_key, record), SUBRESOURCES)
+    route = find_route(request)
+    request.action = route.action
+    if route.guarded:
+        authorize(request, route.action, request.bucket, request.key)
+    if (owner := request.headers.get("x-amz-expected-bucket-owner")) and owner != request.bucket.owner:
+        raise S3Error("AccessDenied", "the bucket has another owner")
+    refuse_missing(request.headers)
+    return route
+
+
+def _may_presume(request: S3Request, claim: SignatureClaim) -> bool:
+    """It can be judged twice, and until its transaction its handler decides nothing by the bucket or the object."""
+    http = request.http
+    if claim.presigned or (http.method == "PUT") != bool(request.key) or not _are_plain(*request.headers):
+        return False
+    is_small = http.length is not None and http.length <= _MOST_PRESUMED_BYTES
+    return is_small and find_route(request).answer in (put_object, list_objects)
+
+
+@by_names
+def _are_plain(*names: str) -> bool:
+    """Without the hash of the body among them, to verify the signature takes the body."""
+    return "x-amz-content-sha256" in names and not any(name.startswith(_NOT_PLAIN) for name in names)
