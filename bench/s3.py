@@ -8,15 +8,21 @@ second do both have the same work.
 
 import argparse
 import asyncio
+import contextlib
+import functools
+import itertools
 import os
 import random
 import secrets
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
+from statistics import mean
 
 import aiohttp
 import uvloop
@@ -30,9 +36,10 @@ from plasmacloud.s3.accounts import S3Account, S3Path
 from plasmacloud.s3.client import S3Client
 from plasmacloud.s3.signing import UNSIGNED
 
-SIZES = {"4 KiB": (4 << 10, 6000, 64), "256 KiB": (256 << 10, 800, 16), "8 MiB": (8 << 20, 40, 4)}
-"""Bytes, requests, and how many at a time."""
+SIZES = {"4 KiB": (4 << 10, 3000, 64), "256 KiB": (256 << 10, 400, 16), "8 MiB": (8 << 20, 20, 4)}
+"""Bytes, requests in a round, and how many at a time."""
 SECRET = secrets.token_hex(16)
+Work = Callable[["Measured", int], Awaitable[None]]
 
 
 def lightningstor(servers: Servers) -> None:
@@ -70,56 +77,81 @@ def seaweedfs(servers: Servers) -> None:
     raise BenchError(f"SeaweedFS does not sync: {done.stderr}")
 
 
-async def measure(servers: Servers, more_keys: int) -> dict[str, float]:
-    costs, wall, took_ms = {}, {}, []
+class Measured:
+    """One system, and what its requests have cost in all rounds so far."""
 
-    async def cost(row: str, count: int, at_once: int, work: Callable[[int], Awaitable[None]]) -> None:
-        before_s, began_s = servers.cpu_s(), time.perf_counter()
-        await in_flight(at_once, range(count), work)
-        wall[f"{row}, wall ms"] = (time.perf_counter() - began_s) * 1000 / count
+    def __init__(self, servers: Servers, s3: S3Client) -> None:
+        self.servers, self.s3, self.body = servers, s3, b"warm"
+        self._cpu_ms, self._wall_ms = defaultdict[str, list[float]](list), defaultdict[str, list[float]](list)
+        self._pages_ms: list[float] = []
+
+    async def run(self, row: str, numbers: range, at_once: int, work: Work) -> None:
+        """One round."""
+        before_s, began_s = self.servers.cpu_s(), time.perf_counter()
+        await in_flight(at_once, numbers, functools.partial(work, self))
+        self._wall_ms[row].append((time.perf_counter() - began_s) * 1000 / len(numbers))
         await asyncio.sleep(0.2)  # the third copies
-        costs[f"{row}, CPU ms"] = (servers.cpu_s() - before_s) * 1000 / count
+        self._cpu_ms[row].append((self.servers.cpu_s() - before_s) * 1000 / len(numbers))
 
-    async def put(number: int) -> None:
-        await s3.ask("PUT", S3Path("bench", f"{len(body)}/{number:08d}"), body)
+    def costs(self) -> dict[str, float]:
+        """For the table."""
+        return {
+            **{f"{row}, CPU ms": mean(each) for row, each in self._cpu_ms.items()},
+            **{f"{row}, wall ms": mean(each) for row, each in self._wall_ms.items()},
+            "a page of 1000 keys, p99 ms": percentile(sorted(self._pages_ms), 0.99),
+            "memory, MiB": self.servers.resident_mib(),
+        }
 
-    async def put_unsigned(number: int) -> None:
-        await s3.ask("PUT", S3Path("bench", f"u{len(body)}/{number:08d}"), body, {"x-amz-content-sha256": UNSIGNED})
+    async def put(self, number: int) -> None:
+        """Signed."""
+        await self.s3.ask("PUT", S3Path("bench", f"{len(self.body)}/{number:08d}"), self.body)
 
-    async def get(number: int) -> None:
-        if await s3.ask("GET", S3Path("bench", f"{len(body)}/{number:08d}")) != body:
+    async def put_unsigned(self, number: int) -> None:
+        """Under other keys."""
+        path = S3Path("bench", f"u{len(self.body)}/{number:08d}")
+        await self.s3.ask("PUT", path, self.body, {"x-amz-content-sha256": UNSIGNED})
+
+    async def get(self, number: int) -> None:
+        """What `put` has written."""
+        if await self.s3.ask("GET", S3Path("bench", f"{len(self.body)}/{number:08d}")) != self.body:
             raise BenchError("an object is not what was put")
 
-    async def page(number: int) -> None:
-        began_s, query = (
-            time.perf_counter(),
-            {"list-type": "2", "prefix": "4096/", "start-after": f"4096/{number * 40:08d}"},
-        )
-        if (await s3.ask("GET", S3Path("bench"), **query)).count(b"<Contents>") != 1000:
+    async def page(self, number: int) -> None:
+        """Of the smallest objects."""
+        query = {"list-type": "2", "prefix": "4096/", "start-after": f"4096/{number * 10:08d}"}
+        began_s = time.perf_counter()
+        if (await self.s3.ask("GET", S3Path("bench"), **query)).count(b"<Contents>") != 1000:
             raise BenchError("a page is not full")
-        took_ms.append((time.perf_counter() - began_s) * 1000)
+        self._pages_ms.append((time.perf_counter() - began_s) * 1000)
 
-    async with S3Client(S3Account(endpoint=servers.urls[0], access_key="bench", secret_key=SECRET)) as s3:
-        body = b"warm"
-        await servers.until(lambda: s3.ask("PUT", S3Path("bench")))
-        await servers.until(lambda: in_flight(4, range(200), put))
+
+async def measure(systems: Mapping[str, Servers], rounds: int, more_keys: int) -> dict[str, dict[str, float]]:
+    """The systems take turns, since the speed of a shared machine changes within a minute."""
+
+    async def in_turns(row: str, count: int, at_once: int, work: Work) -> None:
+        print(f"{row} ...", file=sys.stderr)
+        for first, each in itertools.product(range(0, rounds * count, count), measured.values()):
+            await each.run(row, range(first, first + count), at_once, work)
+
+    async with contextlib.AsyncExitStack() as clients:
+        measured = {}
+        for name, servers in systems.items():
+            account = S3Account(endpoint=servers.urls[0], access_key="bench", secret_key=SECRET)
+            each = measured[name] = Measured(servers, await clients.enter_async_context(S3Client(account)))
+            await servers.until(functools.partial(each.s3.ask, "PUT", S3Path("bench")))
+            await servers.until(functools.partial(in_flight, 4, range(200), each.put))
         await asyncio.sleep(3)
         for name, (size, count, at_once) in SIZES.items():
-            body = os.urandom(size)
-            await cost(f"PUT of {name}", count, at_once, put)
-            await cost(f"PUT of {name}, unsigned", count, at_once, put_unsigned)
-            await cost(f"GET of {name}", count, at_once, get)
-        body = b""
-        await in_flight(64, range(more_keys), put)
-        await cost("a page of 1000 keys", 100, 1, page)
-    return (
-        costs
-        | wall
-        | {
-            "a page of 1000 keys, p99 ms": percentile(sorted(took_ms), 0.99),
-            "memory, MiB": servers.resident_mib(),
-        }
-    )
+            for each in measured.values():
+                each.body = os.urandom(size)
+            await in_turns(f"PUT of {name}", count, at_once, Measured.put)
+            await in_turns(f"PUT of {name}, unsigned", count, at_once, Measured.put_unsigned)
+            await in_turns(f"GET of {name}", count, at_once, Measured.get)
+        for each in measured.values():
+            each.body = b""
+            await in_flight(64, range(more_keys), each.put)
+        await in_turns("a page of 1000 keys", 150, 1, Measured.page)
+    return {name: each.costs() for name, each in measured.items()}
 
 
 async def heal(servers: Servers) -> dict[str, float]:
@@ -176,13 +208,16 @@ def main() -> None:
     parser.add_argument("--directory", help="where the data go; a real disk")
     parser.add_argument("--more-keys", type=int, default=0, help="empty objects, put before the listings")
     parser.add_argument("--millions", type=int, default=0, help="of keys, for listings of ours alone; 1 GB each")
-    given, results = parser.parse_args(), {}
-    for start in (lightningstor, *([seaweedfs] if shutil.which("weed") else [])):
-        with tempfile.TemporaryDirectory(dir=given.directory) as scratch, Servers(Path(scratch) / "s3") as servers:
-            start(servers)
-            results[start.__name__] = uvloop.run(measure(servers, given.more_keys))
-            if start is lightningstor:
-                results[start.__name__] |= uvloop.run(heal(servers))
-                if given.millions:
-                    results[start.__name__] |= uvloop.run(list_millions(servers, given.millions * 1_000_000))
+    parser.add_argument("--rounds", type=int, default=4, help="of each row, for each system")
+    given = parser.parse_args()
+    with tempfile.TemporaryDirectory(dir=given.directory) as scratch, Servers(Path(scratch) / "ours") as ours:
+        lightningstor(ours)
+        with Servers(Path(scratch) / "peer") as peer:
+            systems = {"lightningstor": ours}
+            if shutil.which("weed"):
+                seaweedfs(systems.setdefault("seaweedfs", peer))
+            results = uvloop.run(measure(systems, given.rounds, given.more_keys))
+        results["lightningstor"] |= uvloop.run(heal(ours))
+        if given.millions:
+            results["lightningstor"] |= uvloop.run(list_millions(ours, given.millions * 1_000_000))
     print_table(results)
