@@ -129,6 +129,8 @@ class Records:
         found = list(map(self.active.get, identities))  # no record is empty, so truth means found
         if all(found):
             return cast(list[bytes], found)
+        if self._frozen is None and not any(found) and all(saved := self._base.get_many(identities)):
+            return cast(list[bytes], list(saved))
         if self._frozen is not None:
             frozen = self._frozen.get
             found = [record or frozen(identity) for identity, record in zip(identities, found, strict=True)]
