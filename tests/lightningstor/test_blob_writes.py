@@ -149,3 +149,17 @@ def test_a_piece_that_was_damaged_on_its_way_is_not_taken(tmp_path, monkeypatch)
 
     monkeypatch.setattr(stripe_writer, "piece_checksum", lambda *_: 1)
     asyncio.run(main())
+
+
+def test_small_blobs_of_one_moment_are_neighbours_and_all_disks_get_their_share(tmp_path):
+    async def main():
+        async with machines(tmp_path, 4) as (blobs, disks, _):
+            written = await asyncio.gather(*(write(blobs, b"%d" % number) for number in range(2000)))
+            assert len({blob.id for blob in written}) == 2000
+            assert 2000 / 64 <= len({blob.id[:4] for blob in written}) < 40
+            assert [await read(blobs, blob) for blob in written[::100]] == [b"%d" % n for n in range(0, 2000, 100)]
+            assert min(await held(disks)) > 500
+            large = await asyncio.gather(*(write(blobs, bytes(1 << 20)) for _ in range(4)))
+            assert len({blob.id[:4] for blob in large}) == 4
+
+    asyncio.run(main())

@@ -189,7 +189,7 @@ class BucketUsage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Blob(msgspec.Struct, frozen=True, array_like=True):
-    """The body of one request. ``id``: twelve random bytes, and its epoch in four. ``coded``: 4+2, not copies."""
+    """The body of one request. ``id``: twelve bytes of `blob_ids`, its epoch in four. ``coded``: 4+2, not copies."""
 
     id: bytes
     size: int

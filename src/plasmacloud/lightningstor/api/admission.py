@@ -54,10 +54,10 @@ class S3Admission:
             self._remembered, self._since_s = {}, now_s
         if claim is not None and (known := self._remembered.get((claim.access_key, request.bucket_name))):
             with contextlib.suppress(S3Error):
-                if _may_presume(request, claim):
+                if _may_presume(request, claim) and (route := find_route(request)).answer in (put_object, list_objects):
                     request.revision, request.found_bucket, request.read_at_s = known.revision, known.bucket, now_s
                     request.presumption = Presumption(known.mod_revisions, functools.partial(self._admit_anew, claim))
-                    return await _judge(request, claim, known.record)
+                    return await _judge(request, claim, known.record, route)
         return await self._admit_anew(claim, request)
 
     async def _admit_anew(self, claim: SignatureClaim | None, request: S3Request) -> S3Route:
@@ -87,10 +87,12 @@ async def load(request: S3Request, access_key: str) -> tuple[bytes | None, ModRe
     return found.get(key), ((key, mod_revisions.get(key, 0)), (bucket, mod_revisions.get(bucket, 0)))
 
 
-async def _judge(request: S3Request, claim: SignatureClaim | None, record: bytes | None) -> S3Route:
+async def _judge(
+    request: S3Request, claim: SignatureClaim | None, record: bytes | None, route: S3Route | None = None
+) -> S3Route:
     if claim is not None:
         await verify(request, claim, find_key(request, claim.access_key, record), SUBRESOURCES)
-    route = find_route(request)
+    route = route or find_route(request)
     request.action = route.action
     if route.guarded:
         authorize(request, route.action, request.bucket, request.key)
@@ -101,12 +103,11 @@ async def _judge(request: S3Request, claim: SignatureClaim | None, record: bytes
 
 
 def _may_presume(request: S3Request, claim: SignatureClaim) -> bool:
-    """It can be judged twice, and until its transaction its handler decides nothing by the bucket or the object."""
+    """It can be judged twice, and asks for nothing that is decided by the bucket or the object before a transaction."""
     http = request.http
     if claim.presigned or (http.method == "PUT") != bool(request.key) or not _are_plain(*request.headers):
         return False
-    is_small = http.length is not None and http.length <= _MOST_PRESUMED_BYTES
-    return is_small and find_route(request).answer in (put_object, list_objects)
+    return http.length is not None and http.length <= _MOST_PRESUMED_BYTES
 
 
 @by_names

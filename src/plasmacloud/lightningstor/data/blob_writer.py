@@ -1,9 +1,9 @@
 """Cuts one blob into stripes as its bytes come. One stripe is on its way to the disks while the next one fills."""
 
 import asyncio
-import random
 from typing import Final
 
+from plasmacloud.lightningstor.data.blob_ids import IdRuns, random_id
 from plasmacloud.lightningstor.data.stripe_writer import StripeWriter
 from plasmacloud.lightningstor.data.stripes import CODED_FROM_BYTES, SHARDS, STRIPE_BYTES, stripe_name
 from plasmacloud.lightningstor.errors import S3Error
@@ -13,15 +13,14 @@ from plasmacloud.rpc.bulk import Bytes
 
 _MOST_HELD: Final = 1024
 """Who sends byte by byte costs no more memory for that."""
-_random: Final = random.Random()
-"""Seeded by the kernel. An ID has to be unique, not secret."""
 
 
 class BlobWriter:
-    """Raises `S3Error`."""
+    """Raises `S3Error`. ``id``: may change until something is written."""
 
-    def __init__(self, stripes: StripeWriter, layout: DiskLayout) -> None:
-        self.id = _random.randbytes(12) + layout.epoch.to_bytes(4)
+    def __init__(self, stripes: StripeWriter, runs: IdRuns, layout: DiskLayout) -> None:
+        self.id = random_id(layout.epoch)
+        self._runs = runs
         self._stripes = stripes
         self._layout = layout
         self._held: list[Bytes] = []
@@ -56,11 +55,13 @@ class BlobWriter:
         return Blob(self.id, self._written_bytes, self._coded)
 
     async def _write(self, stripe: bytes) -> None:
-        if self._durable is None:
-            may_code = len(stripe) >= CODED_FROM_BYTES and self._stripes.copies == 3
-            self._coded = may_code and len(one_of_each_server(self._layout.writable(self.id))) >= SHARDS
-        elif error := await self._durable:
-            raise error
+        if self._durable is not None:
+            if error := await self._durable:
+                raise error
+        elif len(stripe) < CODED_FROM_BYTES:
+            self.id = self._runs.join(self.id, len(stripe), alone=not self._stripes.is_busy)
+        elif self._stripes.copies == 3:
+            self._coded = len(one_of_each_server(self._layout.writable(self.id))) >= SHARDS
         name = stripe_name(self.id, self._written_bytes // STRIPE_BYTES)
         self._durable = self._stripes.write(name, stripe, coded=self._coded)
         self._written_bytes += len(stripe)

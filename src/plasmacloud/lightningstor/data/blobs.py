@@ -7,6 +7,7 @@ from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lightningstor.data import stripes
+from plasmacloud.lightningstor.data.blob_ids import IdRuns
 from plasmacloud.lightningstor.data.blob_writer import BlobWriter
 from plasmacloud.lightningstor.data.local_disk import LocalDisk
 from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
@@ -28,12 +29,13 @@ class Blobs:
     def __init__(self, peers: DiskPeers, copies: int) -> None:
         self.copies = copies
         self.writer = StripeWriter(peers, copies)
+        self._runs = IdRuns()
         self._peers = peers
         peers.rebuild = self._rebuild
 
     def begin(self) -> BlobWriter:
         """A new one."""
-        return BlobWriter(self.writer, self._peers.layout)
+        return BlobWriter(self.writer, self._runs, self._peers.layout)
 
     def has_machines(self) -> bool:
         """Whether as many are there as a write needs."""

@@ -59,6 +59,11 @@ class StripeWriter:
         self._queued_stripes = self._queued_bytes = 0
         self._calls: set[asyncio.Task[None]] = set()
 
+    @property
+    def is_busy(self) -> bool:
+        """With more than the last copy of one stripe."""
+        return bool(self._queued) or len(self._calls) > 1
+
     def write(self, name: bytes, data: Bytes, *, coded: bool) -> asyncio.Future[S3Error | None]:
         """Done when enough pieces are on disk, or cannot be, within 40 s; the others are still written."""
         if coded:
