@@ -23,9 +23,10 @@ import urllib.request
 from pathlib import Path
 
 import open_data as rd
+from user_machine import Machine, Postgres, Wrong, ask, free_port, request, wait_for
 
 HERE = Path(__file__).resolve().parent
-b64, ask, wait_for = rd.b64, rd.ask, rd.wait_for
+b64, ask, wait_for = rd.b64, ask, wait_for
 FOREVER = 36500  # days
 
 
@@ -87,7 +88,7 @@ def start_three(machine, folder, net):
         for name, (client, peer) in about["members"].items()
     }
     for name, (client, _) in about["members"].items():
-        wait_for(f"{name} serves", lambda client=client: rd.request(f"http://{client}/health")[0] == 200, running[name])
+        wait_for(f"{name} serves", lambda client=client: request(f"http://{client}/health")[0] == 200, running[name])
     return running, about
 
 
@@ -143,7 +144,7 @@ def stopped_cluster(machine, folder, target, net):
     machine.serve(
         "n4", "--data-dir", folder / "n4", "--listen-client", client, "--listen-peer", peer, "--join", url[7:]
     )
-    wait_for("n4 serves", lambda: rd.request(f"http://{client}/health")[0] == 200)
+    wait_for("n4 serves", lambda: request(f"http://{client}/health")[0] == 200)
     about["member_ids"] = wait_for("n4 votes", lambda: members(client))
     for number in range(20):
         put(f"http://{client}", f"after/{number:02d}", f"with n4 {number}")
@@ -183,7 +184,7 @@ def killed_cluster(machine, folder, target, net):
             unknown[b64(key)] = b64(value)
             try:
                 revision = put(url, key, value)
-            except (OSError, rd.Wrong):
+            except (OSError, Wrong):
                 return
             acknowledged[b64(key)] = [unknown.pop(b64(key)), revision]
             hurry.wait(0.03)
@@ -204,7 +205,7 @@ def killed_cluster(machine, folder, target, net):
 
 
 def tls_member(machine, folder, target):
-    pki, port = folder / "pki", rd.free_port()
+    pki, port = folder / "pki", free_port()
     machine.plasma("pki", "init", pki, "--days", FOREVER)
     machine.plasma("pki", "issue", "n1", "--dir", pki, "--host", "127.0.0.1", "--days", FOREVER - 1)
     machine.plasma("pki", "issue", "operator", "--dir", pki, "--client", "--days", FOREVER - 1)
@@ -218,12 +219,12 @@ def tls_member(machine, folder, target):
         "--listen-client",
         f"127.0.0.1:{port}",
         "--listen-peer",
-        f"127.0.0.1:{rd.free_port()}",
+        f"127.0.0.1:{free_port()}",
     )
     tls = ssl.create_default_context(cafile=pki / "ca.crt")
     tls.load_cert_chain(pki / "operator.crt", pki / "operator.key")
     url = f"https://127.0.0.1:{port}"
-    wait_for("n1 serves", lambda: rd.request(f"{url}/health", tls=tls)[0] == 200)
+    wait_for("n1 serves", lambda: request(f"{url}/health", tls=tls)[0] == 200)
     for number in range(20):
         put(url, f"secret/{number % 13}", f"of {number}", tls)
     content = rd.describe(url, [10], tls)
@@ -251,21 +252,21 @@ def up_folder(machine, folder, target, port):
 
 def election(machine, folder, target):
     """A failover that was ordered, one after a crash, a second election that is held off; as backup and as SQL."""
-    postgres, urls, servers = rd.Postgres(machine), {}, {}
+    postgres, urls, servers = Postgres(machine), {}, {}
 
     def serve(name, election):
-        http = f"127.0.0.1:{rd.free_port()}"
+        http = f"127.0.0.1:{free_port()}"
         urls[name], words = (
             f"http://{http}",
             ["--id", name, "--listen", http, "--backend", postgres.url(), "--election", election],
         )
         servers[name] = machine.start(name, ["./dev", "plasma", "election", "serve", *words])
-        wait_for(f"{name} answers", lambda: rd.request(f"{urls[name]}/readyz")[0] == 200, servers[name])
+        wait_for(f"{name} answers", lambda: request(f"{urls[name]}/readyz")[0] == 200, servers[name])
 
     def leader(*names):
         return wait_for(
             "one leads",
-            lambda: next((n for n in names if rd.request(f"{urls[n]}/v1/health/write-ready")[0] == 200), None),
+            lambda: next((n for n in names if request(f"{urls[n]}/v1/health/write-ready")[0] == 200), None),
         )
 
     def write(name, key, value):
@@ -278,7 +279,7 @@ def election(machine, folder, target):
     serve("e1", "default")
     write(leader("e1"), "größe", "1 ✓")
     serve("e2", "default")
-    wait_for("both take part", lambda: len(rd.request(f"{urls['e1']}/v1/ha/nodes")[1]) == 2)
+    wait_for("both take part", lambda: len(request(f"{urls['e1']}/v1/ha/nodes")[1]) == 2)
     machine.plasma("ha", "failover", "trigger", "--operator", "ann", "--reason", "new kernel", "--server", urls["e1"])
     write(leader("e2"), "greeting", "hello")
     servers["e2"].kill()
@@ -402,7 +403,7 @@ def main():
         with tempfile.TemporaryDirectory(prefix="make-data-") as top:
             folder = Path(top) / "content"
             folder.mkdir()
-            machine = rd.Machine(Path(top), Path.cwd())
+            machine = Machine(Path(top), Path.cwd())
             try:
                 make(machine, folder, target, *more)
             finally:

@@ -476,7 +476,7 @@ def count(found):
 
 
 def main(write):
-    import open_data as rd
+    import user_machine as rd
 
     subprocess.run(["./dev", "plasma", "version"], stdout=subprocess.DEVNULL, check=True)  # sets .venv up, if need be
     known = json.loads(SURFACE.read_text()) if SURFACE.exists() else {}
