@@ -5,11 +5,14 @@ import contextlib
 import hashlib
 import json
 import random
+import re
 import secrets
+import signal
 import socket
+import time
 
 import pytest
-from s3_cluster import MIB, S3Cluster, read
+from s3_cluster import MIB, S3Cluster, keys, read
 
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
@@ -23,7 +26,7 @@ from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import Blob, ObjectDisk, Version
 from plasmacloud.rpc.bulk import BulkChannel, BulkFailed
 from plasmacloud.s3.signing import Signer, canonical_path, canonical_query
-from served_cluster import eventually
+from served_cluster import eventually, http
 
 
 @pytest.mark.parametrize("shards", [[0, 0, 0], [0, 1, 2, 3, 4, 5]])
@@ -89,6 +92,29 @@ def test_a_commit_whose_answer_is_lost_happens_once(objects, bucket, executed):
 
     objects.client().put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     asyncio.run(main())
+
+
+def test_a_write_whose_client_has_long_gone_is_not_committed(objects, s3, bucket):
+    """The other disks hang meanwhile. Committed then, it would replace what its client has written since."""
+
+    def refusals():
+        return re.findall(rb'"PutObject",status="400"} \S+', http(f"{objects.url()}/metrics")[1])
+
+    url, before = s3.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "k"}), refusals()
+    head = f"PUT {url.removeprefix(objects.url())} HTTP/1.1\r\nHost: {objects.url().partition('//')[2]}\r\n"
+    with contextlib.ExitStack() as frozen:
+        with socket.create_connection(("127.0.0.1", objects.ports["n1"][0]), timeout=30) as client:
+            client.sendall(f"{head}Content-Length: 4\r\nExpect: 100-continue\r\n\r\n".encode())
+            assert b" 100 " in client.recv(100)
+            for name in ("n2", "n3"):
+                objects.servers[name].signal(signal.SIGSTOP)
+                frozen.callback(objects.servers[name].signal, signal.SIGCONT)
+            client.sendall(b"late")
+        refusals()  # by its answer the server has seen the end
+        time.sleep(1.2)
+    eventually("it is refused", lambda: refusals() != before)
+    assert keys(s3, bucket) == []
+    objects.wait_safe()
 
 
 def test_disks_answer_nobody_without_the_secret(objects):

@@ -45,7 +45,7 @@ async def create_upload(request: S3Request) -> Response:
     async def decide(change: ObjectChange) -> None:
         change.ops.append(put(records.upload_key(request.bucket_name, request.key, upload_id), pack(upload)))
 
-    await request.catalog.change(request.bucket, request.key, decide)
+    await request.change(request.key, decide)
     headers = {"x-amz-checksum-algorithm": algorithm, "x-amz-checksum-type": kind} if algorithm else {}
     result = fields(Bucket=request.bucket_name, Key=request.key, UploadId=upload_id)
     return request.xml("InitiateMultipartUploadResult", result, headers=headers)
@@ -105,7 +105,7 @@ async def complete_upload(request: S3Request) -> Response:
         change.ops.append(put(records.MANIFESTS + upload_id.encode(), manifest))
         return await change.add(with_default_retention(change.bucket, _assemble(request, upload, parts)))
 
-    version = await request.catalog.change(request.bucket, request.key, decide)
+    version = await request.change(request.key, decide)
     result = fields(
         Location=quote(f"/{request.bucket_name}/{request.key}"),
         Bucket=request.bucket_name,

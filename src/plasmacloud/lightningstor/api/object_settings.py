@@ -87,5 +87,5 @@ async def _update(request: S3Request, update: Callable[[Version], Version], stat
         change.update(version)
         return version
 
-    version = await request.catalog.change(request.bucket, request.key, decide)
+    version = await request.change(request.key, decide)
     return request.reply(status, version_headers(request.bucket, version))

@@ -66,12 +66,12 @@ async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable
             return decide(change)
 
         try:
-            return await request.catalog.change(request.bucket, request.key, decide_once, request.recent_head)
+            return await request.change(request.key, decide_once, request.recent_head)
         except S3Error as error:
             if error.status >= 500:
                 raise
         await presumption.admit_anew(request)
-    return await request.catalog.change(request.bucket, request.key, decide, request.recent_head)
+    return await request.change(request.key, decide, request.recent_head)
 
 
 async def store_object(request: S3Request, draft: Version, digests: Digests, data: AsyncIterator[Bytes]) -> Version:
@@ -180,4 +180,4 @@ async def _delete(request: S3Request, key: str, version_id: str | None, etags: s
             await change.remove(version, bypass=bypasses_governance(request, key))
         return version
 
-    return await request.catalog.change(request.bucket, key, decide)
+    return await request.change(key, decide)

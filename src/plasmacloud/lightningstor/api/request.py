@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
 from plasmacloud.identity.verifier import Verifier
@@ -10,13 +10,16 @@ from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions
+from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions, ObjectChange
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
 from plasmacloud.s3.documents import Xml, document
 from plasmacloud.s3.signing import Signer, split_query
 
+T = TypeVar("T")
 _MOST_KEY_BYTES: Final = 1024
 _RECENT_S: Final = 1.0
+_ABANDONED_S: Final = 1.0
+"""One that closes only its own side still waits for the answer, and cannot be told from one that has gone."""
 
 
 class S3Backend(NamedTuple):
@@ -97,6 +100,18 @@ class S3Request:
     def user(self) -> str:
         """Empty: anonymous."""
         return "" if self.caller is None else self.caller.user
+
+    def change(
+        self, key: str, decide: Callable[[ObjectChange], Awaitable[T]], seen: HeadState | None = None
+    ) -> Awaitable[T]:
+        """See `Catalog.change`. Not long after its client has gone: it would replace what he has written since."""
+
+        def unless_abandoned(change: ObjectChange) -> Awaitable[T]:
+            if time.monotonic() - self.http.stream.ended_s > _ABANDONED_S:
+                raise S3Error("RequestTimeout", "the client has closed its connection")
+            return decide(change)
+
+        return self.catalog.change(self.bucket, key, unless_abandoned, seen)
 
     def reply(self, status: int = 200, headers: dict[str, str] | None = None, body: bytes = b"") -> Response:
         """Any answer that is at hand."""

@@ -23,7 +23,7 @@ _NEVER: Final = float("inf")
 class ClientStream(asyncio.Protocol):
     """For one task. Waiting raises `TimeoutError`, or `EOFError` if nothing more can come or go.
 
-    Deadlines are of `time.monotonic`.
+    Times are of `time.monotonic`. ``ended_s``: when the client has closed its side.
     """
 
     transport: asyncio.Transport
@@ -31,12 +31,13 @@ class ClientStream(asyncio.Protocol):
     def __init__(self, opened: Callable[["ClientStream"], None], closed: Callable[["ClientStream"], None]) -> None:
         self.address = ""
         self.secure = False
+        self.ended_s = _NEVER
         self._loop = asyncio.get_running_loop()
         self._opened, self._closed = opened, closed
         self._pieces: deque[bytes] = deque()
         self._unsent: list[Bytes] = []
         self._at = self._buffered = self._receipts = 0
-        self._ended = self._paused = self._congested = False
+        self._paused = self._congested = False
         self._waiter: asyncio.Future[None] | None = None
         self._deadline_s = _NEVER
 
@@ -55,12 +56,12 @@ class ClientStream(asyncio.Protocol):
         self._wake()
 
     def eof_received(self) -> bool:
-        self._ended = True
+        self.ended_s = time.monotonic()
         self._wake()
         return not self.secure  # TLS cannot stay half open
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._ended = True
+        self.ended_s = min(self.ended_s, time.monotonic())
         self._wake()
         self._closed(self)
 
@@ -87,7 +88,7 @@ class ClientStream(asyncio.Protocol):
             self._receipts = 0
             await asyncio.sleep(0)
         while not self._pieces:
-            if self._ended:
+            if self.ended_s != _NEVER:
                 raise EOFError
             await self._wait(deadline_s)
         piece, start = self._pieces[0], self._at
