@@ -48,9 +48,11 @@ class _Connected:
 class ObjectClient(_Connected):
     """A value becomes a body of 100 bytes to 5 MiB that follows from it; one in eight is a multipart upload."""
 
+    most_bytes = _PART_BYTES
+
     async def write(self, key: str, value: str) -> None:
         """The answers 503 and 507 promise that nothing was written."""
-        path, body = f"/lab/{key}", body_of(value)
+        path, body = f"/lab/{key}", body_of(value, self.most_bytes)
         if crc32(value.encode()) % 8:
             await self._change("PUT", path, body)
             return
@@ -67,7 +69,8 @@ class ObjectClient(_Connected):
         if answer.status == 404:
             return None
         value = self.expect(answer, 200).partition(b"\n")[0][:200].decode(errors="replace")
-        return value if answer.body == body_of(value) else f"altered: {hashlib.sha256(answer.body).hexdigest()}"
+        is_whole = answer.body == body_of(value, self.most_bytes)
+        return value if is_whole else f"altered: {hashlib.sha256(answer.body).hexdigest()}"
 
     async def ask(self, method: str, target: str, body: bytes = b"") -> Answer:
         """Signed with the hash of its body."""
@@ -90,6 +93,12 @@ class ObjectClient(_Connected):
         if answer.status in (503, 507):
             raise ConnectionRefusedError(parse(answer.body).findtext("Message"))
         return self.expect(answer, 200)
+
+
+class SmallObjectClient(ObjectClient):
+    """Forty writes a second fit into 1 Mbit/s; with the large bodies they are sixteen times that."""
+
+    most_bytes = 4096
 
 
 class SampleClient(_Connected):
@@ -117,8 +126,8 @@ def signer_at(ahead_s: float = 0.0) -> Signer:
     return Signer(SECRET_KEY, now, f"{now[:8]}/us-east-1/s3/aws4_request")
 
 
-def body_of(value: str) -> bytes:
+def body_of(value: str, most_bytes: int = _PART_BYTES) -> bytes:
     """Mostly small."""
     drawn = crc32(value.encode())
     size = _PART_BYTES if drawn % 256 == 0 else 300_000 if drawn % 11 == 0 else 100 + drawn % 8000
-    return value.encode() + b"\n" + hashlib.shake_128(value.encode()).digest(size)
+    return value.encode() + b"\n" + hashlib.shake_128(value.encode()).digest(min(size, most_bytes))

@@ -11,7 +11,7 @@ import msgspec
 from plasmacloud import __version__
 from plasmacloud.base.extras import flaredb_problem
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.data_services.clients import ACCESS_KEY, SECRET_KEY, ObjectClient, SampleClient
+from plasmacloud.lab.data_services.clients import ACCESS_KEY, SECRET_KEY, ObjectClient, SampleClient, SmallObjectClient
 from plasmacloud.lab.http_link import HttpLink
 from plasmacloud.lab.plan import ScenarioPlan
 from plasmacloud.lab.service.definition import Definition, Load, Read, Ready, Thresholds, Write
@@ -119,6 +119,10 @@ class LightningStor(DataService):
         super().__init__(
             "lightningstor", "three machines with LightningStor and ChainFire", ObjectClient, linearizable=True
         )
+        self.context.readers = 64  # each read waits for a quorum: on long lines few would fall behind the writers
+
+    def fit_load(self, scenario: str) -> None:
+        self.context.client = SmallObjectClient if scenario == "rate" else ObjectClient
 
 
 class FlareDb(DataService):

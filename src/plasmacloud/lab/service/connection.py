@@ -22,7 +22,6 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.verify.history import NO_REVISION
 from plasmacloud.verify.observations import KeyRecord
 
-_READERS: Final = 8
 _PAUSE_S: Final = 0.05
 
 
@@ -30,11 +29,13 @@ class ServiceContext:
     """What all connections to one service have in common. ``client``: the class that writes and reads, if there is one.
 
     ``keys``: all that were ever written, by anybody. ``started``: the processes that were started on its behalf.
+    ``readers``: how many read back at once.
     """
 
     def __init__(self, definition: Definition, client: type[Any] | None) -> None:
         self.definition = definition
         self.client = client
+        self.readers = 8
         self.keys: set[str] = set()
         self.started: set[int] = set()
         self.mark = secrets.token_hex(3)
@@ -112,7 +113,10 @@ class ServiceConnection:
         """Every key under ``prefix`` that anybody has tried to write and that is there, by several readers at once. A
         read that fails is repeated for up to ``timeout`` seconds."""
         wanted = iter(sorted(key for key in self._context.keys if key.startswith(prefix)))
-        readers = [ServiceConnection(self._node, self._number, self._values, self._context) for _ in range(_READERS)]
+        readers = [
+            ServiceConnection(self._node, self._number, self._values, self._context)
+            for _ in range(self._context.readers)
+        ]
         tasks = [asyncio.create_task(reader._read_some(wanted, timeout)) for reader in readers]
         try:
             found = await asyncio.gather(*tasks)

@@ -30,6 +30,7 @@ class ServiceRig(Rig):
 
     def __init__(self, plan: ScenarioPlan, cluster: Cluster, recorder: Recorder, target: ServiceTarget) -> None:
         super().__init__(plan, cluster, recorder)
+        target.fit_load(plan.scenario)
         self._target = target
         self._orphans = Orphans(target.context.started)
         self._logs: asyncio.Task[None] | None = None
