@@ -25,7 +25,7 @@ from plasmacloud.lightningstor.rules.cors import cors_headers
 
 _REMEMBERED_S: Final = 1.0
 _MOST_PRESUMED_BYTES: Final = 1 << 20
-"""A key that has just been removed may send so much in vain. Beside more, the read costs nothing."""
+"""A key that has just been removed may send so much in vain. For larger bodies the read hardly counts."""
 _NOT_PLAIN: Final = ("if-", "origin", "x-amz-copy-source", "x-amz-tagging", "x-amz-object-lock-")
 
 _decode_bucket: Final = functools.lru_cache(maxsize=64)(records.decode_bucket)
