@@ -57,11 +57,13 @@ class S3Admission:
                 if _may_presume(request, claim) and (route := find_route(request)).answer in (put_object, list_objects):
                     request.revision, request.found_bucket, request.read_at_s = known.revision, known.bucket, now_s
                     request.presumption = Presumption(known.mod_revisions, functools.partial(self._admit_anew, claim))
+                    request.headers = dict(request.headers)
                     return await _judge(request, claim, known.record, route)
         return await self._admit_anew(claim, request)
 
     async def _admit_anew(self, claim: SignatureClaim | None, request: S3Request) -> S3Route:
         access_key = "" if claim is None else claim.access_key
+        request.headers = request.http.headers  # as they were signed: a trailer may have joined the copy
         record, mod_revisions = await load(request, access_key)
         if "origin" in request.headers and request.found_bucket and (cors := request.bucket.settings.get("cors")):
             request.answer |= cors_headers(cors, request.headers["origin"], request.http.method, "")
