@@ -182,6 +182,10 @@ def test_over_tls_boto3_sends_chunks_with_a_trailer(tmp_path):
         s3.put_object(Bucket="data", Key="k", Body=body)
         assert read(s3, "data", "k") == body
         assert "ContentEncoding" not in s3.head_object(Bucket="data", Key="k")
+        for number in range(3):  # the key is presumed missing, so the request is judged again behind its trailer
+            s3.put_object(Bucket="data", Key=f"new-{number}", Body=b"")
+            s3.put_object(Bucket="data", Key="k", Body=b"%d" % number)
+            assert read(s3, "data", "k", ChecksumMode="ENABLED") == b"%d" % number
 
 
 def test_the_canonical_forms():
