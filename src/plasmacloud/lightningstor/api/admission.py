@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.authentication import SignatureClaim, find_key, read_claim, verify
 from plasmacloud.lightningstor.api.authorization import authorize
+from plasmacloud.lightningstor.api.bodies import DECODED_LENGTH
 from plasmacloud.lightningstor.api.listings import list_objects
 from plasmacloud.lightningstor.api.object_headers import refuse_missing
 from plasmacloud.lightningstor.api.object_writes import put_object
@@ -22,6 +23,7 @@ from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.heads import by_names
 from plasmacloud.lightningstor.metadata.object_change import ModRevisions
 from plasmacloud.lightningstor.rules.cors import cors_headers
+from plasmacloud.lightningstor.rules.values import integer
 
 _REMEMBERED_S: Final = 1.0
 _MOST_PRESUMED_BYTES: Final = 1 << 20
@@ -109,7 +111,9 @@ def _may_presume(request: S3Request, claim: SignatureClaim) -> bool:
     http = request.http
     if claim.presigned or (http.method == "PUT") != bool(request.key) or not _are_plain(*request.headers):
         return False
-    return http.length is not None and http.length <= _MOST_PRESUMED_BYTES
+    if http.length is None:  # as boto3 sends over TLS; a body is held to this header
+        return integer(request.headers.get(DECODED_LENGTH, ""), DECODED_LENGTH) <= _MOST_PRESUMED_BYTES
+    return http.length <= _MOST_PRESUMED_BYTES
 
 
 @by_names

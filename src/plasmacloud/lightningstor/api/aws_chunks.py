@@ -31,6 +31,8 @@ async def decode_chunks(request: S3Request, promise: str, length: int | None) ->
             raise broken_body()
         left = size = int(line[1], 16)
         total, sha256 = total + size, hashlib.sha256()
+        if length is not None and total > length:
+            raise S3Error("IncompleteBody", f"the body has more than {length} bytes")
         while left:
             if not (piece := await from_client(stream.read(min(left, 1 << 19)))):
                 raise broken_body()

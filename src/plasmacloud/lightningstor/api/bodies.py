@@ -17,7 +17,7 @@ from plasmacloud.rpc.bulk import Bytes
 from plasmacloud.s3.signing import UNSIGNED
 
 MOST_BYTES: Final = 5 << 30
-_DECODED: Final = "x-amz-decoded-content-length"
+DECODED_LENGTH: Final = "x-amz-decoded-content-length"
 _SHA256: Final = re.compile(r"[0-9a-fA-F]{64}")
 _UNVERIFIED_BYTES: Final = 1 << 20
 
@@ -77,9 +77,9 @@ class _PlainPayload:
 def payload(request: S3Request, most_bytes: int = MOST_BYTES) -> AsyncIterator[bytes]:
     """Without framing. A trailer becomes a header of the request. A client that waits is asked for it now."""
     headers, pieces = request.headers, None
-    promise, decoded = headers.get("x-amz-content-sha256", UNSIGNED), headers.get(_DECODED)
+    promise, decoded = headers.get("x-amz-content-sha256", UNSIGNED), headers.get(DECODED_LENGTH)
     if promise in STREAMING:
-        length = None if decoded is None else integer(decoded, _DECODED)
+        length = None if decoded is None else integer(decoded, DECODED_LENGTH)
         pieces = decode_chunks(request, promise, length)
     elif promise.startswith("STREAMING-"):
         raise not_implemented(promise)
