@@ -121,8 +121,10 @@ class LightningStor(DataService):
         )
         self.context.readers = 64  # each read waits for a quorum: on long lines few would fall behind the writers
 
-    def fit_load(self, scenario: str) -> None:
-        self.context.client = SmallObjectClient if scenario == "rate" else ObjectClient
+    def fit_load(self, scenario: str) -> str:
+        is_narrow = scenario == "rate"
+        self.context.client = SmallObjectClient if is_narrow else ObjectClient
+        return "bodies have about 4 KiB at most: the usual ones would not fit through the lines" if is_narrow else ""
 
 
 class FlareDb(DataService):

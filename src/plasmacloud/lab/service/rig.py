@@ -30,7 +30,7 @@ class ServiceRig(Rig):
 
     def __init__(self, plan: ScenarioPlan, cluster: Cluster, recorder: Recorder, target: ServiceTarget) -> None:
         super().__init__(plan, cluster, recorder)
-        target.fit_load(plan.scenario)
+        self._lighter = target.fit_load(plan.scenario)
         self._target = target
         self._orphans = Orphans(target.context.started)
         self._logs: asyncio.Task[None] | None = None
@@ -42,6 +42,8 @@ class ServiceRig(Rig):
         self._logs = asyncio.create_task(self._keep_logs_short())
         await super().start()
         self.record(Note, text=f"the service gets every key with hyphens, and -{self._target.context.mark} at its end")
+        if self._lighter:
+            self.record(Note, text=self._lighter)
         self.doing("waiting until every node is ready")
 
         def ready() -> bool:

@@ -116,8 +116,9 @@ class ServiceTarget(Target):
             options={**plan.options, TEXT: self._text, HERE: str(self._here)},
         )
 
-    def fit_load(self, scenario: str) -> None:
-        """Before a scenario begins, for a service whose writes would not fit through its lines."""
+    def fit_load(self, scenario: str) -> str:
+        """Before a scenario begins, for a service whose writes would not fit through its lines: what is lighter."""
+        return ""
 
     def client_ports(self, count: int) -> list[int]:
         return self._fixed_ports() or free_ports(count, _HOST)
