@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import hypothesis
 import pytest
 
 from plasmacloud.base import logging
@@ -72,6 +73,12 @@ def pytest_configure(config: pytest.Config) -> None:
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # as under nohup; a handler is not inherited
         signal.signal(signal.SIGHUP, lambda *_: None)
     os.environ.setdefault(VARIABLE, "0")  # the sources are tested; what is compiled has tests of its own
+    hypothesis.settings.register_profile(  # by the clock of a busy machine no test is judged
+        "untimed",
+        deadline=None,
+        suppress_health_check={*hypothesis.settings().suppress_health_check, hypothesis.HealthCheck.too_slow},
+    )
+    hypothesis.settings.load_profile("untimed")
     worker = os.environ.get("PYTEST_XDIST_WORKER")
     if worker and os.environ.get("CI") and os.nice(0) == 0 and os.getpgrp() != os.getpid():
         os.setsid()  # Linux may share the CPU by sessions: each server has one, and all tests would starve in another
