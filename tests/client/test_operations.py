@@ -190,6 +190,9 @@ def test_transactions(store: Store) -> None:
         assert isinstance(removed, DeleteResult)
         assert removed.prev_kvs[0].value == b"me"
 
+        alike = await client.txn(Txn().then(put("txn/a"), put("txn/b"), put("txn/y", prev_kv=True), put("txn/c")))
+        assert [each.prev_kv and each.prev_kv.value for each in alike.responses] == [None, None, b"y", None]
+
     on(store, work)
 
 

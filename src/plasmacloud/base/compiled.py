@@ -32,6 +32,7 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.chainfire.replica.session_queue": "carries every write",
     "plasmacloud.chainfire.services.linearizable": "one object for every linearizable read",
     "plasmacloud.chainfire.mvcc.encoding": "encodes every record and every reply",
+    "plasmacloud.chainfire.mvcc.interest": "asked about every change, while anybody watches",
     "plasmacloud.chainfire.mvcc.key_index": "looked up by every read, changed by every write",
     "plasmacloud.chainfire.mvcc.plain_txn": "takes most transactions apart, on every member",
     "plasmacloud.chainfire.mvcc.range_query": "answers ranges",

@@ -341,7 +341,11 @@ def delete_result(message: rpc_pb2.DeleteRangeResponse) -> DeleteResult:
 
 def txn_result(message: rpc_pb2.TxnResponse) -> TxnResult:
     """From the wire. The members answer nested operations with an empty or missing header: it is theirs."""
-    return TxnResult(header(message.header), message.succeeded, tuple(map(_op_result, message.responses)))
+    results, before = list[OpResult](), None
+    for response in message.responses:
+        results.append(results[-1] if response == before else _op_result(response))  # plain puts are all alike
+        before = response
+    return TxnResult(header(message.header), message.succeeded, tuple(results))
 
 
 def _op_result(message: rpc_pb2.ResponseOp) -> OpResult:

@@ -51,11 +51,10 @@ def join_kvs(records: list[bytes]) -> bytes:
     table = _KVS_PREFIX
     limit = len(table)
     pieces: list[bytes] = []
-    add = pieces.append
     for record in records:
         size = len(record)
-        add(table[size] if size < limit else KVS_TAG + varint(size))
-        add(record)
+        pieces.append(table[size] if size < limit else KVS_TAG + varint(size))
+        pieces.append(record)
     return b"".join(pieces)
 
 

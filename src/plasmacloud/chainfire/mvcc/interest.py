@@ -58,10 +58,10 @@ class Interest(Generic[T]):
 
     def in_key(self, key: bytes) -> list[T]:
         """Those whose selections have the key."""
-        found = list(self._keys.get(key, ()))
+        found = list(self._keys[key]) if key in self._keys else []
         for length in self._lengths:
-            if length <= len(key):
-                found += self._prefixes.get(key[:length], ())
+            if length <= len(key) and (prefix := key[:length]) in self._prefixes:
+                found += self._prefixes[prefix]
         if self._ranges:
             found += [interested for interested in self._ranges if interested.selection.has_key(key)]
         return found

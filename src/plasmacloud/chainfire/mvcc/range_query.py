@@ -238,7 +238,7 @@ class RangeQuery:
             wanted = min(wanted, self._left)
         if self._revision >= store.tip:
             keys = take(index.living(self._start, end, after=self._after, reverse=self._backwards), wanted)
-            ids = list(map(index.newest, keys))
+            ids = [index.newest(key) for key in keys]
         else:
             limit = bound(self._revision)
             keys = take(index.known(self._start, end, after=self._after, reverse=self._backwards), wanted)

@@ -175,12 +175,8 @@ class Records:
         main, sub = RECORD_ID.unpack(identity)
         active, frozen = self.active, self._frozen
         sub = (sub | 1) + 1
-        for candidate in (
-            RECORD_ID.pack(main, sub),
-            RECORD_ID.pack(main, sub + 1),
-            RECORD_ID.pack(main + 1, 0),
-            RECORD_ID.pack(main + 1, 1),
-        ):
+        for choice in range(4):
+            candidate = RECORD_ID.pack(main, sub + choice) if choice < 2 else RECORD_ID.pack(main + 1, choice - 2)
             record = active.get(candidate)
             if record is None and frozen is not None:
                 record = frozen.get(candidate)

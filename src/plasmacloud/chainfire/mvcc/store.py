@@ -175,7 +175,7 @@ class MvccStore:
     def put_plain(self, body: bytes, value_at: int) -> None:
         """Apply a Put that is still encoded; ``value_at`` is from `plain_put`. The reply is the header and no more."""
         key = body[2:value_at]
-        if self._leased:
+        if key in self._leased:
             self.leases.attach(key, 0)
         main = self.revision + 1
         if self.compaction is not None and key in self.index.tombstones:
@@ -220,7 +220,7 @@ class MvccStore:
         if self.compaction is not None and key in self.index.tombstones:
             self.compaction.revived(key)
         identity, create, version = self.index.put(key, main, self._sub)
-        if lease or self._leased:
+        if lease or key in self._leased:
             self.leases.attach(key, lease)
         record = encode_record(key, create, main, version, value, lease)
         self._record(identity, record)
@@ -264,7 +264,7 @@ class MvccStore:
                 previous += self._previous(keys)
             for key in keys:
                 self._delete(key, main)
-                if self._leased:
+                if key in self._leased:
                     self.leases.attach(key, 0)
             deleted += len(keys)
             if end is None:

@@ -101,7 +101,7 @@ class ClientRequests:
 
     def is_due(self, now: float) -> bool:
         """Whether a command has to be sent again."""
-        return any(session_queue.is_due(now) for session_queue in self.session_queues)
+        return self.writes.is_due(now) or self.changes.is_due(now)
 
     def send_again_soon(self) -> None:
         """Another member leads, or the leader is back: it may know nothing of what was sent."""

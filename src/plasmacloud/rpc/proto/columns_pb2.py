@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#plasmacloud/rpc/proto/columns.proto\x12\x13plasmacloud.columns\"F\n\x0fKeyValueColumns\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x15\n\rmod_revisions\x18\x03 \x03(\x03\x12\x0e\n\x06values\x18\x05 \x03(\x0c\" \n\x0cRevisionOnly\x12\x10\n\x08revision\x18\x03 \x01(\x03\"\x82\x01\n\x0cRangeColumns\x12\x31\n\x06header\x18\x01 \x01(\x0b\x32!.plasmacloud.columns.RevisionOnly\x12\x31\n\x03kvs\x18\x02 \x01(\x0b\x32$.plasmacloud.columns.KeyValueColumns\x12\x0c\n\x04more\x18\x03 \x01(\x08\"D\n\x10OperationColumns\x12\x30\n\x05range\x18\x01 \x01(\x0b\x32!.plasmacloud.columns.RangeColumns\"y\n\nTxnColumns\x12\x31\n\x06header\x18\x01 \x01(\x0b\x32!.plasmacloud.columns.RevisionOnly\x12\x38\n\tresponses\x18\x03 \x01(\x0b\x32%.plasmacloud.columns.OperationColumnsb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#plasmacloud/rpc/proto/columns.proto\x12\x13plasmacloud.columns\"z\n\x0fKeyValueColumns\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x15\n\rmod_revisions\x18\x03 \x03(\x03\x12\x0e\n\x06values\x18\x05 \x03(\x0c\x12\x1c\n\x14last_create_revision\x18\x02 \x01(\x03\x12\x14\n\x0clast_version\x18\x04 \x01(\x03\" \n\x0cRevisionOnly\x12\x10\n\x08revision\x18\x03 \x01(\x03\"\x82\x01\n\x0cRangeColumns\x12\x31\n\x06header\x18\x01 \x01(\x0b\x32!.plasmacloud.columns.RevisionOnly\x12\x31\n\x03kvs\x18\x02 \x01(\x0b\x32$.plasmacloud.columns.KeyValueColumns\x12\x0c\n\x04more\x18\x03 \x01(\x08\"D\n\x10OperationColumns\x12\x30\n\x05range\x18\x01 \x01(\x0b\x32!.plasmacloud.columns.RangeColumns\"y\n\nTxnColumns\x12\x31\n\x06header\x18\x01 \x01(\x0b\x32!.plasmacloud.columns.RevisionOnly\x12\x38\n\tresponses\x18\x03 \x01(\x0b\x32%.plasmacloud.columns.OperationColumnsb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,13 +32,13 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'plasmacloud.rpc.proto.colum
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_KEYVALUECOLUMNS']._serialized_start=60
-  _globals['_KEYVALUECOLUMNS']._serialized_end=130
-  _globals['_REVISIONONLY']._serialized_start=132
-  _globals['_REVISIONONLY']._serialized_end=164
-  _globals['_RANGECOLUMNS']._serialized_start=167
-  _globals['_RANGECOLUMNS']._serialized_end=297
-  _globals['_OPERATIONCOLUMNS']._serialized_start=299
-  _globals['_OPERATIONCOLUMNS']._serialized_end=367
-  _globals['_TXNCOLUMNS']._serialized_start=369
-  _globals['_TXNCOLUMNS']._serialized_end=490
+  _globals['_KEYVALUECOLUMNS']._serialized_end=182
+  _globals['_REVISIONONLY']._serialized_start=184
+  _globals['_REVISIONONLY']._serialized_end=216
+  _globals['_RANGECOLUMNS']._serialized_start=219
+  _globals['_RANGECOLUMNS']._serialized_end=349
+  _globals['_OPERATIONCOLUMNS']._serialized_start=351
+  _globals['_OPERATIONCOLUMNS']._serialized_end=419
+  _globals['_TXNCOLUMNS']._serialized_start=421
+  _globals['_TXNCOLUMNS']._serialized_end=542
 # @@protoc_insertion_point(module_scope)

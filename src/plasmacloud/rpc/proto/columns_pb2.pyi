@@ -7,14 +7,18 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class KeyValueColumns(_message.Message):
-    __slots__ = ("keys", "mod_revisions", "values")
+    __slots__ = ("keys", "mod_revisions", "values", "last_create_revision", "last_version")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     MOD_REVISIONS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
+    LAST_CREATE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    LAST_VERSION_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     mod_revisions: _containers.RepeatedScalarFieldContainer[int]
     values: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., mod_revisions: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    last_create_revision: int
+    last_version: int
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., mod_revisions: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., last_create_revision: _Optional[int] = ..., last_version: _Optional[int] = ...) -> None: ...
 
 class RevisionOnly(_message.Message):
     __slots__ = ("revision",)
