@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from plasmacloud.base.aligned_memory import AlignedMemory
 from plasmacloud.base.errors import StorageError
 from plasmacloud.client import KeyValue
 from plasmacloud.lightningstor import records
@@ -45,7 +46,7 @@ async def machines(path, count, last_call=DiskCall.PUT_MANY):
                 calls.append(method)
                 return answer(method, *message)
 
-            await stack.enter_async_context(serve_bulk(sock, counted, b"s", None))
+            await stack.enter_async_context(serve_bulk(sock, counted, b"s", None, AlignedMemory()))
         stack.callback((peers := DiskPeers({}, mirror, b"s", None)).close)
         stack.push_async_callback((blobs := Blobs(peers, 3)).writer.close)
         yield blobs, disks, calls

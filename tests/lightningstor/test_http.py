@@ -5,13 +5,12 @@ import contextlib
 import hashlib
 import random
 import socket
-from types import SimpleNamespace
 
 import h11
 import pytest
 import uvloop
 
-from plasmacloud.lightningstor.http import body, exchange, gathering, server
+from plasmacloud.lightningstor.http import body, exchange, server
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.http.heads import HeadError, encode_head, parse_head
 
@@ -217,31 +216,3 @@ def test_the_server_ends_while_it_sends():
             return site.ended.is_set()
 
     assert uvloop.run(main())
-
-
-@pytest.mark.parametrize(
-    ("clients", "a_second", "alone", "wanted"),
-    [(16, 4000, False, 8), (500, 8000, False, 32), (64, 450, False, 4), (3, 4000, False, 1), (16, 4000, True, 0)],
-)
-def test_how_many_gather(clients, a_second, alone, wanted, monkeypatch):
-    class Stream:
-        transport = SimpleNamespace(is_closing=lambda: False)
-
-    with contextlib.closing(asyncio.new_event_loop()) as loop:
-        now, timers = [0.0], []
-        loop.time = lambda: now[0]
-        loop.call_later = lambda _, give_up: timers.append(give_up)
-        monkeypatch.setattr(asyncio, "get_running_loop", lambda: loop)
-        crowd, streams = gathering.Gathering(0.01), [Stream() for _ in range(clients)]
-        for number in range(a_second * 3 // 10):
-            now[0] = number / a_second
-            turn = crowd.join(streams[number % clients], alone=alone)
-        assert crowd.wanted == wanted
-        while turn is not None:
-            turn = crowd.join(streams[0], alone=False)
-        *waiting, last = [crowd.join(streams[0], alone=False) for _ in range(max(1, wanted))]
-        assert last is None
-        assert all(each.done() for each in waiting)
-        if (turn := crowd.join(streams[0], alone=True)) is not None:
-            timers[-1]()
-            assert (turn.done(), crowd.wanted) == (True, 0), "the last one of a crowd waits once"

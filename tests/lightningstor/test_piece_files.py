@@ -9,7 +9,9 @@ import sqlite3
 
 import pytest
 
+from plasmacloud.base.aligned_memory import SLAB_BYTES, AlignedMemory, padded
 from plasmacloud.lightningstor.data import packs, piece_files
+from plasmacloud.lightningstor.data.direct_io import write_direct
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, PieceFiles
 from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES, piece_checksum
 
@@ -55,6 +57,21 @@ def test_it_has_what_was_written_and_takes_no_more_space(holes, tmp_path, monkey
     with opened(tmp_path) as files:
         files.remove([b""])
         assert not files.packs()
+
+
+@pytest.mark.parametrize("count", [12, 700])
+def test_pieces_are_written_as_they_lie_in_memory_and_nothing_behind_them(count, tmp_path):
+    rng, memory = random.Random(count), AlignedMemory()
+    memory.take(SLAB_BYTES)[:] = b"x" * SLAB_BYTES
+    sizes = (1, 4095, 4096, 4097, 12_289) if count > 100 else (40_000, 65_536, STRIPE_BYTES - 1, STRIPE_BYTES)
+    wanted = [rng.randbytes(rng.choice(sizes)) for _ in range(count)]
+    pieces = [
+        rng.choice([data, memory.join([data], len(data)), memory.join([b"x", data], len(data) + 1)[1:]])
+        for data in wanted
+    ]
+    with open(tmp_path / "pack", "wb") as file:
+        write_direct(file.fileno(), 4096, pieces)
+    assert (tmp_path / "pack").read_bytes()[4096:] == b"".join(each.ljust(padded(len(each)), b"\0") for each in wanted)
 
 
 def test_a_write_that_fails_leaves_those_before_it(tmp_path, monkeypatch):

@@ -10,6 +10,7 @@ import secrets
 import signal
 import socket
 import time
+from http.client import HTTPResponse
 
 import pytest
 from s3_cluster import MIB, S3Cluster, keys, read
@@ -115,6 +116,21 @@ def test_a_write_whose_client_has_long_gone_is_not_committed(objects, s3, bucket
     eventually("it is refused", lambda: refusals() != before)
     assert keys(s3, bucket) == []
     objects.wait_safe()
+
+
+def test_a_chunk_beyond_the_announced_length_is_refused_before_its_bytes(objects, s3, bucket):
+    everybody = {"Effect": "Allow", "Principal": "*", "Action": "*", "Resource": f"arn:aws:s3:::{bucket}*"}
+    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": everybody}))
+    head = (
+        f"PUT /{bucket}/k HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\nx-amz-decoded-content-length: 4\r\n"
+        "x-amz-content-sha256: STREAMING-UNSIGNED-PAYLOAD-TRAILER\r\nx-amz-trailer: x-amz-checksum-crc32\r\n\r\n"
+    )
+    with socket.create_connection(("127.0.0.1", objects.ports["n1"][0]), timeout=20) as client:
+        client.sendall(f"{head}3\r\nabc\r\nffff\r\n".encode())
+        with contextlib.closing(HTTPResponse(client)) as answer:
+            answer.begin()
+            assert (answer.status, b"more than 4 bytes" in answer.read()) == (400, True)
+    assert keys(s3, bucket) == []
 
 
 def test_disks_answer_nobody_without_the_secret(objects):

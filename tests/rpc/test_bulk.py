@@ -10,13 +10,15 @@ import uvloop
 
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
+from plasmacloud.base.aligned_memory import AlignedMemory, is_aligned
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
 from plasmacloud.rpc.bulk import BulkChannel, serve_bulk
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("secure", [False, True])
-def test_every_call_gets_its_own_bytes_back(run, secure, tmp_path):
+@pytest.mark.parametrize("aligned", [False, True])
+def test_every_call_gets_its_own_bytes_back(run, secure, aligned, tmp_path):
     pki.init_authority(tmp_path)
     pki.issue(tmp_path, "a", ["127.0.0.1"])
     files = TlsFiles(tmp_path / "a.crt", tmp_path / "a.key", tmp_path / "ca.crt")
@@ -26,12 +28,14 @@ def test_every_call_gets_its_own_bytes_back(run, secure, tmp_path):
 
     async def echo(method, head, body):
         await asyncio.sleep(rng.random() / 100)  # what has arrived stays as it is meanwhile
+        assert not aligned or len(body) < 300_000 or is_aligned(body)
         return head, body
 
     async def main():
         sock = socket.create_server(("127.0.0.1", 0))
         channel = BulkChannel(Address(*sock.getsockname()), b"secret", ClientTls(files) if secure else None)
-        async with serve_bulk(sock, echo, b"secret", ServerTls(files, require_client=True) if secure else None):
+        tls = ServerTls(files, require_client=True) if secure else None
+        async with serve_bulk(sock, echo, b"secret", tls, AlignedMemory() if aligned else None):
             with contextlib.closing(channel):
                 calls = [channel.call(1, b"head", body[:7], b"", body[7:], timeout_s=60) for body in bodies]
                 answers = await asyncio.gather(*calls)

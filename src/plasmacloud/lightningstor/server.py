@@ -32,6 +32,7 @@ from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
 from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.scrubber import Scrubber
 from plasmacloud.lightningstor.expiry import expire
+from plasmacloud.lightningstor.http.gathering import Writers
 from plasmacloud.lightningstor.http.server import serve_http
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metrics import collect
@@ -92,11 +93,17 @@ async def serve(client: Client, config: S3Config) -> None:
         stack.push_async_callback(server.blobs.writer.close)
         await mirror.reached(await wait_for_store(server.register), 30)  # or it would call an empty disk healed
         await stack.enter_async_context(
-            serve_bulk(bind(config.peer.listen), peers.answer, installation.secret.encode(), config.peer.server_tls)
+            serve_bulk(
+                bind(config.peer.listen),
+                peers.answer,
+                installation.secret.encode(),
+                config.peer.server_tls,
+                peers.memory,
+            )
         )
         identities = await stack.enter_async_context(open_verifier_at_once(client))
         gateway: S3Gateway = S3Gateway(
-            S3Backend(server.catalog, server.blobs, identities, config.root, config.region, config.domains),
+            S3Backend(server.catalog, server.blobs, Writers(), identities, config.root, config.region, config.domains),
             await stack.enter_async_context(open_audit(client, "s3")),
             Metrics(lambda: collect(gateway.answered, peers)).render,
             log_objects=config.log_objects,

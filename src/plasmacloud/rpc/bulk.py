@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, cast
 
 from plasmacloud.base.address import Address
+from plasmacloud.base.aligned_memory import AlignedMemory
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
@@ -50,9 +51,10 @@ class _Framed(asyncio.BufferedProtocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, most_bytes: int) -> None:
+    def __init__(self, most_bytes: int, memory: AlignedMemory | None = None) -> None:
         self.most_bytes = most_bytes
         self.heard = 0
+        self._memory = memory
         self._buffer = self._usual = memoryview(bytearray(_BUFFER_BYTES))
         self._filled = 0
         self._unsent: list[Bytes] = []
@@ -72,7 +74,7 @@ class _Framed(asyncio.BufferedProtocol):
             rest = self._buffer
         else:
             return
-        self._buffer, self._filled = self._usual, 0
+        self._buffer, self._filled, middle = self._usual, 0, 0
         while len(rest) >= (needed := _HEADER.size):
             call, head_bytes, body_bytes, kind = _HEADER.unpack_from(rest)
             if head_bytes + body_bytes > self.most_bytes or self.transport.is_closing():
@@ -84,7 +86,8 @@ class _Framed(asyncio.BufferedProtocol):
             self.frame_received(call, kind, rest[_HEADER.size : middle], rest[middle:needed])
             rest = rest[needed:]
         if needed > _BUFFER_BYTES:
-            self._buffer = memoryview(bytearray(needed))
+            memory = self._memory
+            self._buffer = memoryview(bytearray(needed)) if memory is None else memory.take(needed, lead=middle)
         self._buffer[: len(rest)], self._filled = rest, len(rest)
 
     def frame_received(self, call: int, kind: int, head: Bytes, body: Bytes) -> None:
@@ -103,8 +106,10 @@ class _Framed(asyncio.BufferedProtocol):
 
 
 class _Served(_Framed):
-    def __init__(self, handler: BulkHandler, secret: bytes, everyone: set["_Served"]) -> None:
-        super().__init__(_HELLO_BYTES)
+    def __init__(
+        self, handler: BulkHandler, secret: bytes, everyone: set["_Served"], memory: AlignedMemory | None
+    ) -> None:
+        super().__init__(_HELLO_BYTES, memory)
         self.tasks: set[asyncio.Task[None]] = set()
         self._handler = handler
         self._secret = secret
@@ -144,13 +149,16 @@ class _Served(_Framed):
 
 @contextlib.asynccontextmanager
 async def serve_bulk(
-    sock: socket.socket, handler: BulkHandler, secret: bytes, tls: ServerTls | None
+    sock: socket.socket, handler: BulkHandler, secret: bytes, tls: ServerTls | None, memory: AlignedMemory | None = None
 ) -> AsyncIterator[None]:
-    """Answer those who know the secret. A `PlasmaError` of the handler reaches the caller as `BulkFailed`."""
+    """Answer those who know the secret. A `PlasmaError` of the handler reaches the caller as `BulkFailed`.
+
+    ``memory``: for large bodies that the handler writes to a disk, and then lets go.
+    """
     everyone: set[_Served] = set()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     server = await asyncio.get_running_loop().create_server(
-        lambda: _Served(handler, secret, everyone), sock=sock, ssl=None if tls is None else tls.context
+        lambda: _Served(handler, secret, everyone, memory), sock=sock, ssl=None if tls is None else tls.context
     )
     try:
         yield

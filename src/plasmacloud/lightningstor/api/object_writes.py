@@ -38,6 +38,11 @@ async def store_blob(
     decide: Callable[[ObjectChange, Blob], Awaitable[T]],
 ) -> T:
     """Write the bytes, then commit what refers to them. If that has certainly failed, their space is given back."""
+
+    async def finish() -> T:
+        blob = await writer.finish()
+        return await _commit(request, lambda change: decide(change, blob))
+
     writer = request.backend.blobs.begin()
     try:
         async for piece in data:
@@ -45,8 +50,7 @@ async def store_blob(
             if writer.add(piece):
                 await writer.write_stripes()
         digests.verify()
-        blob = await writer.finish()
-        return await _commit(request, lambda change: decide(change, blob))
+        return await (request.backend.writers.run(finish) if writer.is_small else finish())
     except S3Error as error:
         if error.code != "InternalError":
             with contextlib.suppress(ClientError):

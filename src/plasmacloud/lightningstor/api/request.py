@@ -9,6 +9,7 @@ from plasmacloud.identity.verifier import Verifier
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
+from plasmacloud.lightningstor.http.gathering import Writers
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions, ObjectChange
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
@@ -27,6 +28,7 @@ class S3Backend(NamedTuple):
 
     catalog: Catalog
     blobs: Blobs
+    writers: Writers
     identities: Verifier
     root: AccessKey | None
     region: str

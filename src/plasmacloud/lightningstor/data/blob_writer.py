@@ -28,6 +28,11 @@ class BlobWriter:
         self._coded = False
         self._durable: asyncio.Future[S3Error | None] | None = None
 
+    @property
+    def is_small(self) -> bool:
+        """So far: it gains by being written with others."""
+        return self._written_bytes + self._held_bytes < CODED_FROM_BYTES
+
     def add(self, piece: Bytes) -> bool:
         """Whether it is time for `write_stripes`."""
         self._held.append(piece)
@@ -42,26 +47,27 @@ class BlobWriter:
             last = memoryview(self._held.pop())
             self._held_bytes -= STRIPE_BYTES
             cut = len(last) - self._held_bytes
-            stripe, self._held = b"".join([*self._held, last[:cut]]), [last[cut:]]
-            await self._write(stripe)
+            parts, self._held = [*self._held, last[:cut]], [last[cut:]]
+            await self._write(parts, STRIPE_BYTES)
 
     async def finish(self) -> Blob:
         """Returns when it survives the loss of any machine: a majority of its copies, or five shards, are on disk."""
         if self._held_bytes:
-            stripe, self._held = b"".join(self._held), []
-            await self._write(stripe)
+            await self._write(self._held, self._held_bytes)
         if self._durable is not None and (error := await self._durable):
             raise error
         return Blob(self.id, self._written_bytes, self._coded)
 
-    async def _write(self, stripe: bytes) -> None:
+    async def _write(self, parts: list[Bytes], length: int) -> None:
+        """Empties the list."""
         if self._durable is not None:
             if error := await self._durable:
                 raise error
-        elif len(stripe) < CODED_FROM_BYTES:
-            self.id = self._runs.join(self.id, len(stripe), alone=not self._stripes.is_busy)
+        elif length < CODED_FROM_BYTES:
+            self.id = self._runs.join(self.id, length, alone=not self._stripes.is_busy)
         elif self._stripes.copies == 3:
             self._coded = len(one_of_each_server(self._layout.writable(self.id))) >= SHARDS
         name = stripe_name(self.id, self._written_bytes // STRIPE_BYTES)
-        self._durable = self._stripes.write(name, stripe, coded=self._coded)
-        self._written_bytes += len(stripe)
+        self._durable = self._stripes.write(name, parts, coded=self._coded)
+        parts.clear()
+        self._written_bytes += length

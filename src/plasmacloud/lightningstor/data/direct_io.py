@@ -3,46 +3,41 @@
 That costs less than filling the cache, leaves it to guests, and lets a scrub see the disk itself. Raises `OSError`.
 """
 
-import contextlib
 import errno
 import fcntl
-import mmap
 import os
 import threading
 from collections.abc import Callable, Sequence
 
+from plasmacloud.base.aligned_memory import BLOCK_BYTES, huge_pages, is_aligned, padded
 from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
 
-_BLOCK_BYTES = 4096
+_MOST_VECTORS = 512
+"""Linux takes 1024 (``man 2 writev``)."""
 
 
 class _Aligned(threading.local):
     def __init__(self) -> None:
-        memory = mmap.mmap(-1, STRIPE_BYTES, mmap.MAP_PRIVATE)
-        with contextlib.suppress(OSError):  # as one page it is one segment for the disk, not 512
-            memory.madvise(mmap.MADV_HUGEPAGE)
-        self.buffer = memoryview(memory)
+        self.buffer = memoryview(huge_pages(STRIPE_BYTES))
 
 
 _own = _Aligned()
 
 
-def padded(length: int) -> int:
-    """To whole blocks."""
-    return -(-length // _BLOCK_BYTES) * _BLOCK_BYTES
-
-
 def write_direct(descriptor: int, start: int, pieces: Sequence[bytes | memoryview]) -> None:
-    """One behind the other, each `padded` with zeros."""
-    buffer, used = _own.buffer, 0
+    """One behind the other, each `padded` with zeros. Of one that is aligned only a last, partial block is copied."""
+    buffer, used, vectors = _own.buffer, 0, list[memoryview]()
     for data in pieces:
-        if used + len(data) > len(buffer):
-            _write_all(descriptor, start, buffer[:used])
-            start, used = start + used, 0
-        end = used + len(data)
-        buffer[used:end], buffer[end : padded(end)] = data, bytes(padded(end) - end)
+        piece = memoryview(data)
+        cut = len(piece) - len(piece) % BLOCK_BYTES if is_aligned(piece) else 0
+        end = used + len(piece) - cut
+        if end > len(buffer) or len(vectors) >= _MOST_VECTORS:
+            start += _write_all(descriptor, start, vectors)
+            used, end, vectors = 0, end - used, []
+        buffer[used:end], buffer[end : padded(end)] = piece[cut:], bytes(padded(end) - end)
+        vectors += filter(None, (piece[:cut], buffer[used : padded(end)]))
         used = padded(end)
-    _write_all(descriptor, start, buffer[:used])
+    _write_all(descriptor, start, vectors)
 
 
 def read_direct(path: str, start: int = 0, length: int = STRIPE_BYTES) -> bytes:
@@ -54,9 +49,11 @@ def read_direct(path: str, start: int = 0, length: int = STRIPE_BYTES) -> bytes:
         os.close(descriptor)
 
 
-def _write_all(descriptor: int, start: int, data: memoryview) -> None:
-    if _directly(descriptor, lambda: os.pwrite(descriptor, data, start)) < len(data):
+def _write_all(descriptor: int, start: int, vectors: list[memoryview]) -> int:
+    length = sum(map(len, vectors))
+    if _directly(descriptor, lambda: os.pwritev(descriptor, vectors, start)) < length:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    return length
 
 
 def _directly(descriptor: int, transfer: Callable[[], int]) -> int:

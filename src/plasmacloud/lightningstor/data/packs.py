@@ -14,9 +14,10 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from plasmacloud.base.aligned_memory import padded
 from plasmacloud.base.durable_file import sync_directory
 from plasmacloud.base.sparse_files import punch_hole
-from plasmacloud.lightningstor.data.direct_io import padded, read_direct, write_direct
+from plasmacloud.lightningstor.data.direct_io import read_direct, write_direct
 from plasmacloud.rpc.bulk import Bytes
 
 PACK_BYTES = 128 << 20

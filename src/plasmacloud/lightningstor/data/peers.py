@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from plasmacloud.base.address import parse_address
+from plasmacloud.base.aligned_memory import AlignedMemory
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Mirror
@@ -35,13 +36,14 @@ class DiskCall(IntEnum):
 
 
 class DiskPeers:
-    """Everything raises `PlasmaError`."""
+    """Everything raises `PlasmaError`. ``memory``: for large pieces on their way to a disk."""
 
     rebuild: Callable[[bytes, bool], Awaitable[Bytes]]
     """Makes a piece from the others of its stripe."""
 
     def __init__(self, local: Mapping[str, LocalDisk], mirror: Mirror, secret: bytes, tls: ClientTls | None) -> None:
         self.local = local
+        self.memory = AlignedMemory()
         self._mirror = mirror
         self._secret = secret
         self._tls = tls

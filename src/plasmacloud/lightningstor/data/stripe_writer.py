@@ -64,8 +64,10 @@ class StripeWriter:
         """With more than the last copy of one stripe."""
         return bool(self._queued) or len(self._calls) > 1
 
-    def write(self, name: bytes, data: Bytes, *, coded: bool) -> asyncio.Future[S3Error | None]:
+    def write(self, name: bytes, parts: list[Bytes], *, coded: bool) -> asyncio.Future[S3Error | None]:
         """Done when enough pieces are on disk, or cannot be, within 40 s; the others are still written."""
+        length = sum(map(len, parts))
+        data = b"".join(parts) if coded or length <= SMALL_BYTES else self._peers.memory.join(parts, length)
         if coded:
             pieces = [_piece(name + bytes([shard]), each) for shard, each in enumerate(stripes.encode(data))]
         else:
@@ -75,7 +77,7 @@ class StripeWriter:
         for piece in pieces:
             self._place(stripe, piece, "no other one is there and has room")
         self._queued_stripes += 1
-        self._queued_bytes += len(data)
+        self._queued_bytes += length
         if self._queued_stripes >= _CALL_PIECES or self._queued_bytes >= _CALL_BYTES:
             self._flush()
         return stripe.durable

@@ -1,54 +1,54 @@
-"""Lets the requests of a crowd go on in groups, which then share every step: a read of the store with its quorum, and a
-turn of the disk's thread. Each of these costs more than all that one small request adds to it.
+"""Lets the requests of a crowd go on in groups, which then share every step: a round of the store with its quorum, a
+turn of the disk's thread, a sync. Each of these costs more than all that one small request adds to it.
 
-A group waits for no more than half of the clients, so that the other half has work meanwhile, and for no more than are
+A group waits for no more than half of the crowd, so that the other half has work meanwhile, and for no more than are
 likely to come in time. Up to three clients never wait, nor do any who do not overlap.
 """
 
 import asyncio
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 from plasmacloud.lightningstor.http.stream import ClientStream
 
+T = TypeVar("T")
 _WINDOW_S: Final = 0.25
 _MOST: Final = 32
 """A larger group gains nothing."""
+_LONGEST_WRITERS_WAIT_S: Final = 0.1
+_REMEMBERED_WRITES: Final = 32
 
 
-class Gathering:
+class _Gathering:
     """``limit_s``: nobody waits for longer."""
 
     def __init__(self, limit_s: float) -> None:
         self.wanted = 0
-        self._limit_s = limit_s
+        self.limit_s = limit_s
         self._loop = asyncio.get_running_loop()
         self._since_s = self._loop.time()
-        self._clients: set[ClientStream] = set()
         self._requests = 0
         self._waiting: list[asyncio.Future[None]] = []
         self._timer: asyncio.TimerHandle | None = None
 
-    def join(self, client: ClientStream, *, alone: bool) -> asyncio.Future[None] | None:
-        """What to wait for, if anything. ``alone``: no other request is at work."""
-        if not alone:
-            self._clients.add(client)
-            self._requests += 1
+    def _count_crowd(self) -> int:
+        """Since the last call."""
+        raise NotImplementedError
+
+    def _join(self, *, alone: bool) -> asyncio.Future[None] | None:
+        self._requests += not alone
         if (now_s := self._loop.time()) - self._since_s >= _WINDOW_S:
-            self._measure(now_s)
+            in_time = int(self._requests * self.limit_s / (now_s - self._since_s))
+            self.wanted = min(self._count_crowd() // 2, in_time, _MOST)
+            self._since_s, self._requests = now_s, 0
         if len(self._waiting) + 1 >= self.wanted:
             if self._waiting:
                 self._release()
             return None
         if not self._waiting:
-            self._timer = self._loop.call_later(self._limit_s, self._give_up)
+            self._timer = self._loop.call_later(self.limit_s, self._give_up)
         self._waiting.append(turn := self._loop.create_future())
         return turn
-
-    def _measure(self, now_s: float) -> None:
-        clients = sum(not client.transport.is_closing() for client in self._clients)
-        in_time = int(self._requests * self._limit_s / (now_s - self._since_s))
-        self.wanted = min(clients // 2, in_time, _MOST)
-        self._since_s, self._clients, self._requests = now_s, set(), 0
 
     def _give_up(self) -> None:
         if len(self._waiting) == 1:  # the crowd has gone
@@ -62,3 +62,49 @@ class Gathering:
         for turn in waiting:
             if not turn.done():
                 turn.set_result(None)
+
+
+class Readers(_Gathering):
+    """A read is over too soon to meet many others: the crowd is all connections on which one has met any."""
+
+    def __init__(self, limit_s: float) -> None:
+        super().__init__(limit_s)
+        self._clients: set[ClientStream] = set()
+
+    def join(self, client: ClientStream, *, alone: bool) -> asyncio.Future[None] | None:
+        """What to wait for, if anything. ``alone``: no other request is at work."""
+        if not alone:
+            self._clients.add(client)
+        return self._join(alone=alone)
+
+    def _count_crowd(self) -> int:
+        clients, self._clients = self._clients, set()
+        return sum(not client.transport.is_closing() for client in clients)
+
+
+class Writers(_Gathering):
+    """The crowd is the most that were at work at once. The limit follows the disks: it is twice what a write takes, so
+    that on average the wait is no longer than the write."""
+
+    def __init__(self) -> None:
+        super().__init__(0.0)
+        self._at_work = self._most_at_work = 0
+
+    async def run(self, write: Callable[[], Awaitable[T]]) -> T:
+        """With its group. It must not wait for a client."""
+        self._at_work += 1
+        self._most_at_work = max(self._most_at_work, self._at_work)
+        try:
+            if turn := self._join(alone=self._at_work == 1):
+                await turn
+            began_s = self._loop.time()
+            result = await write()
+        finally:
+            self._at_work -= 1
+        limit_s = min(2 * (self._loop.time() - began_s), _LONGEST_WRITERS_WAIT_S)
+        self.limit_s += (limit_s - self.limit_s) / _REMEMBERED_WRITES
+        return result
+
+    def _count_crowd(self) -> int:
+        most, self._most_at_work = self._most_at_work, self._at_work
+        return most

@@ -11,7 +11,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
-from plasmacloud.lightningstor.http.gathering import Gathering
+from plasmacloud.lightningstor.http.gathering import Readers
 from plasmacloud.lightningstor.http.heads import MOST_HEAD_BYTES, HeadError, HeadTooLarge, RequestHead, parse_head
 from plasmacloud.lightningstor.http.stream import ClientStream
 
@@ -25,7 +25,6 @@ _LINGER_S: Final = 10.0
 _DRAIN_S: Final = 2.0
 _LOOK_S: Final = 1.0
 _READERS_WAIT_S: Final = 0.01
-"""Writers gather by themselves, while the disks sync."""
 _END: Final = b"\r\n\r\n"
 
 log = get_logger("s3")
@@ -57,7 +56,7 @@ class _Connections:
         self._refuse = refuse
         self._streams: set[ClientStream] = set()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._readers = Gathering(_READERS_WAIT_S)
+        self._readers = Readers(_READERS_WAIT_S)
         self._at_work = 0
         self._stopping = False
 
