@@ -2,18 +2,22 @@
 
 import asyncio
 import contextlib
+import random
+from datetime import UTC, datetime
 
 import pytest
 from msgspec.structs import replace
 
 from plasmacloud.client import Client, RequestRefused
 from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api.listings import _contents
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.listing import walk
 from plasmacloud.lightningstor.metadata.object_change import HeadState
 from plasmacloud.lightningstor.records import Blob, Version
 from plasmacloud.rpc.status import StatusCode
+from plasmacloud.s3.documents import escape, parse
 
 
 class Counting(Client):
@@ -111,3 +115,12 @@ def test_a_listing_at_a_member_that_lags_and_of_keys_that_look_like_two(objects,
             assert rows == (keys, [b""] * 3)
 
     asyncio.run(main())
+
+
+def test_a_page_has_the_times_of_its_objects():
+    rng = random.Random(1)
+    times_ms = rng.choices([0, 86_399_999, 86_400_000, *(rng.randrange(2**42) for _ in range(300))], k=1000)
+    page = _contents(["k"] * 1000, [records.pack(Version(modified_ms=each)) for each in times_ms], escape, "")
+    assert [each.text for each in parse(f"<a>{page}</a>".encode()).iter("LastModified")] == [
+        datetime.fromtimestamp(each // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.000Z") for each in times_ms
+    ]

@@ -5,7 +5,7 @@ import functools
 import itertools
 import time
 from collections.abc import Callable
-from typing import cast
+from typing import Final, cast
 from urllib.parse import quote
 
 from plasmacloud.lightningstor import records
@@ -17,6 +17,10 @@ from plasmacloud.lightningstor.records import VersionSummary, decode_listed, dec
 from plasmacloud.lightningstor.rules.values import integer, iso_time
 from plasmacloud.s3.documents import Xml, escape, fields
 from plasmacloud.s3.signing import UNRESERVED
+
+_MINUTES: Final = [f"{hour:02d}:{minute:02d}:" for hour in range(24) for minute in range(60)]
+_SECONDS: Final = [f"{second:02d}.000Z</LastModified>" for second in range(60)]
+"""`time.strftime` for each key would be a fifth of a page's cost."""
 
 
 class _ListQuery:
@@ -112,7 +116,8 @@ def _contents(keys: list[str], values: list[bytes], encode: Callable[[str], str]
     end = f"</Size><StorageClass>STANDARD</StorageClass>{owner}</Contents>"
     parts = ["<Contents><Key>", "", "</Key>", "", '<ETag>"', "", '"</ETag><Size>', "", end] * len(keys)
     parts[1::9] = keys if UNRESERVED.fullmatch("".join(keys)) else map(encode, keys)
-    parts[3::9] = [_modified(each.modified_ms // 1000) for each in versions]
+    seconds = [each.modified_ms // 1000 for each in versions]
+    parts[3::9] = map({second: _modified(second) for second in set(seconds)}.__getitem__, seconds)
     parts[5::9] = [each.etag for each in versions]
     parts[7::9] = [f"{each.size}" for each in versions]
     return Xml("".join(parts))
@@ -174,10 +179,14 @@ async def list_uploads(request: S3Request) -> Response:
     return request.xml("ListMultipartUploadsResult", echo, *content)
 
 
-@functools.lru_cache(maxsize=4096)
 def _modified(second: int) -> str:
     """Whole seconds, as the header Last-Modified has them: clients compare the two."""
-    return time.strftime("<LastModified>%Y-%m-%dT%H:%M:%S.000Z</LastModified>", time.gmtime(second))
+    return f"{_day(second // 86_400)}{_MINUTES[second // 60 % 1440]}{_SECONDS[second % 60]}"
+
+
+@functools.lru_cache(maxsize=4096)
+def _day(number: int) -> str:
+    return time.strftime("<LastModified>%Y-%m-%dT", time.gmtime(number * 86_400))
 
 
 def _facts(version: VersionSummary) -> str:
