@@ -55,9 +55,9 @@ def require(target: str) -> None:
         pytest.skip(f"{target}: {problem}")
 
 
-@pytest.mark.parametrize("target", ["etcd-tuned", "chainfire"])
-def test_a_good_system_survives_the_loss_of_its_leader(target: str, tmp_path: Path) -> None:
-    require(target)
+def test_a_good_system_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
+    """etcd 3.5.1 is none: a member that is killed may come back without a write."""
+    require(target := "chainfire")
     out = tmp_path / "evidence"
     ran = run_lab(out, "leader-kill", "--target", target, "--trials", "2")
     assert ran.returncode == 0, ran.stdout + ran.stderr

@@ -4,7 +4,8 @@ import os
 import signal
 from pathlib import Path
 
-from host_rig import World, eventually
+import pytest
+from host_rig import Etcd, World, eventually
 
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.stand_in import stands_still
@@ -60,7 +61,9 @@ def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None
     assert world.host.process.wait(20.0) == 0
 
 
+@pytest.mark.parametrize("store", [(Etcd, 3)], ids=["etcd"], indirect=True)
 def test_a_program_that_does_not_get_ready_has_its_guests_paused_in_time(world: World) -> None:
+    """On three members the lease is longer: a busy machine can look between the pause and its end."""
     pid = begin(world)
     keeper = wait_for_the_next_program(world)
     os.kill(keeper, signal.SIGSTOP)
