@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from plasmacloud.cli.main import cli
 
 
-@pytest.fixture(scope="session", params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
+@pytest.fixture(scope="module", params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     """Three members: enough for a leader to move."""
     cluster: Store = request.param(tmp_path_factory.mktemp("cluster"), members=3)

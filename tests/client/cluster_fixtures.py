@@ -9,7 +9,7 @@ STORES_WITH_LEASES = {"etcd": Etcd, "chainfire": ChainFire}
 MEMBERS = 3
 
 
-@pytest.fixture(scope="session", params=list(STORES_WITH_LEASES.values()), ids=list(STORES_WITH_LEASES))
+@pytest.fixture(scope="module", params=list(STORES_WITH_LEASES.values()), ids=list(STORES_WITH_LEASES))
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     """Three members. Tests that break one do it by `member_faults`."""
     server: Store = request.param(tmp_path_factory.mktemp("cluster"), MEMBERS)

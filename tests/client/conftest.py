@@ -9,7 +9,7 @@ from etcd_process import ChainFire, Etcd, Store
 __all__ = ["cluster", "member_faults", "store"]
 
 
-@pytest.fixture(scope="session", params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
+@pytest.fixture(scope="module", params=[Etcd, ChainFire], ids=["etcd", "chainfire"])
 def store(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     server: Store = request.param(tmp_path_factory.mktemp("store"))
     try:

@@ -21,7 +21,7 @@ def _running(store: Store) -> Iterator[Store]:
         store.stop()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def vm_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     with _running(ChainFire(tmp_path_factory.mktemp("store"))) as store:
         yield store
