@@ -33,6 +33,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--failed-to", type=Path, metavar="FILE", help="write the ids of the tests that failed, a line each"
     )
     parser.addoption("--quick", action="store_true", help=RULE)
+    parser.addoption("--all", action="store_true", help="also run the tests that are marked `extended`, as CI does")
     parser.addoption(
         "--begin-until", type=float, metavar="TIME", help="skip the tests that would begin later; seconds since 1970"
     )
@@ -50,6 +51,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("computes")
         if os.nice(0) > 0:
             item.add_marker(pytest.mark.timeout(1800), append=False)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out the extended tests, unless the user gave ``--all`` or named the tests to run."""
+    if config.getoption("all") or config.args_source is pytest.Config.ArgsSource.ARGS:
+        return
+    config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("extended")])
+    items[:] = [item for item in items if not item.get_closest_marker("extended")]
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
