@@ -7,9 +7,10 @@ from typing import Protocol
 
 import msgspec
 
+from plasmacloud.lab.disks.orders import Dropped
 from plasmacloud.lab.plan import ScenarioPlan
 from plasmacloud.lab.recorder import Recorder
-from plasmacloud.verify.events import AnyEvent, LoopStall, ServiceResumed
+from plasmacloud.verify.events import AnyEvent, LoopStall, ServiceResumed, UnsyncedDropped
 
 _TRAFFIC_S = 30.0
 _TURN_S = 0.01
@@ -51,6 +52,10 @@ class ObservedLoad:
         event = make(at_ns=time.monotonic_ns() if at_ns is None else at_ns, trial=self.trial, **facts)
         self.recorder.event(event)
         return event
+
+    def record_dropped(self, node: str, dropped: Dropped) -> None:
+        """Record what a power cut did to the files of a node."""
+        self.record(UnsyncedDropped, node=node, **msgspec.structs.asdict(dropped))
 
     def doing(self, what: str) -> None:
         """Tell the live display."""

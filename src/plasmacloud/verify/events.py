@@ -63,6 +63,20 @@ class ProcessEnded(Event, frozen=True, tag="process-ended"):
     status: int
 
 
+class UnsyncedDropped(Event, frozen=True, tag="unsynced-dropped"):
+    """A power cut rolled ``files`` files of a node back to their last sync, which dropped ``dropped_bytes``.
+
+    ``untracked`` names the files that were left alone, each with the reason. ``problem`` says why all files were left
+    alone, so that only processes were killed.
+    """
+
+    node: str
+    dropped_bytes: int
+    files: int
+    untracked: tuple[str, ...] = ()
+    problem: str = ""
+
+
 class ServiceResumed(Event, frozen=True, tag="service-resumed"):
     """A write that was sent after the fault was acknowledged; or, with ``ok`` false, none was within the deadline."""
 
@@ -230,6 +244,7 @@ AnyEvent = (
     | FaultInjected
     | FaultProof
     | ProcessEnded
+    | UnsyncedDropped
     | ServiceResumed
     | WindowClosed
     | NodeRestarted

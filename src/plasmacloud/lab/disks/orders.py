@@ -22,8 +22,28 @@ class Do(StrEnum):
     """The node has ended: what never got to its disk is taken from the files. Then as `PASS`."""
 
 
+class Registration(msgspec.Struct, frozen=True):
+    """Sent for each program that starts. Writes to the files below ``directories`` are tracked for power cuts."""
+
+    node: str
+    directories: tuple[str, ...] = ()
+
+
+class Dropped(msgspec.Struct, frozen=True):
+    """What a power cut did to the files of one node.
+
+    ``untracked`` names the files that were left alone, each with the reason. ``problem`` says why all files were left
+    alone, so that only processes were killed.
+    """
+
+    dropped_bytes: int = 0
+    files: int = 0
+    untracked: tuple[str, ...] = ()
+    problem: str = ""
+
+
 class Order(msgspec.Struct, frozen=True):
-    """For the syncs of one node."""
+    """An order for the disk of one node."""
 
     node: str
     do: Do
@@ -33,6 +53,7 @@ class Order(msgspec.Struct, frozen=True):
 class Syncs(msgspec.Struct):
     """What has become of a node's syncs since the last order that changed anything. ``error``: why the supervisor
     cannot do what it was told. ``arrived`` and ``lost``: sectors, or for a failed sync pages, after the power was gone.
+    ``running``: some process of the node has not ended yet. ``dropped``: the answer to `Do.POWER_OFF`.
     """
 
     seen: int = 0
@@ -43,3 +64,5 @@ class Syncs(msgspec.Struct):
     arrived: int = 0
     lost: int = 0
     error: str = ""
+    running: bool = False
+    dropped: Dropped = Dropped()

@@ -1,18 +1,17 @@
-"""Answers the syncs of nodes that were started by `launch`. Run as a program: ``supervisor CONTROL NODES``.
+"""Answers the system calls of nodes that were started by `launch`. Run as a program: ``supervisor CONTROL NODES``.
 
 Through the socket ``NODES`` come the descriptors at which nodes are heard; through ``CONTROL`` come orders. It ends
-with the lab. Should it die first, the kernel refuses all further syncs of the nodes.
+with the lab. Should it die first, the kernel refuses all further supervised calls of the nodes.
 """
 
 import errno
-import fcntl
 import heapq
 import mmap
 import os
+import resource
 import select
 import socket
 import stat
-import struct
 import sys
 import time
 from collections.abc import Iterable
@@ -21,13 +20,11 @@ from typing import Final
 import msgspec
 
 from plasmacloud.lab.disks import dirty_pages
-from plasmacloud.lab.disks.orders import Do, Order, Syncs
+from plasmacloud.lab.disks.calls import Call, receive, switch_directly
+from plasmacloud.lab.disks.orders import Do, Order, Registration, Syncs
 from plasmacloud.lab.disks.unsynced import SECTOR_BYTES, Content, Patch, changed, lost_pages, torn
+from plasmacloud.lab.disks.write_tracker import WriteTracker
 
-_RECEIVE: Final = 0xC0502100
-_SEND: Final = 0xC0182101
-_NOTIFICATION_BYTES: Final = 80
-_CONTINUE: Final = 1
 _FILE_MAX_BYTES: Final = 1 << 28
 _SECTORS_TO_TEAR: Final = 2
 
@@ -68,24 +65,22 @@ class File:
 
 
 class Node:
-    """The syncs of one node. ``listener``: where the kernel tells of them; a new one after each start."""
+    """The disk of one node. Each of its programs has a listener, on which the kernel reports the program's calls."""
 
     def __init__(self) -> None:
-        self.listener = -1
+        self.listeners: set[int] = set()
         self.order = Order("", Do.PASS)
         self.syncs = Syncs()
         self.files: dict[tuple[int, int], File] = {}
-        self.waiting: list[tuple[float, int]] = []  # until when, and the number of the call
+        self.waiting: list[tuple[float, Call]] = []  # delayed syncs, each with the time at which it is due
+        self.tracker = WriteTracker()
 
-    def hear(self) -> None:
-        """One more sync."""
-        told = bytearray(_NOTIFICATION_BYTES)
-        try:
-            fcntl.ioctl(self.listener, _RECEIVE, told)
-        except OSError:
-            return  # whoever called has been killed meanwhile
-        call, pid = struct.unpack_from("QI", told)
-        (fd,) = struct.unpack_from("i", told, 32)
+    def handle(self, call: Call) -> None:
+        """Record what the call is about to change, and answer it as the current order says."""
+        self.tracker.before(call)
+        if call.name not in ("fsync", "fdatasync"):
+            call.answer()
+            return
         self.syncs.seen += 1
         match self.order.do:
             case _ if self.syncs.caught:
@@ -94,37 +89,34 @@ class Node:
                 self.syncs.delayed += 1
                 heapq.heappush(self.waiting, (time.monotonic() + self.order.delay_ms / 1e3, call))
             case Do.FAIL | Do.TEAR:
-                self._fail(call, f"/proc/{pid}/fd/{fd}")
+                self._fail(call, call.link(0))
             case _:
-                self.answer(call)
+                call.answer()
 
-    def answer(self, call: int, error: int | None = None) -> None:
-        """``error``: 0 for what has been done here, or an errno; None: the kernel does it."""
-        said = struct.pack("QqiI", call, 0, -(error or 0), _CONTINUE if error is None else 0)
-        try:
-            fcntl.ioctl(self.listener, _SEND, said)
-        except OSError as problem:
-            if problem.errno != errno.ENOENT:  # it has been killed, or interrupted, and calls again
-                raise
+    def hang_up(self, listener: int) -> None:
+        """Forget a program whose processes have all ended."""
+        os.close(listener)
+        self.listeners.remove(listener)
+        self.waiting = sorted(each for each in self.waiting if each[1].listener != listener)
 
-    def _fail(self, call: int, link: str) -> None:
+    def _fail(self, call: Call, link: str) -> None:
         """The first sync of a file is done, so that it is known what the disk has. The next one with news fails."""
         try:
             file = self._file(link)
         except OSError as error:
             self.syncs.error = f"{link}: {error.strerror}"
-            self.answer(call)
+            call.answer()
             return
         if file is None or file.failed:
             if file is not None:
                 file.spare_rewritten()
-            self.answer(call)
+            call.answer()
             return
         written = file.read()
         news = [] if file.synced is None else [*changed(file.synced, written, SECTOR_BYTES)]
         if len(news) < (_SECTORS_TO_TEAR if self.order.do is Do.TEAR else 1):
             file.sync(written, news)
-            self.answer(call, 0)
+            call.answer(0)
             return
         assert file.synced is not None
         self.syncs.file = os.path.basename(file.path)
@@ -136,7 +128,7 @@ class Node:
         del written  # a page that is mapped stays in the cache
         file.watched = dirty_pages.watch(file.fd, [was.at for was, _ in file.lost])
         self.syncs.failed += 1
-        self.answer(call, errno.EIO)
+        call.answer(errno.EIO)
 
     def _file(self, link: str) -> File | None:
         """None for a folder. Raises `OSError`."""
@@ -150,6 +142,9 @@ class Node:
 
     def power_off(self) -> None:
         """Make the files what the disk has."""
+        if self.listeners:
+            self.tracker.give_up("some processes of the node survived")
+        self.syncs.dropped = self.tracker.cut_power()
         for file in self.files.values():
             if self.order.do is Do.TEAR and file.failed and file.synced is not None:
                 old, self.syncs.arrived, self.syncs.lost = torn(file.synced, file.read())
@@ -175,26 +170,27 @@ class Supervisor:
         self._control = control
         self._starts = starts
         self._nodes: dict[str, Node] = {}
+        self._by_listener: dict[int, Node] = {}
+        self._poll = select.poll()
 
     def run(self) -> None:
         """Until the lab has gone."""
+        control, starts = self._control.fileno(), self._starts.fileno()
+        for fd in (starts, control):
+            self._poll.register(fd, select.POLLIN)
         while True:
-            poll = select.poll()
-            heard = {node.listener: node for node in self._nodes.values() if node.listener >= 0}
-            for fd in (self._control.fileno(), self._starts.fileno(), *heard):
-                poll.register(fd, select.POLLIN)
-            for fd, event in poll.poll(self._pause_ms()):
-                if fd == self._control.fileno():
+            for fd, event in self._poll.poll(self._pause_ms()):
+                if fd == control:
                     if not self._obey():
                         return
-                elif fd == self._starts.fileno():
+                elif fd == starts:
                     self._welcome()
                 elif event & select.POLLIN:
-                    heard[fd].hear()
-                else:  # all of its processes have ended
-                    os.close(fd)
-                    heard[fd].listener = -1
-                    heard[fd].waiting.clear()
+                    if (call := receive(fd)) is not None:
+                        self._by_listener[fd].handle(call)
+                elif event & select.POLLHUP:
+                    self._poll.unregister(fd)
+                    self._by_listener.pop(fd).hang_up(fd)
             self._answer_those_that_have_waited()
 
     def _pause_ms(self) -> float | None:
@@ -204,15 +200,17 @@ class Supervisor:
     def _answer_those_that_have_waited(self) -> None:
         for node in self._nodes.values():
             while node.waiting and node.waiting[0][0] <= time.monotonic():
-                node.answer(heapq.heappop(node.waiting)[1])
+                heapq.heappop(node.waiting)[1].answer()
 
     def _welcome(self) -> None:
-        name, listeners, _, _ = socket.recv_fds(self._starts, 256, 1)
-        node = self._nodes.setdefault(name.decode(), Node())
-        if node.listener >= 0:
-            os.close(node.listener)
-        (node.listener,) = listeners
-        node.waiting.clear()
+        message, listeners, _, _ = socket.recv_fds(self._starts, 1 << 16, 1)
+        for listener in listeners:
+            registration = msgspec.json.decode(message, type=Registration)
+            node = self._by_listener[listener] = self._nodes.setdefault(registration.node, Node())
+            node.listeners.add(listener)
+            node.tracker.track(registration.directories)
+            switch_directly(listener)
+            self._poll.register(listener, select.POLLIN)
 
     def _obey(self) -> bool:
         """One order; whether there was one."""
@@ -227,9 +225,12 @@ class Supervisor:
         elif order.do is not Do.LOOK:
             node.forget()
             node.order, node.syncs = order, Syncs()
+        node.syncs.running = bool(node.listeners)
         self._control.send(msgspec.json.encode(node.syncs))
         return True
 
 
 if __name__ == "__main__":
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # Each undo log holds a descriptor.
     Supervisor(*(socket.socket(fileno=int(word)) for word in sys.argv[1:])).run()

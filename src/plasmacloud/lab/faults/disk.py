@@ -77,7 +77,7 @@ class SyncFault(NodeTrouble):
             process.signal(signal.SIGKILL)
         status = await process.wait_async(_END_S)
         rig.record(ProcessEnded, node=self.node, pid=process.pid, status=status)
-        return await supervisor(rig).tell(self.node, Do.POWER_OFF)
+        return await supervisor(rig).power_off(self.node)
 
 
 class SlowDisk(SyncFault):

@@ -22,6 +22,8 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ProcessError
+from plasmacloud.lab.disks.orders import Dropped
+from plasmacloud.lab.disks.power_cuts import NOT_TRACKED, describe
 from plasmacloud.lab.network.base import Stopped, isolate
 from plasmacloud.lab.network.namespaces import (
     COMMAND_S,
@@ -68,6 +70,8 @@ class PowerOff(msgspec.Struct, frozen=True):
     """How many there are."""
     stopped: Stopped
     """What the dying host still sent or was sent, and what did not arrive."""
+    dropped: Dropped = NOT_TRACKED
+    """What became of its unsynced writes. `Machines` only kills processes; the owner of the disks fills this in."""
 
     @property
     def landed(self) -> bool:
@@ -79,7 +83,8 @@ class PowerOff(msgspec.Struct, frozen=True):
         """In words, for the evidence."""
         return (
             f"waitpid: the first process of {self.host} ended with status {self.status}; /proc: {self.left} of its "
-            f"{self.processes} processes are left; {self.stopped.packets} frames from and to it were stopped"
+            f"{self.processes} processes are left; {self.stopped.packets} frames from and to it were stopped; "
+            f"{describe(self.dropped)}"
         )
 
 
@@ -155,25 +160,33 @@ class Machines(NamespaceNetwork):
         """Take the cable, so that no closing packet leaves, and then kill every process at once.
 
         Raises `ProcessError` when the host has no power, or does not lose it."""
-        if not self.running(host):
-            raise ProcessError(f"{host} has no power")
-        namespace = pid_namespace(self.pid(host))
-        before, cable = self.ways, isolate(host, self.hosts)
+        return (await self.power_off_all([host]))[0]
+
+    async def power_off_all(self, hosts: Sequence[str]) -> list[PowerOff]:
+        """As `power_off`, for several hosts at the same instant. Returns their proofs in the same order."""
+        for host in hosts:
+            if not self.running(host):
+                raise ProcessError(f"{host} has no power")
+        namespaces = {host: pid_namespace(self.pid(host)) for host in hosts}
+        before, cables = self.ways, frozenset(way for host in hosts for way in isolate(host, self.hosts))
         at_ns = time.monotonic_ns()
-        await self.cut(cable)
-        processes = len(processes_of(namespace))
-        with contextlib.suppress(ProcessLookupError):  # somebody was faster
-            os.kill(self.pid(host), signal.SIGKILL)
-        status = await self._first[host].wait_async(_DEATH_S)
-        gone_ns = time.monotonic_ns()
+        await self.cut(cables)
+        processes = {host: len(processes_of(namespaces[host])) for host in hosts}
+        for host in hosts:
+            _send(self.pid(host), signal.SIGKILL)
+        ends = {host: (await self._first[host].wait_async(_DEATH_S), time.monotonic_ns()) for host in hosts}
         counters = (await self.stopped()).values()
-        left = len(processes_of(namespace))
+        left = {host: len(processes_of(namespaces[host])) for host in hosts}
         # The kernel still sends what was in the sockets: the cable must be gone before the cut ends.
-        await asyncio.to_thread(self._disconnect, host)
-        self.ways -= frozenset(cable) - before
+        for host in hosts:
+            await asyncio.to_thread(self._disconnect, host)
+        self.ways -= cables - before
         await self._apply()
         stopped = Stopped(sum(each.packets for each in counters), sum(each.bytes for each in counters))
-        return PowerOff(host, at_ns, gone_ns, status, processes, left, stopped)
+        return [
+            PowerOff(host, at_ns, gone_ns, status, processes[host], left[host], stopped)
+            for host, (status, gone_ns) in ends.items()
+        ]
 
     async def power_on(self, host: str) -> None:
         """Start the host anew, with a new boot id and nothing running. Does nothing when it has power. Raises

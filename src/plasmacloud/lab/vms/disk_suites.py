@@ -66,6 +66,7 @@ class _AnyFault(HostFault):
     """Drawn anew for each trial."""
 
     name = "any"
+    cuts_power = True
     _drawn: HostFault
 
     async def prepare(self, rig: VmRig) -> None:

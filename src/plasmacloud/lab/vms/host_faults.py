@@ -20,6 +20,8 @@ class HostFault(ABC):
     """``vms``: those that the host had."""
 
     name: str
+    cuts_power = False
+    """The fault cuts the power of machines, so their unsynced writes must be tracked from the start."""
 
     async def prepare(self, rig: VmRig) -> None:  # noqa: B027 - few faults need more than the rig has
         """Before the first trial, when the VMs tick."""
@@ -45,19 +47,16 @@ class HostFault(ABC):
 
 
 class PowerCut(HostFault):
-    """Every process of the host ends at once, and nothing is said any more. Later it starts anew."""
+    """Every process of the host ends at once, and its unsynced writes are lost. Later the host boots again."""
 
     name = names.POWER_OFF
+    cuts_power = True
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        pid = rig.machines.pid(host)
-        proof = await rig.hosts.power_off(host)
-        rig.record(FaultInjected, at_ns=proof.at_ns, fault=self.name, nodes=(host,))
-        rig.record(ProcessEnded, at_ns=proof.gone_ns, node=host, pid=pid, status=proof.status)
-        rig.record(FaultProof, fault=self.name, landed=proof.landed, evidence=proof.text)
+        at_ns = await cut_power(rig, self.name, [host])
         for vm in vms:
             rig.keep_console(vm, host)
-        return proof.at_ns
+        return at_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         old = rig.machines.pid(host)
@@ -127,6 +126,19 @@ class Isolate(CutOff):
 
     name = names.ISOLATE
     lost = (*names.HOSTS, names.STORAGE)
+
+
+async def cut_power(rig: VmRig, fault: str, hosts: Sequence[str]) -> int:
+    """Cut the power of these machines at the same instant and record it. Returns the time just before, in ns."""
+    pids = {host: rig.machines.pid(host) for host in hosts}
+    proofs = await rig.hosts.power_off_all(hosts)
+    rig.record(FaultInjected, at_ns=proofs[0].at_ns, fault=fault, nodes=tuple(hosts))
+    for proof in proofs:
+        rig.record(ProcessEnded, at_ns=proof.gone_ns, node=proof.host, pid=pids[proof.host], status=proof.status)
+        rig.record_dropped(proof.host, proof.dropped)
+    evidence = "; ".join(proof.text for proof in proofs)
+    rig.record(FaultProof, fault=fault, landed=all(proof.landed for proof in proofs), evidence=evidence)
+    return proofs[0].at_ns
 
 
 def guests_on(rig: VmRig, host: str) -> list[GuestProcess]:

@@ -8,8 +8,12 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from plasmacloud.base.address import Address
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.lab.disks.orders import Dropped
+from plasmacloud.lab.disks.power_cuts import PowerCuts
 from plasmacloud.lab.network.machines import Machines, PowerOff
 from plasmacloud.lab.network.processes import pid_namespace, processes_of
 from plasmacloud.lab.targets.base import NodeSpec, Target
@@ -36,6 +40,7 @@ class Hosts:
         """The machines that serve disks."""
         self.shared = False
         """They have one directory."""
+        self._power_cuts = PowerCuts(logs)
         self._store = store
         self._logs = logs
         self.programs: dict[tuple[str, str], ManagedProcess] = {}
@@ -62,13 +67,22 @@ class Hosts:
     def _pool(self, host: str) -> Path:
         return self.data / (POOL if host == names.STORAGE or self.shared else f"{POOL}-{host}")
 
+    def track_unsynced_writes(self) -> None:
+        """Make `power_off` drop the unsynced writes of store members and storage servers. Call this before `start`.
+
+        The keeper and its guests are not supervised: emulated guests would be too slow, and their console logs are the
+        lab's witness of what was acknowledged. A shared directory stands for a file server, which keeps its power.
+        """
+        self._power_cuts.enable()
+
     def start(self, host: str) -> None:
         """Start everything that a machine has. Must be called on the main thread: children die with their thread."""
         if host in self.storages:
             listen = f"{self.machines.address(host)}:{names.DISKS_PORT}"
             words = ["pool", "serve", "--name", names.POOL, "--data-dir", str(self._pool(host)), "--listen", listen]
             words += ["--host", host] * (host in names.HOSTS) + ["--shared"] * self.shared
-            self._run(host, POOL, [*PROGRAM, *words, "--insecure", "--endpoints", self._inside(host)])
+            argv = [*PROGRAM, *words, "--insecure", "--endpoints", self._inside(host)]
+            self._run(host, POOL, argv, None if self.shared else self._pool(host))
         if host in names.HOSTS:
             self.start_member(host)
             self.start_keeper(host)
@@ -82,7 +96,7 @@ class Hosts:
     def start_member(self, host: str) -> None:
         """Of the store; also again, after `kill_member`."""
         spec = next(spec for spec in self._specs if spec.name == host)
-        self._run(host, MEMBER, self._store.argv(spec, self._specs))
+        self._run(host, MEMBER, self._store.argv(spec, self._specs), spec.data_dir)
 
     def kill_member(self, host: str) -> int:
         """With SIGKILL; returns its process."""
@@ -96,19 +110,34 @@ class Hosts:
         ordered = sorted(self._specs, key=lambda spec: spec.name != host)
         return ",".join(str(spec.client) for spec in ordered)
 
-    def _run(self, host: str, what: str, argv: list[str]) -> None:
-        log = self._logs / f"{host}-{what}.log"
-        process = ManagedProcess(f"{what} of {host}", [*self.machines.inside(host), *argv], log_path=log)
+    def _run(self, host: str, what: str, argv: list[str], data_dir: Path | None = None) -> None:
+        """Start a program on a machine. A power cut drops its unsynced writes below ``data_dir``."""
+        supervised = self._power_cuts.inside(host, data_dir) if data_dir is not None else ()
+        process = ManagedProcess(
+            f"{what} of {host}",
+            [*self.machines.inside(host), *supervised, *argv],
+            log_path=self._logs / f"{host}-{what}.log",
+            pass_fds=self._power_cuts.pass_fds if supervised else (),
+        )
         self.programs[host, what] = process
         process.start()
 
     async def power_off(self, host: str) -> PowerOff:
-        """Everything on the host ends at once; its programs are reaped."""
-        proof = await self.machines.power_off(host)
+        """Kill everything on a machine at once, and drop its unsynced writes (see `track_unsynced_writes`)."""
+        return (await self.power_off_all([host]))[0]
+
+    async def power_off_all(self, hosts: Sequence[str]) -> list[PowerOff]:
+        """Cut the power of several machines at the same instant. All are killed before any is rolled back."""
+        proofs = await self.machines.power_off_all(hosts)
         for (where, _), process in self.programs.items():
-            if where == host:
+            if where in hosts:
                 process.kill()
-        return proof
+        return [replace(proof, dropped=await self._drop_unsynced(proof.host)) for proof in proofs]
+
+    async def _drop_unsynced(self, host: str) -> Dropped:
+        if self.shared and host not in names.HOSTS:
+            return Dropped(problem="the machine keeps its data in a shared directory, which does not lose power")
+        return await self._power_cuts.drop_unsynced(host)
 
     async def power_on(self, host: str) -> None:
         """The host starts anew, and everything on it."""
@@ -164,6 +193,7 @@ class Hosts:
         self.machines.close()
         for process in self.programs.values():
             process.kill()
+        self._power_cuts.close()
 
 
 def command_line(pid: int) -> list[str]:

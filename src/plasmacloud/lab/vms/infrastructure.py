@@ -10,10 +10,10 @@ from typing import Final
 from plasmacloud.lab.network.base import both
 from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.facts import Situation
-from plasmacloud.lab.vms.host_faults import HostFault
+from plasmacloud.lab.vms.host_faults import HostFault, cut_power
 from plasmacloud.lab.vms.rig import VmRig
 from plasmacloud.lab.vms.store_records import CopiesSeen, ExportSeen
-from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, ProcessEnded
+from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted
 
 _IN_SYNC_S: Final = 60.0
 _CUT_S: Final = 5.0
@@ -24,6 +24,7 @@ class StorageDeath(HostFault):
     """The machine that serves the disks loses its power; another one has a copy of each."""
 
     name = names.STORAGE_OFF
+    cuts_power = True
 
     def __init__(self) -> None:
         self._off = ""
@@ -35,12 +36,7 @@ class StorageDeath(HostFault):
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         await self.spare_is_ready(rig)
         self._off = serving(rig, vms[0])
-        pid = rig.machines.pid(self._off)
-        proof = await rig.hosts.power_off(self._off)
-        rig.record(FaultInjected, at_ns=proof.at_ns, fault=self.name, nodes=(self._off,))
-        rig.record(ProcessEnded, at_ns=proof.gone_ns, node=self._off, pid=pid, status=proof.status)
-        rig.record(FaultProof, fault=self.name, landed=proof.landed, evidence=proof.text)
-        return proof.at_ns
+        return await cut_power(rig, self.name, [self._off])
 
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
         return await _go_on(rig, host, before)

@@ -73,6 +73,7 @@ class MigrateAndFail(HostFault):
     """A VM begins to move, and a moment later one of those dies that take part in it, or they lose each other."""
 
     name = names.MIGRATE_AND_FAIL
+    cuts_power = True
 
     def __init__(self) -> None:
         self._off: list[str] = []
@@ -136,7 +137,9 @@ class MigrateAndFail(HostFault):
 
     async def _power_off(self, rig: VmRig, host: str) -> str:
         self._off.append(host)
-        return (await rig.hosts.power_off(host)).text
+        proof = await rig.hosts.power_off(host)
+        rig.record_dropped(host, proof.dropped)
+        return proof.text
 
     async def _power_off_source(self, rig: VmRig, source: str, _target: str) -> str:
         return await self._power_off(rig, source)

@@ -121,6 +121,8 @@ class VmHostDeath(Suite):
         try:
             hosts = Hosts(machines, find_target(plan.options["store"]), ports, data, logs)
             hosts.storages, hosts.shared = self.storages, self.shared
+            if self.fault().cuts_power:
+                hosts.track_unsynced_writes()
             return VmRig(plan, recorder, machines, hosts)
         except BaseException:
             machines.close()

@@ -121,8 +121,10 @@ class Ticks:
         last = self.newest[vm]
         if magic != MAGIC or counter == 0 or (counter == last.counter and boot >= last.boot):
             return  # a guest that was only started has not ticked yet
-        if len(self._disks) > 1 and counter == last.counter - 1 and boot > last.boot:
-            return  # the last tick had reached one copy only; its console shows whether the guest was told otherwise
+        if counter == last.counter - 1 and boot >= last.boot:
+            # The lab can see a tick before it is synced and replicated, and a power cut can take that one tick back.
+            # The guest's console shows whether it had been acknowledged.
+            return
         self.newest[vm] = Counted(counter, boot, now_ns)
         self.seen[vm] += 1
         self.acknowledged += 1
