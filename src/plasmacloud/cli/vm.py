@@ -83,7 +83,8 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
 @vm.command(
     epilog=examples(
         "plasma vm launch ticker web1",
-        "plasma vm launch ticker db1 --cpus 2 --memory 4GiB --disk 20GiB",
+        "plasma vm launch linux db1",
+        "plasma vm launch debian db2 --cpus 2 --memory 4GiB --disk 20GiB",
         "plasma vm launch ticker later --stopped",
         "plasma vm launch debian web2 --memory 1GiB --network lan --cloud-init web.yaml",
         "plasma vm launch ticker shop1 --after db1 --spread shop --priority 10",
@@ -92,7 +93,9 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.argument("image")
 @click.argument("name")
 @click.option("--cpus", type=click.IntRange(1, 1024), default=1, show_default=True, help="Virtual processors.")
-@click.option("--memory", type=Size(), default="64MiB", show_default=True, metavar="SIZE", help="Memory.")
+@click.option(
+    "--memory", type=Size(), metavar="SIZE", help="Memory; if not given, 64MiB (128MiB for the built-in linux)."
+)
 @click.option("--disk", type=Size(), default="0", metavar="SIZE", help="Size of its disk; if not given, the image's.")
 @click.option("--pool", default="default", show_default=True, help="Where its disk lies.")
 @click.option("--stopped", is_flag=True, help="Do not start it yet.")
@@ -114,7 +117,7 @@ def launch(
     image: str,
     name: str,
     cpus: int,
-    memory: int,
+    memory: int | None,
     disk: int,
     pool: str,
     stopped: bool,
@@ -131,7 +134,7 @@ def launch(
 
     Says what happens, and returns when the VM runs. A VM that cannot run yet keeps trying, also after --within.
     """
-    if memory < _MIB:
+    if memory is not None and memory < _MIB:
         raise click.UsageError("a VM has at least 1MiB of memory")
     from plasmacloud.vmc.cloud_init import read_seed
 
@@ -145,7 +148,7 @@ def launch(
             image,
             name,
             cpus=cpus,
-            memory_mib=-(-memory // _MIB),
+            memory_mib=None if memory is None else -(-memory // _MIB),
             disk_bytes=disk,
             pool=pool,
             running=not stopped,

@@ -40,6 +40,7 @@ PREFIXES: Final = (
     records.DEPARTURES,
 )
 """All that an `Inventory` is made of."""
+DEFAULT_MEMORY_MIB: Final = 64
 _ATTEMPTS: Final = 5
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 
@@ -124,7 +125,7 @@ async def launch(
     name: str,
     *,
     cpus: int = 1,
-    memory_mib: int = 64,
+    memory_mib: int | None = None,
     disk_bytes: int = 0,
     pool: str = "default",
     running: bool = True,
@@ -135,10 +136,22 @@ async def launch(
     screen: bool = False,
     cloud_init: CloudInit | None = None,
 ) -> VmSpec:
-    """A new VM. ``disk_bytes`` 0: as large as the image; what follows is as in `WantedVm`. Raises `VmError`."""
+    """Create a VM. The arguments are those of `WantedVm`. Raises `VmError`.
+
+    Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if its image is known to need more.
+    """
     card = stored(network)
+    check_name(name)
+    min_memory_mib = await _check_image(client, image, pool)
+    if memory_mib is None:
+        memory_mib = max(DEFAULT_MEMORY_MIB, min_memory_mib)
+    elif memory_mib < min_memory_mib:
+        raise VmError(
+            f"the image {image!r} does not boot with {memory_mib}MiB of memory",
+            hint=f"give {name} at least {min_memory_mib}MiB",
+        )
     wanted = VmSpec(
-        name=check_name(name),
+        name=name,
         uuid=new_uuid([spec.uuid for spec in await _read_specs(client)]),
         image=image,
         cpus=cpus,
@@ -155,7 +168,6 @@ async def launch(
         cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "",
         created_ns=time.time_ns(),
     )
-    await _check_image(client, image, pool)
     key, owner = records.VMS + name, records.OWNERS + name
     for attempt in range(ATTEMPTS):
         await give_way(attempt)
@@ -376,8 +388,8 @@ async def _read_specs(client: "Client") -> list[VmSpec]:
     return [spec for spec in found if spec is not None]
 
 
-async def _check_image(client: "Client", image: str, pool: str) -> None:
-    """A wrong name is told at once. That the pool can read the image, it finds out itself."""
+async def _check_image(client: "Client", image: str, pool: str) -> int:
+    """Refuse an image that the pool does not list. Return the MiB of memory that it needs, or 0 if that is unknown."""
     pools = {key.removeprefix(records.POOLS): kv for key, kv in (await _read(client, records.POOLS)).items()}
     if pool not in pools:
         hint = f"there are: {', '.join(sorted(pools))}" if pools else "`plasma pool serve` runs one"
@@ -385,6 +397,7 @@ async def _check_image(client: "Client", image: str, pool: str) -> None:
     record = _legible(pools[pool], PoolRecord)
     if record is not None and record.images and image not in record.images:
         raise NoSuchImage(f"the pool {pool!r} has no image {image!r}", hint=f"it has: {', '.join(record.images)}")
+    return record.min_memory_mib.get(image, 0) if record is not None else 0
 
 
 def _taken(name: str, there: VmSpec | None) -> NameTaken:

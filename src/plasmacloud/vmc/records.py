@@ -164,6 +164,7 @@ class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
     address: str  # host:port of its NBD server, as hosts reach it
     free_bytes: int = 0
     images: tuple[str, ...] = ()
+    min_memory_mib: dict[str, int] = {}  # by image, where it is known that a guest does not boot with less
     tls: bool = False  # it speaks TLS there
 
 

@@ -56,7 +56,7 @@ def test_an_image_becomes_a_raw_disk_as_large_as_wanted(qemu, files, tmp_path, k
     source = tmp_path / "source"
     source.write_bytes(b"system" * 100_000)
     qemu_img(qemu, "convert", "-f", "raw", "-O", kind, source, files.images / f"debian.{kind}")
-    assert list_images(files.images) == ("ticker", "caller", "debian")
+    assert list_images(files.images) == ("ticker", "caller", "linux", "debian")
     disk, said = make(qemu, files, "debian", 1 << 20)
     assert disk.read_bytes() == source.read_bytes().ljust(1 << 20, b"\0")
     assert said[0] == f"the disk is being made from the image debian.{kind}: 0 %"
@@ -99,7 +99,7 @@ def test_images_of_other_hypervisors(qemu, files, tmp_path, ending, kind):
     kind, _, options = kind.partition(",")
     more = ["-o", options] if options else []
     qemu_img(qemu, "convert", "-f", "raw", "-O", kind, *more, source, files.images / f"debian.{ending}")
-    assert list_images(files.images) == ("ticker", "caller", "debian")
+    assert list_images(files.images) == ("ticker", "caller", "linux", "debian")
     assert make(qemu, files, "debian")[0].read_bytes() == source.read_bytes()
     files.path("vm-1").unlink()
     assert make(qemu, files, "debian", 8 << 20)[0].stat().st_size == 8 << 20

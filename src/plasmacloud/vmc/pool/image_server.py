@@ -38,7 +38,7 @@ from plasmacloud.vmc.image_protocol import (
     read_line,
 )
 from plasmacloud.vmc.pool.image_formats import ENDING_OF, ENDINGS, ImageError, check_bootable, recognise
-from plasmacloud.vmc.pool.images import BUILT_IN, disk_size, files_of, find_image, list_images
+from plasmacloud.vmc.pool.images import BUILT_IN, disk_size, files_of, find_image, is_built_in, list_images
 from plasmacloud.vmc.programs import Qemu
 from plasmacloud.vmc.records import IMAGE_SERVERS, ImageServer, encode_record
 
@@ -177,7 +177,7 @@ class _Door:
         return tuple(map(self._describe, list_images(self._directory)))
 
     def _describe(self, name: str) -> ImageInfo:
-        if name in BUILT_IN:
+        if is_built_in(self._directory, name):
             return ImageInfo(name=name, format="built in")
         try:
             image = find_image(self._directory, name)
@@ -186,7 +186,7 @@ class _Door:
             return ImageInfo(name=name, problem=str(error))
 
     def _delete(self, name: str) -> None:
-        if name in BUILT_IN:
+        if is_built_in(self._directory, name):
             raise ImageRefused(f"{name} is built in")
         files = files_of(self._directory, check_image_name(name))
         if not files:

@@ -1,7 +1,8 @@
 """Images, and the disks that are made of them.
 
-``ticker`` and ``caller`` are built in. Others are files in the directory of images, of any kind that `image_formats`
-knows. An image has the name of its file, with or without the ending.
+``ticker``, ``caller`` and ``linux`` are built in. Other images are files in the directory of images, in any format that
+`image_formats` knows. An image has the name of its file, with or without the ending. A file named ``linux`` takes
+precedence over the built-in image, because users could import one before that name had a meaning.
 """
 
 import asyncio
@@ -14,13 +15,16 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.sparse_files import copy_sparse
 from plasmacloud.base.units import format_size
-from plasmacloud.guests import caller, ticker
+from plasmacloud.guests import caller, linux, ticker
 from plasmacloud.vmc.pool.disks import write_durably
 from plasmacloud.vmc.pool.image_formats import ENDINGS, SECTOR_BYTES, Image, ImageError, recognise
+from plasmacloud.vmc.pool.linux_image import obtain_linux_image
 from plasmacloud.vmc.programs import Qemu
 
 BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (caller.IMAGE, 1 << 20)}
+"""The boot sectors, with the size of their disks. No file can have one of these names."""
 
 _PROGRESS = re.compile(rb"\((\d+)\.\d+/100%\)")
 _LOOK_S: Final = 0.2
@@ -36,7 +40,20 @@ def list_images(directory: Path) -> tuple[str, ...]:
         files = sorted(path for path in directory.iterdir() if path.is_file() and not path.name.startswith("."))
     except OSError:
         files = []
-    return tuple(dict.fromkeys([*BUILT_IN, *(_short(path.name) for path in files)]))
+    return tuple(dict.fromkeys([*BUILT_IN, linux.IMAGE, *(_short(path.name) for path in files)]))
+
+
+def is_built_in(directory: Path, name: str) -> bool:
+    """Return whether the name stands for an image that comes with PlasmaCloud."""
+    return name in BUILT_IN or (name == linux.IMAGE and not files_of(directory, name))
+
+
+def minimum_memory(directory: Path) -> dict[str, int]:
+    """Return the MiB of memory that guests need, for the images of which that is known."""
+    try:
+        return {linux.IMAGE: linux.MEMORY_MIB} if is_built_in(directory, linux.IMAGE) else {}
+    except OSError:
+        return {}
 
 
 def find_image(directory: Path, name: str) -> Image:
@@ -71,6 +88,12 @@ async def make_disk(
             data, least = BUILT_IN[name]
             size_bytes = _size(name, least, size_bytes)
             await asyncio.to_thread(write_durably, draft, data, size_bytes=size_bytes)
+        elif is_built_in(directory, name):
+            source = await obtain_linux_image(progress)
+            size_bytes = _size(name, source.stat().st_size, size_bytes)
+            draft.write_bytes(b"")
+            await asyncio.to_thread(copy_sparse, source, draft)
+            await asyncio.to_thread(_finish, draft, size_bytes)
         else:
             image = find_image(directory, name)
             least = await disk_size(qemu, image) if image.size_bytes is None else image.size_bytes

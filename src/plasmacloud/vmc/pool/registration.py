@@ -13,7 +13,7 @@ from plasmacloud.client import Client, ClientError, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.pool.disks import Disks
-from plasmacloud.vmc.pool.images import list_images
+from plasmacloud.vmc.pool.images import list_images, minimum_memory
 from plasmacloud.vmc.pool.trouble import Trouble
 from plasmacloud.vmc.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
 
@@ -95,8 +95,14 @@ class Registration:
         server = DiskServer(
             name=self._server, pool=self._name, address=self._address, host=self._host, free_bytes=free, tls=self._tls
         )
-        images = list_images(self._disks.images)
-        return server, PoolRecord(name=self._name, address=self._address, free_bytes=free, images=images, tls=self._tls)
+        return server, PoolRecord(
+            name=self._name,
+            address=self._address,
+            free_bytes=free,
+            images=list_images(self._disks.images),
+            min_memory_mib=minimum_memory(self._disks.images),
+            tls=self._tls,
+        )
 
     async def _write(self, key: str, record: DiskServer | PoolRecord, lease: Lease) -> bool:
         """False: it is another server's."""

@@ -1,0 +1,83 @@
+"""What the Linux guests consist of: packages, kernel modules, kernel command line, init script and disk layout."""
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+IMAGE: Final = "linux"
+"""The name of the built-in image."""
+MEMORY_MIB: Final = 128
+"""The memory that the guest needs."""
+
+BOOT_OFFSET: Final = 1 << 20
+"""Where the FAT partition with the boot loader, the kernel and the initrd begins. The guest never writes to it."""
+DATA_OFFSET: Final = 32 << 20
+"""Where the ext4 partition begins."""
+DATA_BYTES: Final = 96 << 20
+
+DATABASE_FILE: Final = "ledger.db"
+SCHEMA: Final = """
+PRAGMA journal_mode = WAL;
+CREATE TABLE boots (number INTEGER PRIMARY KEY);
+CREATE TABLE transactions (number INTEGER PRIMARY KEY, boot INTEGER NOT NULL, payload TEXT NOT NULL);
+"""
+PAYLOAD_SQL: Final = (
+    "printf('%016x%016x%016x', number * 2654435761 % 4294967291 * 2147483629, number, "
+    "number * 40503 % 2147483647 * 4294967279)"
+)
+"""The payload of a transaction as an SQL expression of its ``number``."""
+
+_SKIPPED_INITCALLS: Final = (
+    "tracer_init_tracefs",
+    "trace_eval_init",
+    "load_system_certificate_list",
+)
+_KERNEL_ARGUMENTS: Final = (
+    "console=ttyS0,115200",
+    "quiet",
+    # A busy or paused host must not look like broken hardware to the guest.
+    "no_timer_check",
+    "tsc=reliable",
+    "nowatchdog",
+    "rcupdate.rcu_cpu_stall_suppress=1",
+    # The rest saves boot time under emulation. The guest runs nothing but its own script.
+    "cryptomgr.notests",
+    "audit=0",
+    "nokaslr",
+    "mitigations=off",
+    f"initcall_blacklist={','.join(_SKIPPED_INITCALLS)}",
+)
+
+
+class Recipe(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that determines an image, apart from the versions of Debian's packages. It is the cache key."""
+
+    name: str
+    init: str
+    """The script that runs as process 1. It finds the kernel modules in ``/modules``, named in loading order."""
+    modules: tuple[str, ...]
+    programs: tuple[str, ...] = ()
+    """Debian packages whose program of the same name goes into the initrd, with its libraries."""
+    schema: str = ""
+    """The SQL that creates the database on the ext4 partition. Without it, the disk has no such partition."""
+    kernel_arguments: tuple[str, ...] = _KERNEL_ARGUMENTS
+    layout: tuple[int, ...] = (BOOT_OFFSET, DATA_OFFSET, DATA_BYTES)
+    revision: int = 1
+    """Raise this number when a change to the builder must replace cached images."""
+
+
+def _script(name: str) -> str:
+    return Path(__file__).with_name(name).read_text()
+
+
+DATABASE_GUEST: Final = Recipe(
+    name=IMAGE,
+    init=_script("database_init.sh").replace("@PAYLOAD@", PAYLOAD_SQL).replace("@DATABASE@", DATABASE_FILE),
+    modules=("virtio_pci", "virtio_blk", "evdev", "button"),
+    programs=("sqlite3",),
+    schema=SCHEMA,
+)
+NETWORK_GUEST: Final = Recipe(
+    name="linux-network", init=_script("network_init.sh"), modules=("virtio_pci", "virtio_net")
+)
