@@ -76,6 +76,7 @@ def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
         assert [(row["name"], row["format"], row["file_bytes"]) for row in listed] == [
             ("caller", "built in", 0),
             ("debian", "raw", len(DISK)),
+            ("linux", "built in", 0),
             ("ticker", "built in", 0),
         ]
         await pool.spec("web", image="debian")
