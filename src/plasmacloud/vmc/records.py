@@ -192,7 +192,7 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     """Where a disk is. Changed only by servers of its pool, and only from the version that they have seen.
 
     ``server`` alone opens the disk to hosts. While ``in_sync``, it acknowledges no write that ``replica`` lacks, and so
-    that one may take its place.
+    that one may take its place. If the record is also ``durable``, it may do so even after a power cut of its own.
     """
 
     vm: str
@@ -202,6 +202,7 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     server: str  # `DiskServer.name`
     replica: str = ""
     in_sync: bool = False
+    durable: bool = False  # the primary forwards each flush; servers of release 0.2.0 do not, and drop this field
     before: str = ""  # the server that was replaced: has the same until the new one has opened the disk
     size_bytes: int = 0
     holders: tuple[str, ...] = ()  # servers that may have a file of it

@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import Self
 
 SECTOR = 512
-_READ, _WRITE = 0, 1
+_READ, _WRITE, _FLUSH = 0, 1, 3
 
 
 class Gone(Exception):
@@ -57,9 +57,12 @@ class NbdClient:
     async def write(self, sector: int, data: bytes) -> None:
         await self._request(_WRITE, sector, data.ljust(SECTOR, b"\0"))
 
-    async def _request(self, kind: int, sector: int, data: bytes) -> None:
+    async def flush(self) -> None:
+        await self._request(_FLUSH, 0, b"", 0)
+
+    async def _request(self, kind: int, sector: int, data: bytes, length: int = SECTOR) -> None:
         self._handle += 1
-        header = struct.pack(">IHHQQI", 0x25609513, 0, kind, self._handle, sector * SECTOR, SECTOR)
+        header = struct.pack(">IHHQQI", 0x25609513, 0, kind, self._handle, sector * SECTOR, length)
         self._writer.write(header + data)
         _, error, handle = struct.unpack(">IIQ", await self._read(16))
         assert handle == self._handle
@@ -81,6 +84,12 @@ class Guest:
         self._address = address
         self._export = export
         self._client: NbdClient | None = None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.leave()
 
     async def write(self, sector: int, data: bytes) -> None:
         async with asyncio.timeout(60):

@@ -41,7 +41,7 @@ class Pool:
     def second(self, advertise: str = "") -> "Pool":
         """Another server of the same pool, with its own directory and address."""
         directory = self.directory / "second"
-        directory.mkdir()
+        directory.mkdir(exist_ok=True)
         pool = Pool(self.client, directory)
         if advertise:
             pool.process = pool.server("--advertise", advertise)

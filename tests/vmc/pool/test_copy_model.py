@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from plasmacloud.sim.vms.pool_mutants import MUTANTS, takes_over_with_an_old_owner
+from plasmacloud.sim.vms.pool_mutants import MUTANTS, relies_on_a_copy_after_a_power_cut, takes_over_with_an_old_owner
 from plasmacloud.sim.vms.replication import Decide, World, first_world, missing_at_rest, successors, wrong
 from plasmacloud.vmc.pool.copy_steps import next_step
 
@@ -46,4 +46,14 @@ def test_no_acknowledged_write_is_lost_and_all_is_well_in_the_end(faults, moves,
 @pytest.mark.parametrize(("mutant", "problem"), MUTANTS, ids=lambda value: getattr(value, "__name__", ""))
 def test_each_rule_is_needed(mutant, problem):
     moves = int(mutant is takes_over_with_an_old_owner)
-    assert problem in search(first_world(faults=2 - moves, moves=moves), mutant)[1]
+    forwards = mutant is not relies_on_a_copy_after_a_power_cut  # a mistake only behind a primary of release 0.2.0
+    assert problem in search(first_world(faults=2 - moves, moves=moves, forwards_flushes=forwards), mutant)[1]
+
+
+def test_no_acknowledged_write_is_lost_behind_a_primary_that_forwards_no_flush():
+    _, problem, way = search(first_world(faults=2, moves=0, forwards_flushes=False))
+    assert not problem, f"{problem}: {' > '.join(way)}"
+
+
+def test_a_primary_must_forward_flushes_before_it_calls_the_secondary_durable():
+    assert "without the write" in search(first_world(faults=2, moves=0)._replace(forwards_flushes=False))[1]

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from plasmacloud.vmc.pool.copy_steps import Commit, CopyState, GiveUp, PoolView, Step, next_step
+from plasmacloud.vmc.pool.copy_steps import Adopt, Commit, CopyState, GiveUp, PoolView, Step, next_step
 from plasmacloud.vmc.pool.steps import DiskState, Vm
 from plasmacloud.vmc.records import Copies, Export, Owner, Phase, VmSpec
 
@@ -39,6 +39,17 @@ def test_servers_that_start_together_wait_for_each_other():
     taken = step(COPIES, complete)
     assert isinstance(taken, Commit)
     assert (taken.copies.server, taken.copies.epoch, taken.copies.before, taken.takes_over) == (ME, 6, OTHER, True)
+
+
+def test_a_secondary_that_lost_power_takes_over_if_flushes_reached_it_and_has_the_guest_restarted():
+    rebooted = CopyState(epoch=5, copied=True, intact=False)
+    assert nothing(COPIES, rebooted), "its primary was of release 0.2.0"
+    taken = step(msgspec.structs.replace(COPIES, durable=True), rebooted)
+    assert (taken.copies.server, taken.takes_over) == (ME, True)
+    assert step(taken.copies, rebooted) == Adopt(frozenset(), 6, lost_generation=3)
+    assert step(taken.copies, CopyState(epoch=5, copied=True)) == Adopt(frozenset(), 6)
+    not_started = Vm(name="web", spec=SPEC, owner=msgspec.structs.replace(OWNER, phase=Phase.FENCING))
+    assert step(taken.copies, rebooted, vm=not_started) == Adopt(frozenset(), 6)
 
 
 def test_a_store_that_was_set_back_hears_who_had_the_disk_last():

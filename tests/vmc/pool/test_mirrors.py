@@ -63,7 +63,10 @@ def test_changes_that_both_have_are_forgotten(daemons, tmp_path):
                 assert await noted(one) > 0
                 await mirrors.forget_old_changes()
                 assert await noted(one) == 0
-                assert mirrors.knows_changes("d", "other", 1)
+                assert mirrors.knows_changes("d", "other", 1, since=1)
+                mirrors.begun("d", 2)
+                assert mirrors.knows_changes("d", "other", 2, since=1)
+                assert not mirrors.knows_changes("d", "other", 2, since=2), "it has lost data, and had no resync since"
                 assert disks[1].read_bytes()[5 * 512 :].startswith(b"on both")
         finally:
             await one.kill()

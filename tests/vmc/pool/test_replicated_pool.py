@@ -83,7 +83,7 @@ def test_a_replica_that_dies_holds_the_guest_up_for_a_moment(store, tmp_path):
     async def main() -> None:
         async with (
             two_servers(store, tmp_path) as (first, second),
-            NbdClient(first.address, "web-01234567.g1") as guest,
+            Guest(first.address, "web-01234567.g1") as guest,
         ):
             second.process.kill()
             await guest.write(20, b"alone")
@@ -137,7 +137,7 @@ def test_a_replica_that_hangs_is_left_behind(store, tmp_path):
     async def main() -> None:
         async with (
             two_servers(store, tmp_path) as (first, second),
-            NbdClient(first.address, "web-01234567.g1") as guest,
+            Guest(first.address, "web-01234567.g1") as guest,
         ):
             processes = (second.process.pid, child_of(second.process.pid))
             for pid in processes:
@@ -159,7 +159,7 @@ def test_what_was_under_way_between_them_cannot_come_into_a_later_copy(store, tm
         async with (
             Wire() as wire,
             two_servers(store, tmp_path, wire) as (first, second),
-            NbdClient(first.address, "web-01234567.g1") as guest,
+            Guest(first.address, "web-01234567.g1") as guest,
         ):
             await guest.write(20, b"on both")
             wire.whole.clear()
@@ -179,7 +179,7 @@ def test_a_copy_that_was_complete_gets_only_what_has_changed(store, tmp_path):
     async def main() -> None:
         async with (
             two_servers(store, tmp_path) as (first, second),
-            NbdClient(first.address, "web-01234567.g1") as guest,
+            Guest(first.address, "web-01234567.g1") as guest,
         ):
             await guest.write(20, b"on both")
             for life in range(2, 5):
@@ -193,7 +193,7 @@ def test_a_copy_that_was_complete_gets_only_what_has_changed(store, tmp_path):
                 assert first.log().count("what=changes") >= life - 1
                 assert first.disk("web").read_bytes() == second.disk("web").read_bytes()
 
-    async def write_on(guest: NbdClient, sector: int) -> None:
+    async def write_on(guest: Guest, sector: int) -> None:
         for number in range(300):
             await guest.write(sector + number, b"while it is copied %d" % number)
             await asyncio.sleep(0.005)
@@ -320,11 +320,11 @@ def test_a_disk_leaves_drained_hosts_under_a_guest_that_does_not_pause(store, tm
     asyncio.run(main())
 
 
-def test_a_second_copy_leaves_drained_hosts_and_no_write_fails(store, tmp_path):
+def test_a_second_copy_leaves_drained_hosts_and_every_write_completes(store, tmp_path):
     """Neighbouring sectors at once: QEMU aborts if such writes wait for each other when a mirror ends."""
 
     async def write_on(first: Pool, sector: int) -> None:
-        async with NbdClient(first.address, "web-01234567.g1") as guest:
+        async with Guest(first.address, "web-01234567.g1") as guest:
             for number in range(1_000_000):
                 await guest.write(sector, b"write %d" % number)
 

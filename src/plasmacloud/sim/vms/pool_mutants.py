@@ -43,6 +43,10 @@ def relies_on_a_copy_after_a_power_cut(vm: Vm, disk: DiskState, copy: CopyState,
     return next_step(vm, disk, msgspec.structs.replace(copy, intact=True), server)
 
 
+def trusts_a_failed_disk(vm: Vm, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:
+    return next_step(vm, disk, msgspec.structs.replace(copy, failed=False), server)
+
+
 def takes_over_with_an_old_owner(vm: Vm, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:
     step = next_step(vm, disk, copy, server)
     return Commit(step.copies) if isinstance(step, Commit) else step
@@ -56,5 +60,6 @@ MUTANTS = [
     (commits_before_the_copy_is_complete, "without the write"),
     (does_not_note_that_it_may_be_replaced, "without the write"),
     (relies_on_a_copy_after_a_power_cut, "without the write"),
+    (trusts_a_failed_disk, "without the write"),
     (takes_over_with_an_old_owner, "fenced"),
 ]

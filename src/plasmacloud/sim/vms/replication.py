@@ -1,7 +1,9 @@
 """A small world of copies: one disk, two servers, guests of two generations; and all that can happen next in it.
 
 The servers do what `copy_steps.next_step` says, on what they have read earlier. A guest writes wherever the export of
-its generation is open, and a host that should have ended it lets it run. Power that fails takes what was never flushed.
+its generation is open, and a host that should have ended it lets it run. A guest flushes after each write, and the
+write counts as acknowledged when that flush completes. A power cut takes what was never synced. The disk of one in-sync
+replica may fail, which in the worst case takes everything.
 
 A `World` is a value. `successors` gives what can follow, `wrong` says which promise is broken.
 """
@@ -9,6 +11,8 @@ A `World` is a value. `successors` gives what can follow, `wrong` says which pro
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import NamedTuple
+
+import msgspec
 
 from plasmacloud.vmc.disk_moves import Rank
 from plasmacloud.vmc.pool import steps
@@ -58,10 +62,11 @@ class Server(NamedTuple):
     exists: bool = False
     data: frozenset[int] = NOTHING
     unflushed: frozenset[int] = NOTHING
-    generation: int = 0  # this and the next four are noted on the disk
+    generation: int = 0  # this and the next five are noted on the disk
     epoch: int = 0
     copied: bool = False
     intact: bool = True
+    failed: bool = False
     noted_shared: bool = False
     shared: bool = False
     fresh: int = 0
@@ -83,10 +88,12 @@ class World(NamedTuple):
     faults: int = 0  # how many may still happen
     moves: int = 0  # how often the VM may still get another host
     drains: int = 0  # how often it may still have to leave its server
+    forwards_flushes: bool = True  # a primary of release 0.2.0 does not
+    claims_durable: bool = True  # and it does not say so in the record
 
 
-def first_world(*, faults: int, moves: int, drains: int = 0) -> World:
-    """A guest runs, and its disk is in sync."""
+def first_world(*, faults: int, moves: int, drains: int = 0, forwards_flushes: bool = True) -> World:
+    """Return the world in which a guest runs and its disk is in sync."""
     copies = Copies(
         vm="web",
         uuid="u",
@@ -95,6 +102,7 @@ def first_world(*, faults: int, moves: int, drains: int = 0) -> World:
         server="s1",
         replica="s2",
         in_sync=True,
+        durable=forwards_flushes,
         size_bytes=1,
         holders=NAMES,
     )
@@ -103,9 +111,9 @@ def first_world(*, faults: int, moves: int, drains: int = 0) -> World:
         store, exists=True, generation=1, noted_shared=True, shared=True, open=frozenset({1}), mirror_epoch=1
     )
     copying = Server(store, exists=True, epoch=1, copied=True, noted_shared=True, shared=True, incoming=frozenset({1}))
-    return World(
-        store, (serving._replace(mirror=MirrorState.READY), copying), faults=faults, moves=moves, drains=drains
-    )
+    servers = serving._replace(mirror=MirrorState.READY), copying
+    world = World(store, servers, faults=faults, moves=moves, drains=drains)
+    return world._replace(forwards_flushes=forwards_flushes, claims_durable=forwards_flushes)
 
 
 def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, World]]:
@@ -139,7 +147,9 @@ def _server_acts(world: World, number: int, decide: Decide) -> Iterator[tuple[st
     if step is not None:
         yield from _do(world, number, step)
     if server.mirror is MirrorState.COPYING and _connected(world, number):
-        copied = _with(world, 1 - number, data=server.data, unflushed=server.data)
+        copied = _with(
+            world, 1 - number, data=server.data, unflushed=NOTHING if world.forwards_flushes else server.data
+        )
         yield f"s{number + 1}'s copy is complete", _with(copied, number, mirror=MirrorState.READY)
     if server.mirror not in (MirrorState.NONE, MirrorState.BROKEN) and (world.faults or not _connected(world, number)):
         faults = world.faults - _connected(world, number)  # it is slow, and taken for dead
@@ -165,6 +175,7 @@ def _decided(decide: Decide, number: int, server: Server, alive: bool, linked: b
         epoch=server.epoch,
         copied=server.copied,
         intact=server.intact,
+        failed=server.failed,
         shared=server.shared,
         noted_shared=server.noted_shared,
         mirror=server.mirror,
@@ -219,9 +230,8 @@ def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
             flushed = _with(world, number, unflushed=NOTHING, copied=False, epoch=epoch)
             yield name, _with(flushed, number, incoming=server.incoming - epochs)
         case OpenIncoming(epoch):
-            noted = _with(
-                world, number, epoch=epoch, copied=True, intact=True, shared=True, noted_shared=True, exists=True
-            )
+            noted = _with(world, number, epoch=epoch, copied=True, intact=True, failed=False, exists=True)
+            noted = _with(noted, number, shared=True, noted_shared=True)
             yield f"{name} {epoch}", _with(noted, number, incoming=server.incoming | {epoch})
         case Attach(epoch):
             if world.link and epoch in world.servers[1 - number].incoming:  # what was there is written over
@@ -239,6 +249,8 @@ def _commit(world: World, number: int, copies: Copies, takes_over: bool) -> Iter
     name = f"s{number + 1} commits {copies.server}, epoch {copies.epoch}, in sync: {copies.in_sync}"
     if store.version != server.seen.version or (takes_over and store.generation != server.seen.generation):
         return
+    if not world.claims_durable:
+        copies = msgspec.structs.replace(copies, durable=False)
     after = world._replace(store=store._replace(copies=copies, version=store.version + 1))
     known = _with(after, number, seen=server.seen._replace(copies=copies, version=after.store.version))
     if not copies.in_sync and copies.server == NAMES[number]:
@@ -260,6 +272,9 @@ def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
         lost = server.data - server.unflushed
         cut = dead._replace(data=lost, unflushed=NOTHING, intact=not server.copied, lease=False)
         yield f"{name} loses its power", _with(less, number, **cut._asdict())
+        if world.store.copies.in_sync and world.forwards_flushes and not any(each.failed for each in world.servers):
+            failed = _with(world._replace(faults=world.faults - 1), number, failed=True, data=NOTHING)
+            yield f"the disk of {name} fails", failed
     if server.lease and (world.faults or not server.up):
         faults = world.faults - server.up
         yield f"{name} loses its lease", _with(world._replace(faults=faults), number, lease=False)
@@ -282,11 +297,13 @@ def _guest(world: World, number: int) -> Iterator[tuple[str, World]]:
             new = write or world.written + 1  # a host that goes to another server repeats what it waits for
             began = _pending(world, generation, (new, number))._replace(written=max(world.written, new))
             yield f"guest {generation} writes {new} on s{number + 1}", _with(began, number, data=server.data | {new})
-        if write and at == number and not _stalled(world, number):
+        if write and at == number and not _stalled(world, number) and not _flush_fails(world, number):
             done = _pending(world, generation, (0, 0))
             if server.mirror is not MirrorState.NONE:
                 peer = world.servers[1 - number]
-                done = _with(done, 1 - number, data=peer.data | {write}, unflushed=peer.unflushed | {write})
+                synced = world.forwards_flushes and server.mirror is MirrorState.READY
+                unflushed = peer.unflushed if synced else peer.unflushed | {write}
+                done = _with(done, 1 - number, data=peer.data | {write}, unflushed=unflushed)
             name = f"guest {generation}'s write {write} is acknowledged by s{number + 1}"
             yield name, done._replace(acknowledged=world.acknowledged | {write})
 
@@ -313,6 +330,11 @@ def _stalled(world: World, number: int) -> bool:
     return mirror is MirrorState.BROKEN or (mirror is not MirrorState.NONE and not _connected(world, number))
 
 
+def _flush_fails(world: World, number: int) -> bool:
+    server, peer = world.servers[number], world.servers[1 - number]
+    return server.failed or (server.mirror is MirrorState.READY and peer.failed)
+
+
 def _with(world: World, number: int, **changes: object) -> World:
     servers = list(world.servers)
     servers[number] = servers[number]._replace(**changes)  # type: ignore[arg-type]
@@ -325,7 +347,10 @@ def wrong(before: World, name: str, world: World) -> str:
         if server.open and server.incoming:
             return f"another server writes to the disk that s{number + 1} has open"
     at = world.store.export[1]
-    if world.store.export != before.store.export and world.acknowledged - world.servers[at].data:
+    failing = (
+        world.servers[at].failed and world.store.copies.in_sync and at == before.store.export[1]
+    )  # hands over next
+    if world.store.export != before.store.export and not failing and world.acknowledged - world.servers[at].data:
         return f"hosts are sent to a disk without the write {min(world.acknowledged - world.servers[at].data)}"
     told = world.acknowledged - before.acknowledged
     if told:

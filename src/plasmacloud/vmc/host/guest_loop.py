@@ -50,6 +50,8 @@ from plasmacloud.vmc.records import (
 )
 
 LOOK_EVERY_S = 1.0
+_FIRST_DISK_RETRY_S = 0.05
+"""Most I/O errors last only until the storage server has dropped a lost secondary replica."""
 _SAID_BYTES = 2000
 _TIDY_EVERY_S = 5.0
 _WHILE_COPIED = (Step.NOTHING, Step.DEPART, Step.RESUME, Step.FOLLOW)
@@ -92,6 +94,7 @@ class GuestLoop:
         self._follower = DiskFollower(keeper, self._monitor_path, self._tls)
         self._busy: dict[str, asyncio.Task[None]] = {}
         self._not_before: dict[str, float] = {}  # loop time of the next try, for VMs where one has failed
+        self._disk_retries: dict[str, tuple[float, float]] = {}  # by VM: time of the last retry, and the delay after it
         self._problems: dict[str, str] = {}  # as logged last
 
     async def run(self) -> None:
@@ -219,11 +222,11 @@ class GuestLoop:
             self._wait(vm)
             self._warn(vm, f"could not {doing}, a defect in the agent", error, exc_info=True)
 
-    def _wait(self, vm: str) -> None:
+    def _wait(self, vm: str, delay_s: float = LOOK_EVERY_S) -> None:
         """Let a second pass before the next step."""
         loop = asyncio.get_running_loop()
-        self._not_before[vm] = loop.time() + LOOK_EVERY_S
-        loop.call_later(LOOK_EVERY_S, self._changed.set)
+        self._not_before[vm] = loop.time() + delay_s
+        loop.call_later(delay_s, self._changed.set)
 
     def _warn(self, vm: str, event: str, error: Exception, **more: object) -> None:
         """Once for each problem, not every second."""
@@ -335,13 +338,21 @@ class GuestLoop:
     async def _resume(self, guest: GuestView, owner: KeyValue) -> None:
         epoch = self._keeper.view.epoch
         if await self._is_so(guest.vm, owner):
-            say = log.debug if guest.state is GuestState.BLOCKED else log.info  # that is tried every second
+            say = log.debug if guest.state is GuestState.BLOCKED else log.info  # that is retried until the disk works
             say("letting a guest go on", vm=guest.vm, generation=guest.generation, was=guest.state.value)
             await self._order(protocol.Resume, guest, epoch=epoch)
             if guest.state is GuestState.BLOCKED:  # its disk may fail again at once
-                self._wait(guest.vm)
+                self._wait(guest.vm, self._disk_retry_delay(guest.vm))
             else:
                 await self._keeper.news_of(guest, LOOK_EVERY_S)
+
+    def _disk_retry_delay(self, vm: str) -> float:
+        """Return a delay that doubles while a guest's disk keeps failing, up to a second."""
+        now = time.monotonic()
+        self._disk_retries = {name: last for name, last in self._disk_retries.items() if now < sum(last) + LOOK_EVERY_S}
+        delay_s = min(2 * self._disk_retries[vm][1], LOOK_EVERY_S) if vm in self._disk_retries else _FIRST_DISK_RETRY_S
+        self._disk_retries[vm] = now, delay_s
+        return delay_s
 
     async def _order(self, kind: type[protocol.Order], guest: GuestView, **more: Any) -> None:
         await self._keeper.order(kind, vm=guest.vm, generation=guest.generation, **more)

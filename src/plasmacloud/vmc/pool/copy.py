@@ -1,9 +1,9 @@
 """The two ends of a second copy, for one disk: the mirror to another server, or the way for another server's writes."""
 
 import asyncio
+import re
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
@@ -14,7 +14,6 @@ from plasmacloud.vmc.pool.copy_steps import (
     CloseIncoming,
     CopyState,
     Detach,
-    Finish,
     GiveUp,
     MirrorState,
     OpenIncoming,
@@ -32,12 +31,12 @@ _OPEN_S = 3.0
 _PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
 _BOOT_ID = boot_id()
-_AFTER = "after "
-"""How a server says that its copy is as it was after that epoch."""
+_KEPT = re.compile(r"after (\d+)(?: since (\d+))?")
+"""The description of a secondary's export if it has kept its replica. See `Mirrors.knows_changes` for the epochs."""
 
 log = get_logger("pool")
 
-CopyStep = OpenIncoming | CloseIncoming | Adopt | Share | Attach | Finish | Detach | GiveUp
+CopyStep = OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | GiveUp
 
 
 class Copy:
@@ -49,6 +48,10 @@ class Copy:
         self._mirrors = mirrors
         self._changed = changed
         self._shared = files.notes.shared
+        self._failed = files.notes.failed
+        self._noting: set[asyncio.Task[None]] = set()
+        self.lost_writes = False
+        """A sync of the primary replica has failed, so writes that a guest has not flushed may be gone."""
         self._fresh = 0
         self._fresh_until = 0.0
         self._again_at = 0.0
@@ -75,6 +78,7 @@ class Copy:
             epoch=notes.epoch,
             copied=notes.copied,
             intact=notes.boot_id in ("", _BOOT_ID),
+            failed=self._failed,
             shared=self._shared,
             noted_shared=notes.shared,
             mirror=MirrorState.NONE if mirror is None else mirror.state,
@@ -90,15 +94,36 @@ class Copy:
             self._mirrors.begun(self._files.name, copies.epoch)
             self._fresh, self._fresh_until = copies.epoch, time.monotonic() + _OPEN_S
 
-    async def flush(self, *, last: bool = False) -> None:
-        """Bring a copy of another server's disk to the medium. Raises ``OSError``.
-
-        ``last``: nothing comes any more, so it survives a restart of the machine.
-        """
+    async def flush(self) -> None:
+        """Sync a secondary replica, so that a takeover has little left to sync. A failure marks it as failed."""
         if self._files.notes.copied and self._files.notes.boot_id and self._files.path.exists():
-            await asyncio.to_thread(sync_file, self._files.path)
-            if last and self._files.notes.boot_id == _BOOT_ID:
-                await self._files.note(boot_id="")
+            try:
+                await asyncio.to_thread(sync_file, self._files.path)
+            except FileNotFoundError:
+                pass  # the VM was deleted meanwhile
+            except OSError as error:
+                self.fail(f"sync: {error.strerror}")
+
+    def fail(self, error: str, *, lost_writes: bool = False) -> None:
+        """Mark this server's file as failed. ``lost_writes``: a running guest must not go on with it."""
+        if not self._failed:
+            log.error("the local replica of a disk has failed", disk=self._files.name, error=error)
+        elif not lost_writes or self.lost_writes:
+            return
+        self._failed = True
+        self.lost_writes |= lost_writes
+        task = asyncio.create_task(self._note_failure())
+        self._noting.add(task)
+        task.add_done_callback(self._noting.discard)
+        self._changed()
+
+    async def _note_failure(self) -> None:
+        unflushed = self._files.notes.unflushed
+        lost = {"unflushed": ("", unflushed[1])} if self.lost_writes and unflushed else {}  # as after a power cut
+        try:
+            await self._files.note(failed=True, **lost)
+        except OSError as error:
+            log.error("the failure of a replica cannot be recorded beside it", disk=self._files.name, error=str(error))
 
     async def do(self, step: CopyStep) -> None:
         """Do a step. What fails is tried again later; the storage daemon is ended where that must not wait."""
@@ -115,15 +140,10 @@ class Copy:
                 case CloseIncoming(epochs):
                     for epoch in epochs:
                         await self._daemon.close_incoming(disk, epoch)
-                case Adopt(epochs, now):
-                    for epoch in epochs:
-                        await self._daemon.close_incoming(disk, epoch)
-                    await asyncio.to_thread(sync_file, self._files.path)
-                    await self._files.note(epoch=now, boot_id="", copied=False)
-                case Finish():
-                    await self._mirrors.finish(disk)
+                case Adopt():
+                    await self._adopt(step)
                 case Detach():
-                    await self._mirrors.detach(disk)
+                    await self._detach()
                     self._pause(min(_PAUSE_S * 2 ** self._mirrors.failures(disk), _LONGEST_PAUSE_S))
                     log.info("a disk has no second copy now", disk=disk)
                 case GiveUp(generations):
@@ -137,15 +157,41 @@ class Copy:
             if isinstance(step, CloseIncoming | Adopt | Detach | GiveUp) and self._daemon.pid == process:
                 await self._daemon.kill()
 
+    async def _check_secondary(self) -> None:
+        """Sync the replica, and mark it as failed if that or any earlier sync has failed."""
+        await self.flush()
+        if await self._daemon.has_lost_writes(self._files.name):
+            self.fail("a sync has failed in the storage daemon")
+
+    async def _adopt(self, step: Adopt) -> None:
+        for epoch in step.epochs:
+            await self._daemon.close_incoming(self._files.name, epoch)
+        await self._check_secondary()
+        if not self._files.path.exists():
+            self.fail("its file is gone")
+        if self._failed:
+            self._changed()  # the disk is handed back, or waits for the operator
+            return
+        unflushed = (self._files.notes.boot_id, step.lost_generation) if step.lost_generation else None
+        await self._files.note(epoch=step.epoch, boot_id="", copied=False, unflushed=unflushed)
+
     async def _open_incoming(self, epoch: int, size_bytes: int) -> None:
-        notes, path = self._files.notes, self._files.path
-        kept = notes.copied and notes.boot_id in ("", _BOOT_ID) and path.exists()
-        await self._files.note(epoch=epoch, boot_id=_BOOT_ID, copied=True, shared=True, unflushed=None)
-        self._shared = True
-        self._mirrors.forget_changes(self._files.name)
-        await asyncio.to_thread(_make_room, path, size_bytes)
-        about = f"{_AFTER}{notes.epoch}" if kept else ""
-        await self._daemon.open_incoming(self._files.name, epoch, copy_name(self._files.name, epoch), path, about)
+        disk, path = self._files.name, self._files.path
+        await self._check_secondary()
+        await asyncio.gather(*self._noting)
+        notes = self._files.notes
+        kept = notes.copied and not self._failed and notes.boot_id in ("", _BOOT_ID) and path.exists()
+        if self._failed:
+            await self._daemon.release(disk)  # QEMU fails every flush until the file is opened again
+        since = notes.since if kept else epoch
+        await self._files.note(
+            epoch=epoch, boot_id=_BOOT_ID, copied=True, shared=True, unflushed=None, failed=False, since=since
+        )
+        self._shared, self._failed, self.lost_writes = True, False, False
+        self._mirrors.forget_changes(disk)
+        await self._files.create(size_bytes)
+        about = f"after {notes.epoch} since {since}" if kept else ""
+        await self._daemon.open_incoming(disk, epoch, copy_name(disk, epoch), path, about)
 
     async def _attach(self, epoch: int, replica: str, address: str) -> None:
         disk = self._files.name
@@ -157,10 +203,8 @@ class Copy:
             self._pause(_RETRY_S)
             return
         self._fresh = 0
-        after = about.removeprefix(_AFTER)
-        changes = after.isdecimal() and self._mirrors.knows_changes(disk, replica, int(after))
-        if changes:
-            await asyncio.to_thread(sync_file, self._files.path)  # else the daemon would, and serve nobody meanwhile
+        kept = _KEPT.fullmatch(about)
+        changes = kept is not None and self._mirrors.knows_changes(disk, replica, int(kept[1]), int(kept[2] or 0))
         log.info("copying a disk", disk=disk, server=replica, epoch=epoch, what="changes" if changes else "all of it")
         await self._mirrors.attach(
             disk, self._files.path, epoch=epoch, peer=replica, address=address, export=export, changes=changes
@@ -171,18 +215,21 @@ class Copy:
         disk = self._files.name
         for generation in generations:
             await self._daemon.cut(disk, generation)
-        await self._mirrors.detach(disk)
+        await self._mirrors.interrupt(disk)
         for generation in generations:
             await self._daemon.close(disk, generation)
+        await self._detach()
         log.warning("another server has taken this disk over", disk=disk)
+
+    async def _detach(self) -> None:
+        try:
+            await asyncio.to_thread(sync_file, self._files.path)  # else the daemon would, and take no command meanwhile
+        except FileNotFoundError:
+            pass  # the disk is being handed over because its file is gone
+        except OSError as error:
+            self.fail(f"sync: {error.strerror}", lost_writes=True)
+        await self._mirrors.detach(self._files.name)
 
     def _pause(self, seconds: float) -> None:
         self._again_at = time.monotonic() + seconds
         asyncio.get_running_loop().call_later(seconds + 0.01, self._changed)
-
-
-def _make_room(path: Path, size_bytes: int) -> None:
-    """Sparse; what an old copy has in it is written over."""
-    with path.open("ab") as file:
-        if file.tell() != size_bytes:
-            file.truncate(size_bytes)

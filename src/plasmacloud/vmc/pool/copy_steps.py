@@ -1,15 +1,20 @@
 """What a pool's server has to do next for a disk that another server may have a copy of: a pure function.
 
-A disk has one server that opens it to hosts. That server mirrors each write to a second one, the replica, and tells the
-host that the write is done when both have it. The record `Copies` says who is who. It is changed only from the version
-that was seen, so of two servers that disagree one is refused. No acknowledged write is lost, because of the order:
+A disk has one server that opens it to hosts. That server sends each write and each flush to a second one, the replica,
+and acknowledges it when both have completed it. The record `Copies` says who is who. It is changed only from the
+version that was seen, so of two servers that disagree one is refused. No acknowledged write is lost, because of the
+order:
 
 - **Alone:** a server that loses its replica commits "not in sync" first, and then ends the mirror. Until then the
-  guest's writes wait. A server that cannot commit it has been replaced: its writes are never acknowledged.
+  guest's writes wait or fail. A server that cannot commit it has been replaced: its writes are never acknowledged.
 - **Taking over:** a replica commits itself as the server, only while it is in sync, then closes the way on which the
   old server's writes come, flushes, and then opens the disk. A server may commit the same for its replica.
 - **In sync** is committed when the copy is complete, and before that it is noted beside the disk that another server
   may have taken over: a server that starts again serves such a disk only after a commit.
+- **Power cut:** a replica that lost power still has every flushed write, so it may take over. The guest is restarted,
+  because it believes in unflushed writes that are gone.
+- **Disk errors:** a server whose write or sync has failed takes its own file out of the in-sync set, whichever role it
+  has. The file comes back only through a full resync.
 - Each copy goes through a way with a name of its own, after the ``epoch`` of the record, that is opened once: what an
   interrupted connection still had under way cannot come into a later copy.
 
@@ -24,7 +29,7 @@ import msgspec
 from plasmacloud.vmc.disk_moves import Rank
 from plasmacloud.vmc.pool import steps
 from plasmacloud.vmc.pool.steps import Close, DiskState, Note, Remove, Vm
-from plasmacloud.vmc.records import Copies
+from plasmacloud.vmc.records import Copies, Phase
 
 
 class MirrorState(Enum):
@@ -32,8 +37,7 @@ class MirrorState(Enum):
 
     NONE = "none"
     COPYING = "copying"
-    COPIED = "copied"  # what had changed; the mirror for new writes is to be finished
-    READY = "ready"  # each write is on both before it is acknowledged
+    READY = "ready"  # each write and flush is completed by both before it is acknowledged
     BROKEN = "broken"  # the replica does not answer, or could not write
 
 
@@ -49,6 +53,8 @@ class CopyState(msgspec.Struct, frozen=True, kw_only=True):
     """As noted: it was the former, and what came on that way may not be on the medium yet."""
     intact: bool = True
     """This machine has not started anew since then, which would have lost what was not flushed."""
+    failed: bool = False
+    """A write or a sync of this server's file has failed since its last full resync."""
     shared: bool = False
     """Another server may have taken the disk over."""
     noted_shared: bool = False
@@ -119,11 +125,13 @@ class Adopt(msgspec.Struct, frozen=True):
     """Close the ways of these epochs, flush what came on them, and note that: the copy is a disk of its own now.
 
     ``epoch``: of the record that says so. ``generation``: whose export on the old server is cut off by that.
+    ``lost_generation``: whose guest must be restarted, because a power cut has taken its unflushed writes.
     """
 
     epochs: frozenset[int]
     epoch: int
     generation: int = 0
+    lost_generation: int = 0
 
 
 class Share(msgspec.Struct, frozen=True):
@@ -140,12 +148,8 @@ class Attach(msgspec.Struct, frozen=True):
     address: str
 
 
-class Finish(msgspec.Struct, frozen=True):
-    """All changes are copied: have each write mirrored for good."""
-
-
 class Detach(msgspec.Struct, frozen=True):
-    """End the mirror. Writes that waited for the replica are acknowledged."""
+    """End the mirror. From then on this server acknowledges writes alone."""
 
 
 class GiveUp(msgspec.Struct, frozen=True):
@@ -154,7 +158,7 @@ class GiveUp(msgspec.Struct, frozen=True):
     generations: frozenset[int]
 
 
-Step = steps.Step | Commit | OpenIncoming | CloseIncoming | Adopt | Share | Attach | Finish | Detach | GiveUp
+Step = steps.Step | Commit | OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | GiveUp
 
 
 def next_step(vm: Vm, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:
@@ -202,10 +206,9 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: Poo
     if copy.copied and not copies.deleted:
         if copies.epoch < copy.epoch:
             return None  # the store was set back to a time before this server was replaced
-        cut_off = vm.export.generation if vm.export is not None and vm.export.name else 0
-        return Adopt(copy.incoming, copies.epoch, cut_off) if copy.intact else _hand_back(copies)
-    if copies.in_sync and not disk.exists:
-        return Commit(_take_over(copies, copies.replica), takes_over=True)  # its file is lost here, not there
+        return _adopt(vm, copies, copy) if _has_flushed_writes(copies, copy) else _hand_back(copies)
+    if copies.in_sync and (copy.failed or not disk.exists):
+        return Commit(_take_over(copies, copies.replica), takes_over=True)  # the file is bad here, not there
     mirrored = copy.mirror not in (MirrorState.NONE, MirrorState.BROKEN) and copy.mirror_epoch == copies.epoch
     if (copy.shared or copies.in_sync) and not mirrored:
         return Commit(_begin_copy(copies, copy, server))
@@ -226,6 +229,19 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: Poo
     if move is not None and server.guest_is_still:
         return move
     return _replicate(copies, copy, server)
+
+
+def _has_flushed_writes(copies: Copies, copy: CopyState) -> bool:
+    """Return whether a replica that was in sync still has everything that a guest has flushed."""
+    return not copy.failed and (copy.intact or copies.durable)
+
+
+def _adopt(vm: Vm, copies: Copies, copy: CopyState) -> Adopt:
+    """A generation that is still being fenced has written nothing, and a guest that migrates to it has flushed."""
+    assert vm.owner is not None
+    cut_off = vm.export.generation if vm.export is not None and vm.export.name else 0
+    may_go_on = copy.intact or vm.owner.phase is Phase.FENCING
+    return Adopt(copy.incoming, copies.epoch, cut_off, 0 if may_go_on else vm.owner.generation)
 
 
 def _move(copies: Copies, copy: CopyState, server: PoolView) -> Commit | None:
@@ -262,12 +278,10 @@ def _replicate(copies: Copies, copy: CopyState, server: PoolView) -> Step | None
     if copy.noted_shared and not copy.shared:
         return Share(shared=False)
     match copy.mirror:
-        case MirrorState.COPIED:
-            return Finish()
         case MirrorState.READY if not copy.shared:
             return Share(shared=True)
         case MirrorState.READY if not copies.in_sync:
-            return Commit(msgspec.structs.replace(copies, in_sync=True))
+            return Commit(msgspec.structs.replace(copies, in_sync=True, durable=True))
         case MirrorState.NONE if server.linked and not copy.pausing and not server.copying:
             if copy.fresh == copies.epoch and copies.replica in server.linked:
                 return Attach(copies.epoch, copies.replica, server.alive[copies.replica])
@@ -285,6 +299,7 @@ def _begin_copy(copies: Copies, copy: CopyState, server: PoolView) -> Copies:
         epoch=copies.epoch + 1,
         replica=replica,
         in_sync=False,
+        durable=False,
         before="",
         size_bytes=copy.size_bytes,
         holders=tuple(sorted({*copies.holders, server.name, *others[:1]})),
@@ -305,7 +320,9 @@ def _stand_by(copies: Copies, disk: DiskState, copy: CopyState, server: PoolView
     if not mine:
         return None
     if copies.in_sync:
-        complete = disk.exists and copy.epoch == copies.epoch and copy.intact
+        if copy.failed:
+            return Commit(msgspec.structs.replace(copies, epoch=copies.epoch + 1, replica="", in_sync=False))
+        complete = disk.exists and copy.epoch == copies.epoch and _has_flushed_writes(copies, copy)
         if complete and _is_lost(copies, server):
             return Commit(_take_over(copies, server.name), takes_over=True)
         return None
@@ -326,7 +343,7 @@ def _take_over(copies: Copies, name: str) -> Copies:
 
 
 def _hand_back(copies: Copies) -> Commit | None:
-    """The power failed before the copy was flushed, and so before the disk was opened here."""
+    """This replica has lost writes. It has not been opened here yet, so the old primary still has everything."""
     if not copies.before:
         return None
     before = msgspec.structs.replace(copies, epoch=copies.epoch + 1, server=copies.before, before="")

@@ -10,6 +10,7 @@ until it is certain that the export is gone, either because the process says so 
 
 import array
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -35,7 +36,7 @@ _AT_ONCE = 4
 CLOSE_S = 2.0
 PULSE: Final = "pulse"
 """An export without a disk: whoever can read it knows that this process serves."""
-_EVENTS: Final = ("BLOCK_EXPORT_DELETED", "JOB_STATUS_CHANGE", "BLOCK_JOB_ERROR")
+_EVENTS: Final = ("BLOCK_EXPORT_DELETED", "JOB_STATUS_CHANGE", "BLOCK_JOB_ERROR", "QUORUM_REPORT_BAD")
 
 log = get_logger("pool")
 logging.getLogger("qemu.qmp").setLevel(logging.CRITICAL + 1)  # the end of the process is told once, here
@@ -54,7 +55,7 @@ class StorageDaemon:
         self._served_with: dict[str, object] | None = None
         self.exports: dict[str, dict[int, str]] = {}  # by disk and generation: the identifier of the export
         self.incoming: dict[str, dict[int, str]] = {}  # the same by epoch, for the writes of another server
-        self.on_job: Callable[[str, Mapping[str, Any]], None] = lambda _event, _data: None
+        self.on_event: Callable[[str, Mapping[str, Any]], None] = lambda _event, _data: None
         self.on_end: Callable[[], None] = lambda: None
         self.ended = asyncio.Event()
         self.ended.set()
@@ -67,7 +68,6 @@ class StorageDaemon:
         self._monitor: QMPClient | None = None
         self._leaving: asyncio.Future[None] | None = None
         self.nodes: dict[str, str] = {}  # by disk: the node that has its file open
-        self._filters: dict[str, str] = {}  # by disk: the node above it that mirrors each write
         self._count = 0
         self._closing: dict[str, asyncio.Event] = {}  # by identifier: set when the export is gone
         self._noticing: asyncio.Task[None] | None = None
@@ -146,7 +146,7 @@ class StorageDaemon:
         os.close(watcher)
         assert self._process is not None
         self._process.wait(1.0)
-        for over in (self.exports, self.incoming, self.nodes, self._filters):
+        for over in (self.exports, self.incoming, self.nodes):
             over.clear()
         for gone in self._closing.values():
             gone.set()
@@ -185,8 +185,7 @@ class StorageDaemon:
         node = await self.node(disk, path)
         identifier = f"{node}.{ending}"
         table.setdefault(disk, {})[number] = identifier
-        above = self._filters.get(disk, node)
-        arguments = {"type": "nbd", "id": identifier, "node-name": above, "name": name, "writable": True}
+        arguments = {"type": "nbd", "id": identifier, "node-name": node, "name": name, "writable": True}
         arguments |= {"description": about, "writethrough": write_through}
         try:
             await self.execute("block-export-add", arguments)
@@ -201,16 +200,27 @@ class StorageDaemon:
             self._count += 1
             node = f"disk{self._count}"
             file = {"driver": "file", "node-name": f"{node}.image", "filename": str(path), "discard": "unmap"}
-            await self.execute("blockdev-add", {"driver": "raw", "node-name": node, "discard": "unmap", "file": file})
+            await self.execute("blockdev-add", raw_node(node, file))
             self.nodes[disk] = node
         return node
 
-    def filter(self, disk: str, node: str | None) -> None:
-        """Exports that are opened from now on use this node: one below a mirror would bypass it. None: as before."""
-        if node is None:
-            self._filters.pop(disk, None)
-        else:
-            self._filters[disk] = node
+    async def has_lost_writes(self, disk: str) -> bool:
+        """Return whether a sync of this secondary replica has failed in the daemon. Raises `DaemonError`.
+
+        Linux reports a failed writeback once for each open file, so only QEMU may know. QEMU then fails every later
+        flush, and reopening a node flushes it.
+        """
+        node = self.nodes.get(disk)
+        try:
+            if node is not None:
+                await self.execute("blockdev-reopen", {"options": [raw_node(node, f"{node}.image")]})
+        except Refused:
+            return True
+        return False
+
+    async def yank(self, node: str) -> None:
+        """Break an NBD connection, also while the daemon is blocked waiting for it. Raises `Ended` or `Refused`."""
+        await self._execute("yank", {"instances": [{"type": "block-node", "node-name": node}]}, out_of_band=True)
 
     async def close(self, disk: str, generation: int) -> None:
         """End an export, whoever uses it. Returns when it is certain that none of its writes can come any more.
@@ -261,7 +271,7 @@ class StorageDaemon:
                 data = event["data"]
                 assert isinstance(data, dict)
                 if event["event"] != _EVENTS[0]:
-                    self.on_job(str(event["event"]), data)
+                    self.on_event(str(event["event"]), data)
                 elif data["id"] in self._closing:
                     self._closing[data["id"]].set()
 
@@ -306,13 +316,16 @@ class StorageDaemon:
 
     async def execute(self, command: str, arguments: Mapping[str, object] | None = None) -> Any:
         """One command of the monitor; returns what it answers. Raises `Ended` or `Refused`."""
+        return await self._execute(command, arguments or {}, out_of_band=False)
+
+    async def _execute(self, command: str, arguments: Mapping[str, object], *, out_of_band: bool) -> Any:
         monitor = self._monitor
         if monitor is None:
             raise Ended("the storage daemon does not run")
-        async with self._turns:
+        async with contextlib.nullcontext() if out_of_band else self._turns:
             try:
                 async with asyncio.timeout(ANSWER_S):
-                    answer = await monitor.execute(command, dict(arguments or {}))
+                    answer = await monitor.execute(command, dict(arguments), oob=out_of_band)
             except ExecuteError as error:
                 raise Refused(str(error)) from error
             except QMPError as error:
@@ -332,6 +345,11 @@ class StorageDaemon:
         except OSError:
             lines = []
         return lines[-1] if lines else "the storage daemon ended without a word"
+
+
+def raw_node(name: str, child: str | Mapping[str, object]) -> dict[str, object]:
+    """Return the options of a node that passes every request on to ``child``."""
+    return {"driver": "raw", "node-name": name, "discard": "unmap", "file": child}
 
 
 def _listen(address: Address) -> socket.socket:

@@ -35,11 +35,15 @@ class Pool:
     """What the disks of a pool share. ``changed`` is told the VM whose disk may have something to do."""
 
     def __init__(self, files: Disks, qemu: Qemu, daemon: StorageDaemon, changed: Callable[[str], None]) -> None:
+        self.disks: dict[str, Disk] = {}
         self.files = files
         self.qemu = qemu
         self.daemon = daemon
         self.changed = changed
-        self.mirrors = Mirrors(daemon, lambda disk: changed(disk.rpartition("-")[0]))
+        self.mirrors = Mirrors(daemon, lambda disk: changed(disk.rpartition("-")[0]), self._primary_failed)
+
+    def _primary_failed(self, disk: str, on_flush: bool) -> None:
+        self.disks[disk].copy.fail("a flush failed" if on_flush else "a write failed", lost_writes=on_flush)
 
 
 class Disk:
@@ -82,7 +86,7 @@ class Disk:
 
     def _lost_generation(self) -> int:
         boot, generation = self._files.notes.unflushed or (_BOOT_ID, 0)
-        return 0 if boot == _BOOT_ID else generation
+        return 0 if boot == _BOOT_ID and not self.copy.lost_writes else generation
 
     async def flush(self) -> None:
         """When nobody writes any more: its guest may go on after a restart of this machine. Raises ``OSError``."""
@@ -180,6 +184,7 @@ class Disk:
     async def _open(self, generation: int) -> None:
         assert generation == self._files.notes.generation, "an export is opened for the highest generation only"
         self._serving = generation
+        self.copy.lost_writes = False  # this guest starts from what the file holds now
         shared = self._pool.files.shared  # there nothing stays in memory: guests go on with another machine
         await self._files.note(unflushed=None if shared else (_BOOT_ID, generation))
         export = export_name(self._vm, self._uuid, generation)

@@ -48,6 +48,10 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
     """Another server may have taken the disk over: it is opened only when the store says that it is ours."""
     unflushed: tuple[str, int] | None = None
     """In which boot of this machine, and for which generation, writes may be in memory only."""
+    failed: bool = False
+    """A write or a sync of the file has failed. The replica needs a full resync before it can be trusted again."""
+    since: int = 0
+    """The last epoch in which this replica needed a full resync."""
 
 
 def open_lock(directory: Path) -> int:
@@ -221,12 +225,25 @@ class DiskFiles:
         self.path = disks.path(self.name)
         self.notes = notes
         self._disks = disks
+        self._writing = asyncio.Lock()
 
     async def note(self, **changes: object) -> None:
-        """Durably. Raises ``OSError``."""
-        notes = msgspec.structs.replace(self.notes, **changes)
-        await asyncio.to_thread(self._disks.write_notes, self.name, notes)
-        self.notes = notes
+        """Change the notes durably. Raises ``OSError``."""
+        async with self._writing:
+            notes = msgspec.structs.replace(self.notes, **changes)
+            await asyncio.to_thread(self._disks.write_notes, self.name, notes)
+            self.notes = notes
+
+    async def create(self, size_bytes: int) -> None:
+        """Make a sparse file of this size with a durable name, keeping what an old one holds. Raises ``OSError``."""
+
+        def create() -> None:
+            with self.path.open("ab") as file:
+                if file.tell() != size_bytes:
+                    file.truncate(size_bytes)
+            self._disks.sync()
+
+        await asyncio.to_thread(create)
 
     async def remove(self) -> None:
         """The disk and its notes. Raises ``OSError``."""

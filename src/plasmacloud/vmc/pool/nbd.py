@@ -1,9 +1,10 @@
-"""As much of the NBD protocol as it takes to see whether an export is there, and whether its server answers.
+"""As much of the NBD protocol as it takes to find an export, to see whether its server answers, and to flush it.
 
 https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
 """
 
 import asyncio
+import os
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,7 +15,10 @@ from plasmacloud.vmc.pool.pool_tls import PoolTls, parse_server
 ANSWER_S: Final = 1.0
 """A server that has not answered by then is not waited for any longer."""
 _PATIENCE_S: Final = 0.05
+_FLUSH_S: Final = 600.0
 _SECTOR: Final = 512
+_FLUSH: Final = 3
+_REQUEST_MAGIC: Final = 0x25609513
 _OPTION: Final = b"IHAVEOPT"
 _EXPORT_NAME: Final = 1
 _START_TLS: Final = 5
@@ -38,7 +42,7 @@ class NbdReader:
 
     async def read(self) -> None:
         """Its first sector. Raises ``OSError``, ``EOFError`` or ``TimeoutError``."""
-        self._writer.write(_REQUEST.pack(0x25609513, 0, 0, 1, 0, _SECTOR))
+        self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, 0, 1, 0, _SECTOR))
         waiting = asyncio.ensure_future(self._reader.readexactly(_REPLY.size + _SECTOR))
         try:
             done, _ = await asyncio.wait({waiting}, timeout=ANSWER_S)
@@ -51,6 +55,14 @@ class NbdReader:
             waiting.cancel()
             await asyncio.gather(waiting, return_exceptions=True)
 
+    async def flush(self) -> None:
+        """Make all writes to the export durable. Raises ``OSError`` or ``EOFError``."""
+        self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, _FLUSH, 1, 0, 0))
+        async with asyncio.timeout(_FLUSH_S):
+            _, error, _ = _REPLY.unpack(await self._reader.readexactly(_REPLY.size))
+        if error:
+            raise OSError(error, f"the flush failed: {os.strerror(error)}")
+
 
 @asynccontextmanager
 async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdReader]:
@@ -61,6 +73,12 @@ async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdR
             writer.write(_OPTION + struct.pack(">II", _EXPORT_NAME, len(name)) + name)
             await reader.readexactly(10 if flags & _NO_ZEROES else 134)
         yield NbdReader(reader, writer)
+
+
+async def flush(address: str, export: str, tls: PoolTls) -> None:
+    """Make durable what any connection has written to an export. Raises ``OSError`` or ``EOFError``."""
+    async with connect(address, export, tls) as connection:
+        await connection.flush()
 
 
 async def describe(address: str, export: str, tls: PoolTls) -> str | None:

@@ -84,7 +84,7 @@ class PoolServer:
         self._servers = f"{SERVERS}{name}/"
         self._links = Links(self._link_changed, daemon.tls)
         self._trouble = Trouble("read the store")
-        self._disks: dict[str, Disk] = {}
+        self._disks = self._pool.disks
         self._mirror: Mirror | None = None
         self._written: dict[str, tuple[int, Export | Copies | None]] = {}  # by key: when, and what; None: deleted
         self._working: dict[str, asyncio.Task[None]] = {}  # by VM
@@ -181,14 +181,11 @@ class PoolServer:
                 log.warning("the next copies will be larger", problem=str(error))
 
     async def _flush_copies(self) -> None:
-        """Nobody else does, and a guest would wait for all of it when this server takes its disk over."""
+        """A guest that seldom flushes would otherwise wait for all its writes when this server takes its disk over."""
         while True:
             await asyncio.sleep(_FLUSH_S)
             for disk in tuple(self._disks.values()):
-                try:
-                    await disk.copy.flush()
-                except OSError as error:
-                    log.warning("a copy cannot be flushed", disk=disk.name, problem=str(error))
+                await disk.copy.flush()
 
     async def _reopen(self) -> None:
         await asyncio.gather(*(disk.reopen() for disk in self._disks.values()))
