@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from plasmacloud.lab.disks.syncs import syncs_problem
 from plasmacloud.lab.targets import find_target
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
@@ -155,6 +156,33 @@ def test_the_canary_is_caught(tmp_path: Path) -> None:
     again = report(out)
     assert again.returncode == 1
     assert "judging it again gives the same report" in again.stdout
+
+
+def test_a_store_that_writes_but_never_syncs_fails_a_power_cut(tmp_path: Path) -> None:
+    if problem := syncs_problem():
+        pytest.skip(problem)
+    out = tmp_path / "evidence"
+    ran = run_lab(out, "power-loss", "--target", "canary-unsynced", "--trials", "1")
+    assert ran.returncode == 1, ran.stdout + ran.stderr
+    result = results(out)["canary-unsynced/power-loss"]
+    assert checks(result)["rpo"]["verdict"] == "FAIL"
+    assert result["lost"] >= 50
+    dropped = f"{result['power_cuts']['dropped_bytes']:,} unsynced bytes dropped"
+    assert result["power_cuts"]["dropped_bytes"] > result["lost"]
+    for shown in (ran.stdout, (out / "report.txt").read_text(), (out / "report.html").read_text()):
+        assert dropped in shown
+
+
+def test_the_same_store_passes_where_only_processes_can_be_killed_and_the_report_says_so(tmp_path: Path) -> None:
+    """This shows that the rollback is what catches the store, and how the lab behaves without seccomp."""
+    lab = (
+        "import runpy; from plasmacloud.lab.disks import power_cuts;"
+        "power_cuts.syncs_problem = lambda: 'no seccomp'; runpy.run_module('plasmacloud', run_name='__main__')"
+    )
+    words = ["lab", "run", "power-loss", "--target", "canary-unsynced", "--trials", "1", "--out", tmp_path / "evidence"]
+    ran = subprocess.run([sys.executable, "-c", lab, *words], capture_output=True, text=True, timeout=100)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert "only processes were killed, and unsynced writes survived: no seccomp" in " ".join(ran.stdout.split())
 
 
 def test_without_a_fault_even_the_canary_passes(tmp_path: Path) -> None:

@@ -11,8 +11,8 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.connection import Connection
+from plasmacloud.lab.disks.power_cuts import PowerCuts
 from plasmacloud.lab.disks.small_disk import SmallDisk
-from plasmacloud.lab.disks.syncs import SupervisedSyncs
 from plasmacloud.lab.network.base import Network
 from plasmacloud.lab.network.choose import NAMESPACES, choose, make_network
 from plasmacloud.lab.server_logs import last_words
@@ -49,7 +49,8 @@ class Cluster:
     node" mean these. ``spares`` more nodes exist, with addresses and directories, for scenarios that let members come
     and go. With ``cuttable`` each node is a host of a `network` that can be cut; None: that cannot be had here.
     ``network``: its mechanism, unless it is to be the best that there is. With ``supervised`` the syncs of the nodes
-    can be made to fail; with ``small_disks`` there can be no space left for them.
+    can be made to fail; with ``cuts_power`` their unsynced writes are tracked, so that `power_cuts` can drop them;
+    with ``small_disks`` there can be no space left for them.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class Cluster:
         beside: Mapping[str, Sequence[int]] = MappingProxyType({}),
         network: str | None = None,
         supervised: bool = False,
+        cuts_power: bool = False,
         small_disks: bool = False,
     ) -> None:
         names = [f"n{number}" for number in range(1, count + spares + 1)]
@@ -75,24 +77,26 @@ class Cluster:
         self.target = target
         self.members = names[:count]
         self.network = _open_network(target, specs, beside, log_dir, network) if cuttable else None
-        self.syncs = SupervisedSyncs(log_dir / "supervisor.log") if supervised else None
+        self.power_cuts = PowerCuts(log_dir)
+        if supervised or cuts_power:
+            self.power_cuts.enable(failing_syncs=supervised)
         self.disks: dict[str, SmallDisk] = {}
         self.nodes = {}
         for at, spec in enumerate(specs):
             seen = [_seen_from(spec, other, self.network) for other in specs]
-            argv = [*self._inside(spec.name), *target.argv(seen[at], seen[:count])] if at < count else []
+            argv = [*self._inside(spec, cuts_power), *target.argv(seen[at], seen[:count])] if at < count else []
             process = target.process(spec, argv, log_dir / f"{spec.name}.log")
-            if self.syncs is not None:
-                process.pass_fds = (*process.pass_fds, self.syncs.nodes.fileno())
+            process.pass_fds = (*process.pass_fds, *self.power_cuts.pass_fds)
             if small_disks:
                 self.disks[spec.name] = SmallDisk(spec.name, spec.data_dir, log_dir)
                 process.argv = [*self.disks[spec.name].inside(process.cwd), *process.argv]
             self.nodes[spec.name] = Node(spec, process)
 
-    def _inside(self, name: str) -> tuple[str, ...]:
+    def _inside(self, spec: NodeSpec, cuts_power: bool) -> tuple[str, ...]:
         """The words before the command of a node."""
-        host = self.network.inside(name) if self.network is not None else ()
-        return *host, *(self.syncs.inside(name) if self.syncs is not None else ())
+        host = self.network.inside(spec.name) if self.network is not None else ()
+        tracked = self.target.tracked_directories(spec) if cuts_power else []
+        return *host, *self.power_cuts.inside(spec.name, *tracked, io_uring=self.target.io_uring)
 
     def __getitem__(self, name: str) -> Node:
         return self.nodes[name]
@@ -149,8 +153,7 @@ class Cluster:
                 problems.append(str(error))
         for disk in self.disks.values():
             disk.close()
-        if self.syncs is not None:
-            self.syncs.close()
+        self.power_cuts.close()
         if self.network is not None:
             self.network.close()
         if problems:

@@ -7,6 +7,7 @@ import msgspec
 from plasmacloud.lab.checks import Case
 from plasmacloud.lab.judgement import Judgement
 from plasmacloud.lab.recorder import Record, load_record
+from plasmacloud.lab.report.power_cuts import total_power_cuts
 from plasmacloud.lab.scenarios import find_scenario
 from plasmacloud.lab.suite import WriteCounts, count_from
 from plasmacloud.lab.suites import SUITES
@@ -62,4 +63,5 @@ def _judgement(
         checks=checks,
         distributions={name: [round(v, 3) for v in values] for name, values in distributions.items()},
         faults=sum(len(trial.faults) for trial in case.trials if trial.complete),
+        power_cuts=total_power_cuts(case.record.events),
     )

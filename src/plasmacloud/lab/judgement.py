@@ -26,6 +26,19 @@ class DegradedState(msgspec.Struct, frozen=True, kw_only=True):
     back_ms: float | None
 
 
+class PowerCutTotals(msgspec.Struct, frozen=True):
+    """What the power cuts of a scenario did to unsynced data. A cut is counted once for each node that it hit.
+
+    ``cuts`` rolled files back, apart from the ``untracked`` ones. In the others only processes were killed, for the
+    reasons in ``problems``.
+    """
+
+    cuts: int
+    dropped_bytes: int
+    untracked: list[str]
+    problems: list[str]
+
+
 class Judgement(msgspec.Struct, frozen=True):
     """What one scenario on one target came to. Distributions: values in the unit of their name."""
 
@@ -50,6 +63,7 @@ class Judgement(msgspec.Struct, frozen=True):
     faults: int = 0
     """That were injected in complete trials; older reports do not say it."""
     degraded: list[DegradedState] = []
+    power_cuts: PowerCutTotals | None = None
 
     @property
     def injected(self) -> int:

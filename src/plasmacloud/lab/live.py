@@ -14,6 +14,7 @@ from rich.text import Text
 
 from plasmacloud.lab.judgement import Judgement
 from plasmacloud.lab.plan import ScenarioPlan
+from plasmacloud.lab.report.power_cuts import short_summary
 from plasmacloud.lab.report.tables import milliseconds, verdict_text
 from plasmacloud.lab.suite import AnyRig
 from plasmacloud.verify.statistics import summarize
@@ -35,6 +36,8 @@ def outcome_line(result: Judgement) -> str:
     if formed:
         parts.append(f"formed in {milliseconds(formed[0])} ms")
     parts.append(f"{result.acknowledged:,} writes, {result.lost:,} lost")
+    if result.power_cuts is not None:
+        parts.append(short_summary(result.power_cuts))
     return "; ".join(parts)
 
 

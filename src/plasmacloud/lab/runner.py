@@ -158,6 +158,7 @@ def _prepare(plan: ScenarioPlan, directory: Path, data: Path) -> tuple[AnyRig, C
         cuttable=cuts_network(plan),
         network=plan.options.get(NETWORK),
         supervised=what.syncs,
+        cuts_power=what.cuts_power,
         small_disks=what.small_disks,
     )
     rig = (

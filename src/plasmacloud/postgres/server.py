@@ -63,6 +63,7 @@ class PostgresServer:
 
     ``inside``: words before every command, such as ``ip netns exec h1``; ``allow``: networks, in CIDR notation, from
     which clients may come besides loopback; ``settings``: parameters of the server, by name, for its next start.
+    ``wrapper``: words before the server alone, and not before programs such as initdb.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class PostgresServer:
         self.port = port
         self.settings = dict(settings or {})
         self.passfile = self.data_dir.with_name(f"{self.data_dir.name}.pgpass")
+        self.wrapper: Sequence[str] = ()
         self._how = confinement(binaries)
         self._inside = tuple(inside)
         self._allow = tuple(allow)
@@ -156,7 +158,7 @@ class PostgresServer:
         forget_foreign_pid(self.data_dir)
         settings = {"listen_addresses": self.host, "port": str(self.port), **self.settings}
         words = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
-        self.process.argv = [*self._command("postgres"), "-D", str(self.data_dir), *words]
+        self.process.argv = [*self._command("postgres", self.wrapper), "-D", str(self.data_dir), *words]
         log = self.process.log_path
         self._log_offset = log.stat().st_size if log.exists() else 0
         self.process.start()
@@ -295,8 +297,8 @@ class PostgresServer:
             raise explain(f"{program} of {self.name} failed", output)
         return output
 
-    def _command(self, program: str) -> list[str]:
-        return [*self._inside, *self._how.prefix, self.binaries.program(program)]
+    def _command(self, program: str, wrapper: Sequence[str] = ()) -> list[str]:
+        return [*self._inside, *wrapper, *self._how.prefix, self.binaries.program(program)]
 
     def _write_private(self, path: Path, text: str) -> None:
         try:

@@ -7,4 +7,7 @@ gone. A lab that does not find them is broken.
 
 With ``--stale-reads`` it has one more defect, and shows it without any fault: a follower answers a linearizable read
 from what it happens to have. Only contended keys tell.
+
+With ``--write-through`` it writes to its file before it acknowledges, but never syncs. A single such node survives
+SIGKILL, and only a power cut that drops unsynced data shows the defect.
 """

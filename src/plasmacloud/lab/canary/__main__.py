@@ -25,11 +25,12 @@ def main() -> None:
     parser.add_argument("--listen", required=True)
     parser.add_argument("--cluster", required=True)
     parser.add_argument("--stale-reads", action="store_true")
+    parser.add_argument("--write-through", action="store_true")
     given = parser.parse_args()
     members = dict(member.split("=", 1) for member in given.cluster.split(","))
     cluster = {name: parse_address(address) for name, address in members.items()}
     given.data_dir.mkdir(parents=True, exist_ok=True)
-    store = Store(given.data_dir / "items.jsonl")
+    store = Store(given.data_dir / "items.jsonl", write_through=given.write_through)
 
     async def run() -> None:
         await serve(CanaryNode(given.name, cluster, store, stale_reads=given.stale_reads), parse_address(given.listen))

@@ -16,10 +16,14 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Store:
-    """Keys, the revision, and what has not been written to the file yet."""
+    """Keys, the revision, and what has not been written to the file yet.
 
-    def __init__(self, path: Path) -> None:
+    With ``write_through``, every write is in the file before it is acknowledged, though still never synced.
+    """
+
+    def __init__(self, path: Path, *, write_through: bool = False) -> None:
         self._path = path
+        self._write_through = write_through
         self.items: dict[str, Item] = {}
         self.revision = 1
         self.log: list[Item] = []  # since the last snapshot or start, in order of revision
@@ -48,6 +52,8 @@ class Store:
         self._take(item)
         self.log.append(item)
         self._unwritten.append(item)
+        if self._write_through:
+            self.write_file()
 
     def reset(self) -> None:
         """Forget everything: a snapshot follows."""

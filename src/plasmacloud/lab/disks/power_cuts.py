@@ -53,5 +53,7 @@ def describe(dropped: Dropped) -> str:
     """Return what a power cut did to the files of a node, as a clause for the proof of the fault."""
     if dropped.problem:
         return f"only processes were killed: {dropped.problem}"
-    text = f"{dropped.dropped_bytes} unsynced bytes were dropped from {dropped.files} file{'s' * (dropped.files != 1)}"
+    text = (
+        f"{dropped.dropped_bytes:,} unsynced bytes were dropped from {dropped.files} file{'s' * (dropped.files != 1)}"
+    )
     return f"{text}; only processes were killed for {', '.join(dropped.untracked)}" if dropped.untracked else text

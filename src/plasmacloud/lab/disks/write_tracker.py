@@ -29,6 +29,7 @@ _END: Final = 1 << 63
 _RWF_APPEND: Final = 16
 _FALLOCATE_ERASES: Final = 0x02 | 0x10
 _FALLOCATE_SHIFTS: Final = 0x08 | 0x20
+_IO_URING: Final = "the node uses io_uring, which the lab cannot see into (a target file can set io_uring = false)"
 _MAPPED: Final = "memory-mapped"
 
 Inode = tuple[int, int]
@@ -84,7 +85,9 @@ class WriteTracker:
         if len(untracked) > _NAMED_FILES:
             untracked[_NAMED_FILES:] = [f"{len(untracked) - _NAMED_FILES} more files"]
         problem = self._problem
-        if not (problem or self._has_written):
+        if not self._roots:
+            problem = "the node's files are not tracked, because programs outside the node may write to them"
+        elif not (problem or self._has_written):
             problem = "the lab saw no write below the node's data directory"
         self._sync_all()
         for fd, _ in self._untracked.values():
@@ -113,10 +116,12 @@ class WriteTracker:
                 self._truncate_by_name(call)
             case "mmap" if not arguments[3] & MAP_ANONYMOUS:
                 self._map(call)
-            case "msync" | "mprotect" if self._has_mappings:
+            case "msync":
+                self._use_mappings(call)
+            case "mprotect" if self._has_mappings:
                 self._use_mappings(call)
             case "io_uring_setup":
-                self.give_up("the node uses io_uring, whose writes and syncs the lab cannot see")
+                self.give_up(_IO_URING)
             case "io_submit":
                 self.give_up("the node uses Linux AIO, whose writes and syncs the lab cannot see")
 

@@ -77,7 +77,9 @@ class SyncFault(NodeTrouble):
             process.signal(signal.SIGKILL)
         status = await process.wait_async(_END_S)
         rig.record(ProcessEnded, node=self.node, pid=process.pid, status=status)
-        return await supervisor(rig).power_off(self.node)
+        syncs = await supervisor(rig).power_off(self.node)
+        rig.record_dropped(self.node, syncs.dropped)
+        return syncs
 
 
 class SlowDisk(SyncFault):
@@ -131,5 +133,6 @@ class TornWrite(SyncFault):
 
 def supervisor(rig: Rig) -> SupervisedSyncs:
     """Of the cluster's syncs."""
-    assert rig.cluster.syncs is not None, "the scenario asked for no supervised syncs"
-    return rig.cluster.syncs
+    found = rig.cluster.power_cuts.supervisor
+    assert found is not None, "the scenario asked for no supervised syncs"
+    return found

@@ -48,8 +48,13 @@ class EndProcess(Fault):
         evidence = "; ".join(text for _, text in proofs)
         if len(self.nodes) > 1:
             evidence += f"; all signals sent within {spread_us:.0f} us"
+        evidence = "; ".join([evidence, *await self.after_end(rig)])
         rig.record(FaultProof, fault=self.name, landed=all(ok for ok, _ in proofs), evidence=evidence)
         return at_ns
+
+    async def after_end(self, rig: Rig) -> list[str]:
+        """Complete the fault once all processes have ended, and return what that adds to the proof."""
+        return []
 
     async def undo(self, rig: Rig) -> None:
         rig.doing(f"restarting {', '.join(self.nodes)}")
@@ -80,11 +85,6 @@ def kill(*nodes: str) -> EndProcess:
 def terminate(*nodes: str) -> EndProcess:
     """A clean stop: SIGTERM."""
     return EndProcess("terminate", signal.SIGTERM, nodes)
-
-
-def power_loss(nodes: Sequence[str]) -> EndProcess:
-    """The whole cluster at the same instant."""
-    return EndProcess("power-loss", signal.SIGKILL, nodes)
 
 
 def start_again(rig: Rig, node: str, old_pid: int) -> None:

@@ -5,6 +5,8 @@ import signal
 from abc import ABC, abstractmethod
 from typing import Literal
 
+from msgspec.structs import replace
+
 from plasmacloud.lab.network.base import Way, both
 from plasmacloud.lab.network.processes import none_runs, thread_states
 from plasmacloud.lab.networks.cloud import SUPERVISOR
@@ -14,6 +16,7 @@ from plasmacloud.lab.vms.hosts import MEMBER
 from plasmacloud.networks.health import gateways, votes
 from plasmacloud.networks.state import NetworkState
 
+_OVN_FILES = "the databases of OVN and Open vSwitch (not tracked)"
 Role = Literal["nb", "sb", "gateway"]
 
 
@@ -25,6 +28,7 @@ class NetworkFault(ABC):
     stops_changes = False
     """On that host, until it is undone."""
     stops_store = False
+    cuts_power = False
 
     def __init__(self, name: str, role: Role) -> None:
         self.name = name
@@ -73,13 +77,16 @@ class HitProcess(NetworkFault):
 class PowerCut(NetworkFault):
     """With its member of the store."""
 
-    stops_packets = stops_changes = True
+    stops_packets = stops_changes = cuts_power = True
 
     def __init__(self, role: Role) -> None:
         super().__init__(f"power-off-{role}", role)
 
     async def inject(self, rig: NetworkRig, host: str) -> None:
         off = await rig.cloud.power_off(host)
+        if not off.dropped.problem:
+            off = replace(off, dropped=replace(off.dropped, untracked=(*off.dropped.untracked, _OVN_FILES)))
+        rig.record_dropped(host, off.dropped)
         self._proof = off.landed, off.text
 
     async def undo(self, rig: NetworkRig, host: str) -> None:

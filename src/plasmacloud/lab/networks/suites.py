@@ -63,7 +63,10 @@ class NetworkSuite(Suite):
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        return NetworkRig(plan, data, recorder)
+        rig = NetworkRig(plan, data, recorder)
+        if any(fault.cuts_power for fault in self.faults):
+            rig.cloud.track_unsynced_writes()
+        return rig
 
     async def drive(self, rig: AnyRig) -> None:
         assert isinstance(rig, NetworkRig)

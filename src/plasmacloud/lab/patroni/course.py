@@ -3,6 +3,7 @@
 import signal
 import time
 
+from plasmacloud.lab.disks.power_cuts import describe
 from plasmacloud.lab.network.own_processes import kill_all
 from plasmacloud.lab.patroni.rig import PatroniRig
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, WindowClosed
@@ -43,7 +44,7 @@ async def _switch_over(rig: PatroniRig, old: str) -> None:
 
 
 async def _crash(rig: PatroniRig, primary: str, *, with_store: bool) -> None:
-    """The primary's node dies, and the leader of the store with it. Both come back when there is a new primary."""
+    """The primary's node loses power, and the store's leader with it. Both return when there is a new primary."""
     member = await rig.store_leader() if with_store else None
     rig.doing(f"killing {primary}" + (f" and {member}, which leads the store" if member else ""))
     process = rig.nodes[primary].process
@@ -58,10 +59,11 @@ async def _crash(rig: PatroniRig, primary: str, *, with_store: bool) -> None:
         rig.record(FaultInjected, at_ns=at_ns, fault=STORE_CRASH, nodes=(member,))
         store.signal(signal.SIGKILL)
     landed, evidence = await kill_all(process)
+    evidence += f"; {await _drop_unsynced(rig, primary)}"
     rig.record(FaultProof, fault=CRASH, landed=landed, evidence=evidence)
     if member is not None:
         status = await store.wait_async(10.0)
-        evidence = f"waitpid: {member} ended with status {status}"
+        evidence = f"waitpid: {member} ended with status {status}; {await _drop_unsynced(rig, member)}"
         rig.record(FaultProof, fault=STORE_CRASH, landed=status == -signal.SIGKILL, evidence=evidence)
     await rig.promoted(primary)
     await _go_on(rig, at_ns)
@@ -69,6 +71,13 @@ async def _crash(rig: PatroniRig, primary: str, *, with_store: bool) -> None:
         store_pid = store.pid
         rig.record(NodeRestarted, node=member, old_pid=store_pid, new_pid=rig.start_member(member))
     rig.record(NodeRestarted, node=primary, old_pid=old_pid, new_pid=rig.start_node(primary))
+
+
+async def _drop_unsynced(rig: PatroniRig, node: str) -> str:
+    """Roll the files of a killed node back to their last sync, record the result and return it in words."""
+    dropped = await rig.power_cuts.drop_unsynced(node)
+    rig.record_dropped(node, dropped)
+    return describe(dropped)
 
 
 async def _go_on(rig: PatroniRig, after_ns: int) -> None:

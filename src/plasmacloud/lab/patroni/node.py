@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.lab.disks.power_cuts import PowerCuts
 from plasmacloud.lab.network.own_processes import own_processes
 from plasmacloud.lab.patroni.programs import Patroni
 from plasmacloud.postgres import Binaries
@@ -76,7 +77,13 @@ class PatroniNode:
     """Nothing is done to the machine before `start`."""
 
     def __init__(
-        self, plan: NodePlan, patroni: Patroni, binaries: Binaries, store: Sequence[str], log_path: Path
+        self,
+        plan: NodePlan,
+        patroni: Patroni,
+        binaries: Binaries,
+        store: Sequence[str],
+        log_path: Path,
+        power_cuts: PowerCuts,
     ) -> None:
         self.plan = plan
         self.name = plan.name
@@ -89,10 +96,11 @@ class PatroniNode:
         self.environment = {**kept, "LC_ALL": "C"}
         self.process = ManagedProcess(
             plan.name,
-            [*own_processes(), patroni.daemon, str(self.file)],
+            [*power_cuts.inside(plan.name, plan.directory), *own_processes(), patroni.daemon, str(self.file)],
             log_path=log_path,
             env=self.environment,
             cwd=plan.directory,
+            pass_fds=power_cuts.pass_fds,
         )
 
     @property

@@ -47,7 +47,8 @@ class PatroniRig(ObservedLoad):
         self.patroni = patroni
         self.rng = random.Random(f"{plan.seed}/{plan.scenario}")
         logs = recorder.directory / LOGS
-        self.store = Cluster(find_target(plan.options[STORE]), 3, data / STORE, logs)
+        self.store = Cluster(find_target(plan.options[STORE]), 3, data / STORE, logs, cuts_power=True)
+        self.power_cuts = self.store.power_cuts
         endpoints = [str(self.store[name].spec.client) for name in self.store.names]
         binaries = find_usable()
         password = secrets.token_urlsafe(24)
@@ -60,6 +61,7 @@ class PatroniRig(ObservedLoad):
                 binaries,
                 endpoints,
                 logs / f"{name}.log",
+                self.power_cuts,
             )
             for at, name in enumerate(names)
         }

@@ -14,6 +14,7 @@ from plasmacloud.lab.evidence import RunInfo
 from plasmacloud.lab.judgement import Judgement
 from plasmacloud.lab.report.comparison import Change, Comparison
 from plasmacloud.lab.report.metrics import PARTS, in_order, metric_words
+from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
 from plasmacloud.lab.suites import headlines
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import max_coverage, summarize
@@ -210,6 +211,9 @@ def footnotes(results: Sequence[Judgement], not_run: Sequence[str]) -> list[Rend
             f"outage: longest time without an acknowledged write around the fault; "
             f"undisturbed traffic paused for up to {resolution:.1f} ms{late}"
         )
+    notes += [
+        f"{r.target}/{r.scenario}: {without_commands(power_cut_summary(r.power_cuts))}" for r in results if r.power_cuts
+    ]
     failed = [f"{r.target}/{r.scenario}" for r in results if r.reference and r.verdict is not Verdict.PASS]
     if failed:
         notes.append(f"for comparison only, not part of the verdict: {', '.join(failed)}")

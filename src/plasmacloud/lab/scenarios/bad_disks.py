@@ -34,7 +34,7 @@ class SyncError(OneNodeScenario):
     """What nearly everybody has got wrong once: to try again."""
 
     name = "fsync-error"
-    syncs = True
+    syncs = cuts_power = True
     must_hold = (
         "a sync fails, what it was for is lost, and the next one says that all is well: nothing acknowledged is lost"
     )
@@ -44,10 +44,10 @@ class SyncError(OneNodeScenario):
 
 
 class TornWriteScenario(OneNodeScenario):
-    """What a power loss does, and SIGKILL does not."""
+    """A power cut in the middle of a sync, so that only a part of the write reaches the disk."""
 
     name = "torn-write"
-    syncs = True
+    syncs = cuts_power = True
     must_hold = (
         "the power of a node goes when half of a write is on its disk: it comes back, nothing acknowledged is lost"
     )

@@ -30,6 +30,8 @@ class Scenario(ABC):
     cuts: ClassVar[bool] = False
     only_cuts: ClassVar[bool] = False
     syncs: ClassVar[bool] = False
+    cuts_power: ClassVar[bool] = False
+    """Its nodes lose power, so their unsynced writes are tracked where this machine allows it."""
     small_disks: ClassVar[bool] = False
     clocks: ClassVar[bool] = False
     any_node: ClassVar[bool] = False

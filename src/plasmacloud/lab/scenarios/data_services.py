@@ -11,7 +11,7 @@ from plasmacloud.lab.cluster import Cluster
 from plasmacloud.lab.data_services.clients import ObjectClient
 from plasmacloud.lab.data_services.signature_forms import BODY, PATH, all_forms
 from plasmacloud.lab.data_services.targets import DataService, FlareDb
-from plasmacloud.lab.faults.process import kill
+from plasmacloud.lab.faults.power import PowerCut
 from plasmacloud.lab.recorder import LOGS
 from plasmacloud.lab.rig import Rig
 from plasmacloud.lab.scenarios.base import Scenario
@@ -24,9 +24,10 @@ from plasmacloud.verify.observations import Reading
 
 
 class _MachineFailure(FailoverScenario):
-    """In each trial a machine is killed whole. It has rejoined when the service says that all copies are there."""
+    """In each trial a machine loses power. It has rejoined when the service says that all copies are there."""
 
     default_trials = 6
+    cuts_power = True
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 10_000, "rejoin_max_ms": 60_000}
 
     async def drive(self, rig: Rig) -> None:
@@ -35,7 +36,7 @@ class _MachineFailure(FailoverScenario):
         for number in range(1, rig.plan.trials + 1):
             await rig.begin_trial(number)
             victim = await self.before(rig)
-            fault = kill(victim)
+            fault = PowerCut([victim])
             fault_ns = await fault.inject(rig)
             if not await rig.resumed(fault_ns):
                 raise WaitedTooLong("writes did not succeed again after the fault", hint=rig.watcher.describe())

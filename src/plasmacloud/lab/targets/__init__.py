@@ -4,11 +4,11 @@ from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.targets.base import Target
-from plasmacloud.lab.targets.canary import Canary, StaleCanary
+from plasmacloud.lab.targets.canary import Canary, StaleCanary, UnsyncedCanary
 from plasmacloud.lab.targets.chainfire import ChainFire
 from plasmacloud.lab.targets.etcd import Etcd, EtcdTuned
 
-_ALL: tuple[Target, ...] = (ChainFire(), Etcd(), EtcdTuned(), Canary(), StaleCanary())
+_ALL: tuple[Target, ...] = (ChainFire(), Etcd(), EtcdTuned(), Canary(), StaleCanary(), UnsyncedCanary())
 TARGETS: dict[str, Target] = {target.name: target for target in _ALL}
 DATA_SERVICES = ("lightningstor", "flaredb")
 """Made anew for each scenario, whose nodes and keys they hold."""

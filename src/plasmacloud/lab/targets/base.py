@@ -62,6 +62,9 @@ class Target(ABC):
     behind_proxies = False
     """Each node may find the others at addresses that only it has for them, so that a proxy can stand on every way."""
 
+    io_uring = False
+    """Supervised nodes may use io_uring. Otherwise they find it unavailable, so that their writes can be tracked."""
+
     rate_per_s = 800
     """Writes per second unless the user says otherwise."""
     op_timeout_ms = 250
@@ -81,6 +84,10 @@ class Target(ABC):
     def adjusted(self, plan: ScenarioPlan) -> ScenarioPlan:
         """The plan with what the target itself decides."""
         return plan
+
+    def tracked_directories(self, node: NodeSpec) -> list[Path]:
+        """Return the directories whose unsynced writes a power cut drops. Only the node may write to them."""
+        return [node.data_dir]
 
     def client_ports(self, count: int) -> list[int]:
         """The ports at which the nodes serve clients."""

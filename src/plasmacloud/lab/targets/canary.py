@@ -3,7 +3,9 @@
 import sys
 from collections.abc import Sequence
 
-from plasmacloud.lab.plan import Traits
+from msgspec.structs import replace
+
+from plasmacloud.lab.plan import ScenarioPlan, Traits
 from plasmacloud.lab.targets.base import NodeSpec, Target
 
 
@@ -48,3 +50,23 @@ class StaleCanary(Canary):
 
     def argv(self, node: NodeSpec, cluster: Sequence[NodeSpec]) -> list[str]:
         return [*super().argv(node, cluster), "--stale-reads"]
+
+
+class UnsyncedCanary(Canary):
+    """A single node that writes to its file before it acknowledges, and never syncs."""
+
+    name = "canary-unsynced"
+    describe = "one node that writes but never syncs: survives SIGKILL, must FAIL power-loss"
+
+    def lacks(self, scenario: str) -> str | None:
+        return (
+            None
+            if scenario in ("power-loss", "write-replicate-commit")
+            else "needs another target: this one only tests power cuts"
+        )
+
+    def adjusted(self, plan: ScenarioPlan) -> ScenarioPlan:
+        return replace(plan, nodes=1)
+
+    def argv(self, node: NodeSpec, cluster: Sequence[NodeSpec]) -> list[str]:
+        return [*super().argv(node, cluster), "--write-through"]

@@ -53,6 +53,8 @@ COURSES = {
 }
 """In the order in which they are run: what needs a standby comes after what does not."""
 WITH_STANDBY = (STANDBY_LOST, SYNC_FAILOVER)
+CUT_POWER = (PG_KILL, STANDBY_LOST, SYNC_FAILOVER)
+"""The scenarios in which a database is killed and loses its unsynced writes."""
 
 FACTS = "val13x-facts.jsonl"
 EPOCHS = "val13x-leader-epochs.jsonl"

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.lab.disks.power_cuts import PowerCuts, describe
 from plasmacloud.lab.election.api import HEALTHY, ServerApi
 from plasmacloud.lab.election.contended import ContendedKeys, Put, put
 from plasmacloud.lab.election.rig import END_DEADLINE_S, ElectionRig
@@ -21,7 +22,7 @@ from plasmacloud.lab.election.val13x.facts import AnyFact, Followed, QuorumSaid,
 from plasmacloud.lab.network import Network, Way
 from plasmacloud.lab.network.processes import all_stopped, thread_states
 from plasmacloud.lab.plan import ScenarioPlan
-from plasmacloud.lab.recorder import Recorder
+from plasmacloud.lab.recorder import LOGS, Recorder
 from plasmacloud.lab.watcher import WaitedTooLong
 from plasmacloud.lab.wire import AttemptFailed
 from plasmacloud.postgres import PostgresError, PostgresServer
@@ -56,12 +57,18 @@ class Val13xRig(ElectionRig):
         """Processes that a scenario started besides; they end with the rig."""
         self._frozen_ns: dict[str, int] = {}
         self._attempts = 0
+        self._power_cuts = PowerCuts(recorder.directory / LOGS)
 
     # -- life --------------------------------------------------------------------------------------------------
 
     async def start_all(self) -> None:
         """The database, both servers, and everybody who writes."""
         await self.network.start()
+        if set(self.plan.options["scenarios"].split()) & set(names.CUT_POWER):
+            self._power_cuts.enable()
+            for database in (self.postgres, self.standby):
+                database.wrapper = self._power_cuts.inside(database.name, database.data_dir)
+                database.process.pass_fds = self._power_cuts.pass_fds
         await self.start_postgres()
         self.note(f"network: {self.network.kind}; {self.plan.options['network_why'] or 'the best that there is'}")
         for name in self.servers:
@@ -88,6 +95,7 @@ class Val13xRig(ElectionRig):
             for process in self.also:
                 process.kill()
             self.standby.end()
+            self._power_cuts.close()
             self.network.close()
 
     def fact(self, fact: AnyFact) -> None:
@@ -245,15 +253,20 @@ class Val13xRig(ElectionRig):
         return at_ns
 
     async def kill_database(self, database: PostgresServer, fault: str) -> int:
-        """SIGKILL of a postmaster; the proof is how it ended, and that nobody answers there."""
+        """Kill a postmaster and drop the database's unsynced writes, as a power cut does.
+
+        The proof is how the postmaster ended, and that nobody answers on its port.
+        """
         pid = database.process.pid
         at_ns = time.monotonic_ns()
         self.record(FaultInjected, at_ns=at_ns, fault=fault, nodes=(database.name,))
         status = await database.kill()
         self.record(ProcessEnded, node=database.name, pid=pid, status=status)
+        dropped = await self._power_cuts.drop_unsynced(database.name)
+        self.record_dropped(database.name, dropped)
         answers = await _answers(database)
         text = f"waitpid: {database.name} (process {pid}) ended with status {status} after SIGKILL; port "
-        text += f"{database.port} {'still answers' if answers else 'gives no session'}"
+        text += f"{database.port} {'still answers' if answers else 'gives no session'}; {describe(dropped)}"
         self.record(FaultProof, fault=fault, landed=status == -signal.SIGKILL and not answers, evidence=text)
         return at_ns
 

@@ -11,7 +11,16 @@ from plasmacloud.lab.report.html.source import Attempt, Moment
 from plasmacloud.lab.report.html.timeline import Round, describe, telling
 from plasmacloud.lab.report.html.words import anchor, table
 
-_PLAIN = ("trial-began", "fault-proof", "window-closed", "leader-seen", "loop-stall", "hold-began", "hold-ended")
+_PLAIN = (
+    "unsynced-dropped",
+    "trial-began",
+    "fault-proof",
+    "window-closed",
+    "leader-seen",
+    "loop-stall",
+    "hold-began",
+    "hold-ended",
+)
 _SEARCH_NS = 1_000_000_000
 _LOG_BEFORE_NS, _LOG_AFTER_NS = 60_000_000, 250_000_000
 _LOG_LINES, _IN_FLIGHT, _BEFORE, _AFTER = 8, 3, 2, 2

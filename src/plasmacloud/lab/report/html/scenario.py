@@ -16,6 +16,7 @@ from plasmacloud.lab.report.html.source import View
 from plasmacloud.lab.report.html.timeline import Round, lives, reigns, rounds, telling, windows
 from plasmacloud.lab.report.html.words import anchor, badge, drawing, name_of, table
 from plasmacloud.lab.report.metrics import in_order, metric_words
+from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import summarize
 
@@ -100,6 +101,7 @@ def section(result: Judgement, scene: Scene | None, trials: Sequence[Told]) -> M
         ),
         el("p", f"Must hold: {result.must_hold}.") if result.must_hold else None,
         el("p", _counts(result), class_="note"),
+        el("p", f"Unsynced data: {power_cut_summary(result.power_cuts)}.") if result.power_cuts else None,
         _checks(result, detailed),
         _times(result, scene),
         _overview(scene, detailed) if scene else None,

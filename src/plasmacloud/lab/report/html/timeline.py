@@ -4,11 +4,14 @@ Times are CLOCK_MONOTONIC nanoseconds. Kinds of events that are not known here l
 what happened with the facts that they carry.
 """
 
+import contextlib
 from collections.abc import Sequence
 from itertools import pairwise
 
 import msgspec
 
+from plasmacloud.lab.disks.orders import Dropped
+from plasmacloud.lab.disks.power_cuts import describe as describe_dropped
 from plasmacloud.lab.report.html.source import Attempt, Moment, Sample, View
 from plasmacloud.verify.availability import Gap, longest_gap
 
@@ -219,6 +222,9 @@ def describe(moment: Moment) -> str:
                 if facts.get("ok")
                 else (f"behind after {waited:.0f} ms: {who}")
             )
+        case "unsynced-dropped":
+            with contextlib.suppress(msgspec.ValidationError):
+                return f"{facts.get('node')}: {describe_dropped(msgspec.convert(facts, Dropped))}"
         case "leader-seen" if facts.get("term") == 0:  # a service that counts no terms, and may have no leader
             return f"{facts['node']} leads" if facts.get("node") else "every node is ready"
         case "trial-began" if facts.get("term") == 0:

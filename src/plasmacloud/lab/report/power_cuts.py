@@ -1,0 +1,47 @@
+"""What the power cuts of a scenario did to unsynced data, added up from the events and put into words. Pure."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from plasmacloud.lab.judgement import PowerCutTotals
+from plasmacloud.verify.events import Event, FaultInjected, UnsyncedDropped
+
+_POWER_FAULTS: Final = ("power-", "storage-off")
+_NAMED_FILES: Final = 5
+
+
+def total_power_cuts(events: Sequence[Event]) -> PowerCutTotals | None:
+    """Return the totals, or None if the scenario cut no power."""
+    found = [event for event in events if isinstance(event, UnsyncedDropped)]
+    if not found:
+        if any(isinstance(event, FaultInjected) and event.fault.startswith(_POWER_FAULTS) for event in events):
+            return PowerCutTotals(0, 0, [], ["the evidence records no rollback of unsynced writes"])
+        return None
+    return PowerCutTotals(
+        cuts=sum(not event.problem for event in found),
+        dropped_bytes=sum(event.dropped_bytes for event in found),
+        untracked=sorted({name for event in found for name in event.untracked}),
+        problems=sorted({event.problem for event in found if event.problem}),
+    )
+
+
+def short_summary(totals: PowerCutTotals) -> str:
+    """Return a few words for the line that ends a scenario."""
+    if not totals.cuts:
+        return "only processes were killed"
+    return f"{totals.dropped_bytes:,} unsynced bytes dropped"
+
+
+def summary(totals: PowerCutTotals) -> str:
+    """Return the dropped bytes together with everything that the power cuts could not do."""
+    problems = "; ".join(totals.problems)
+    if not totals.cuts:
+        return f"only processes were killed, and unsynced writes survived: {problems}"
+    parts = [f"{totals.dropped_bytes:,} unsynced bytes dropped in {totals.cuts} power cut{'s' * (totals.cuts != 1)}"]
+    if totals.untracked:
+        more = len(totals.untracked) - _NAMED_FILES
+        files = ", ".join(totals.untracked[:_NAMED_FILES]) + (f" and {more} more" if more > 0 else "")
+        parts.append(f"only processes were killed for {files}")
+    if problems:
+        parts.append(f"in the other cuts only processes were killed: {problems}")
+    return "; ".join(parts)
