@@ -54,6 +54,13 @@ def mistakes(text: str, here: Path = Path("/")) -> list[str]:
     return []
 
 
+def test_a_directory_that_client_commands_may_write_to_is_not_rolled_back() -> None:
+    node = NodeSpec("n1", Address("127.0.0.1", 1), Address("127.0.0.1", 2), Path("/data"))
+    direct = GOOD.replace('http = "PUT /items/{key}"', 'command = "store {dir}/db {key} {value}"')
+    found = [make_target(text, Path("/"), "target.toml").tracked_directories(node) for text in (GOOD, direct)]
+    assert found == [[Path("/data")], []]
+
+
 def test_a_short_file_is_enough() -> None:
     assert mistakes(GOOD) == []
 
@@ -174,8 +181,8 @@ def test_networks_are_cut_only_where_each_node_has_an_address_of_its_own() -> No
     for changed, need in (
         (text, None),
         (text.replace("--host {host}", ""), None),  # it listens everywhere
-        (text.replace("={host}:", "=127.0.0.1:"), "needs {host} in place of 127.0.0.1 in start and member"),
-        (text.replace("{host}", "localhost"), "needs {host} in place of 127.0.0.1 in start and member"),
+        (text.replace("={host}:", "=127.0.0.1:"), "needs {host} in place of 127.0.0.1 in start, member and [setup]"),
+        (text.replace("{host}", "localhost"), "needs {host} in place of 127.0.0.1 in start, member and [setup]"),
         (text.replace("quorum = true", ""), "needs quorum = true"),
     ):
         said = make_target(changed, EXAMPLES, "mine").uncuttable()

@@ -25,7 +25,6 @@ from plasmacloud.lab.wire import AttemptFailed
 class DataService(ServiceTarget):
     """``command``: the word behind `plasma`, and in the names of its metrics and scenarios."""
 
-    behind_proxies = False
     command: ClassVar[str]
     flags: ClassVar[tuple[str, ...]]
 
@@ -35,6 +34,7 @@ class DataService(ServiceTarget):
             start="{python} {host}",  # `argv` has the rest
             nodes=3,
             quorum=True,
+            io_uring=False,
             env={"PLASMA_S3_ROOT_USER": ACCESS_KEY, "PLASMA_S3_ROOT_PASSWORD": SECRET_KEY},
             ready=Ready(http="GET /readyz", within="3m"),
             write=Write(repeatable=True),
@@ -44,6 +44,7 @@ class DataService(ServiceTarget):
         )
         super().__init__(definition, "", Path(__file__).parent)
         self.describe, self.context.client, self.polls_s = describe, client, (0.2, 0.1)
+        self.behind_proxies = False
         self._store_ports: dict[str, list[int]] = {}
 
     def version(self) -> str:

@@ -7,7 +7,7 @@ key that anybody has tried to write.
 import asyncio
 import secrets
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from plasmacloud.lab.service.definition import Definition, NodeRequest
@@ -154,19 +154,20 @@ class ServiceConnection:
     async def _ask(self, section: str, timeout: float, **more: str) -> Reply:
         """What a section of the file says, asked of this node."""
         if section not in self._transports:
-            self._transports[section] = self._transport(getattr(self._definition, section))
+            self._transports[section] = self.transport(getattr(self._definition, section))
         self.last_reply = await self._transports[section].ask({**self._values, **more}, timeout)
         return self.last_reply
 
-    def _transport(self, request: NodeRequest) -> Transport:
+    def transport(self, request: NodeRequest, inside: Sequence[str] = ()) -> Transport:
+        """Return a new transport for a request; the caller closes it. A command runs behind the words ``inside``."""
         if request.http:
             return HttpTransport(request, self._node)
         if request.redis:
             return RedisTransport(request, self._node)
         if request.sql:
-            link = SqlLink(fill(self._definition.database, self._values), self._definition.setup)
+            link = SqlLink(fill(self._definition.database, self._values), self._definition.setup_statement)
             return SqlTransport(request, self._node, link)
-        return CommandTransport(request, self._node, self._context.started.add)
+        return CommandTransport(request, self._node, self._context.started.add, inside)
 
     async def _accepts(self, timeout: float) -> None:
         """Whether the node's port accepts connections."""

@@ -78,6 +78,16 @@ class Ready(NodeRequest, frozen=True, kw_only=True):
     within: str = "30s"
 
 
+class Setup(NodeRequest, frozen=True, kw_only=True):
+    """The step that joins the nodes into a cluster. It is sent to the first node after all nodes have started.
+
+    A failed attempt is repeated for up to ``within``. ``member`` replaces the file's ``member`` for this step.
+    """
+
+    member: str = ""
+    within: str = "30s"
+
+
 class Load(msgspec.Struct, frozen=True, kw_only=True):
     """Writes per second, all clients together, and how long a client waits for one."""
 
@@ -112,8 +122,10 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True):
     """A class that writes and reads, in place of the sections: ``client.py:Client``."""
     database: str = ""
     """Where ``sql`` goes: ``postgres://USER@{host}:{port}/NAME``."""
-    setup: str = ""
-    """The statement that makes a table which ``sql`` misses."""
+    setup: str | Setup = ""
+    """As a section, the step that runs once. As a string, the statement that creates a table which ``sql`` misses."""
+    io_uring: bool = True
+    """False makes io_uring unavailable in disk-fault scenarios, so that the lab can track the service's writes."""
     ready: Ready = Ready()
     write: Write | None = None
     read: Read | None = None
@@ -121,6 +133,20 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True):
     leader: Leader | None = None
     load: Load = Load()
     thresholds: Thresholds = Thresholds()
+
+    @property
+    def setup_step(self) -> Setup | None:
+        return self.setup if isinstance(self.setup, Setup) else None
+
+    @property
+    def setup_statement(self) -> str:
+        return self.setup if isinstance(self.setup, str) else ""
+
+    @property
+    def requests(self) -> dict[str, NodeRequest]:
+        """The requests that the file has, by section."""
+        sections = {name: getattr(self, name) for name in ("setup", "ready", "write", "read", "local", "leader")}
+        return {name: request for name, request in sections.items() if isinstance(request, NodeRequest)}
 
 
 def words(line: CommandLine, *, shell: bool = False) -> list[str]:

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from plasmacloud.lab.service.definition import Definition, words
+from plasmacloud.lab.service.definition import Definition, Setup, words
 from plasmacloud.lab.service.placeholders import named
 
 _LOOPBACK: Final = re.compile(r"127\.0\.0\.1|localhost|::1")
@@ -27,8 +27,10 @@ class Abilities:
 
 def has_own_addresses(definition: Definition) -> bool:
     """Whether the nodes listen where they are told, and find each other by addresses and not on loopback."""
+    setup = definition.setup_step or Setup()
     texts = " ".join([*words(definition.start), *definition.env.values(), definition.member])
-    return "host" in named(texts) and not _LOOPBACK.search(texts)
+    joining = " ".join([*words(setup.command), *words(setup.redis), setup.body, setup.sql, setup.member])
+    return "host" in named(texts) and not _LOOPBACK.search(f"{texts} {joining}")
 
 
 Need = tuple[Callable[[Abilities], bool], str]
@@ -43,7 +45,7 @@ _LINEARIZABLE: Final[Need] = (lambda can: can.linearizable, "needs linearizable 
 _QUORUM: Final[Need] = (lambda can: can.quorum, "needs quorum = true: nothing is acknowledged without a majority")
 _ADDRESSES: Final[Need] = (
     lambda can: can.addresses,
-    "needs {host} in place of 127.0.0.1 in start and member: each node then has an address of its own",
+    "needs {host} in place of 127.0.0.1 in start, member and [setup]: each node then has an address of its own",
 )
 
 NEEDS: Final[Mapping[str, tuple[Need, ...]]] = {

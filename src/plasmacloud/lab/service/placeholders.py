@@ -8,7 +8,8 @@ from typing import Final
 
 from plasmacloud.lab.targets.base import NodeSpec
 
-OF_A_NODE: Final = ("node", "number", "host", "port", "peer_port", "dir", "here", "python", "peers", "members")
+OF_A_MEMBER: Final = ("node", "number", "host", "port", "peer_port", "dir")
+OF_A_NODE: Final = (*OF_A_MEMBER, "here", "python", "peers", "members")
 _PLACEHOLDER: Final = re.compile(r"\{([a-z_]+)(?::([\w-]+))?\}")
 
 

@@ -15,6 +15,7 @@ from plasmacloud.lab.rig import Leadership, Rig
 from plasmacloud.lab.server_logs import shorten
 from plasmacloud.lab.service.definition import milliseconds
 from plasmacloud.lab.service.processes import Orphans
+from plasmacloud.lab.service.setup_step import run_setup
 from plasmacloud.lab.service.target import ServiceTarget
 from plasmacloud.lab.watcher import WaitedTooLong
 from plasmacloud.lab.wire import AttemptFailed
@@ -38,12 +39,15 @@ class ServiceRig(Rig):
         self._loud: set[str] = set()
 
     async def start(self) -> None:
-        """Start all nodes, and wait until each is ready."""
+        """Start all nodes, run the setup step, and wait until each is ready."""
         self._logs = asyncio.create_task(self._keep_logs_short())
         await super().start()
         self.record(Note, text=f"the service gets every key with hyphens, and -{self._target.context.mark} at its end")
         if self._lighter:
             self.record(Note, text=self._lighter)
+        if self._target.definition.setup_step is not None:
+            self.doing("running the setup step")
+            self.record(Note, text=f"setup: {await run_setup(self._target, self.cluster)}")
         self.doing("waiting until every node is ready")
 
         def ready() -> bool:

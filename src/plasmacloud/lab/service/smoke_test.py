@@ -1,4 +1,4 @@
-"""Tries a target's file before anything is killed: start, write, read, ask who leads, stop.
+"""Tries a target's file before anything is killed: start, set up, write, read, ask who leads, stop.
 
 Each step names the section of the file that it is about.
 """
@@ -22,7 +22,9 @@ from plasmacloud.lab.server_logs import last_words
 from plasmacloud.lab.service.connection import ServiceConnection
 from plasmacloud.lab.service.definition import milliseconds
 from plasmacloud.lab.service.processes import Orphans
+from plasmacloud.lab.service.setup_step import run_setup
 from plasmacloud.lab.service.target import ServiceTarget
+from plasmacloud.lab.watcher import WaitedTooLong
 from plasmacloud.lab.wire import AttemptFailed, Known
 
 T = TypeVar("T")
@@ -88,7 +90,7 @@ class SmokeTest:
 
     async def steps(self, *, briefly: bool) -> AsyncGenerator[Step, None]:
         """As they are taken, up to a bad one. Whatever happens, nothing that was started goes on."""
-        parts = [self._ready, self._leader, self._write]
+        parts = [self._setup, self._ready, self._leader, self._write]
         parts += [] if briefly else [self._read, self._copies, self._stop]
         try:
             if self._cluster.network is not None:
@@ -106,6 +108,15 @@ class SmokeTest:
         finally:
             self._cluster.kill_all()
             self._orphans.end()
+
+    async def _setup(self) -> AsyncIterator[Step]:
+        if self._target.definition.setup_step is None:
+            return
+        try:
+            step = Step("setup", True, await run_setup(self._target, self._cluster))
+        except WaitedTooLong as error:
+            step = Step("start", False, self._ended()) if self._cluster.ended() else Step("setup", False, str(error))
+        yield step
 
     async def _ready(self) -> AsyncIterator[Step]:
         began = time.monotonic()

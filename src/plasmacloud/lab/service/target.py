@@ -17,7 +17,7 @@ from plasmacloud.lab.ports import check_free
 from plasmacloud.lab.service.connection import ServiceConnection, ServiceContext
 from plasmacloud.lab.service.definition import MEMBER, Definition, milliseconds, words
 from plasmacloud.lab.service.needs import Abilities, lacking
-from plasmacloud.lab.service.placeholders import fill, fill_all, quoted, values_for
+from plasmacloud.lab.service.placeholders import fill, fill_all, named, quoted, values_for
 from plasmacloud.lab.service.processes import ServiceProcess
 from plasmacloud.lab.service.python_class import load_class
 from plasmacloud.lab.targets.base import NodeSpec, Target
@@ -34,12 +34,14 @@ class ServiceTarget(Target):
     """One file, read. Holds what one scenario knows of the service: its nodes, keys and processes."""
 
     has_watches = False
-    behind_proxies = True
 
     def __init__(self, definition: Definition, text: str, here: Path) -> None:
         self.definition = definition
         self.name = definition.name
         self.describe = f"described in a file in {here}"
+        # A setup step gives all nodes one list of addresses, whereas proxies need a different list for each node.
+        self.behind_proxies = definition.setup_step is None
+        self.io_uring = definition.io_uring
         self.rate_per_s = definition.load.rate
         self.op_timeout_ms = milliseconds(definition.load.timeout)
         client = load_class(definition.python, here) if definition.python else None
@@ -104,7 +106,8 @@ class ServiceTarget(Target):
         return lacking(scenario, self._abilities)
 
     def uncuttable(self) -> str | None:
-        return lacking("partition", self._abilities)
+        problem = lacking("partition", self._abilities)
+        return problem if problem or self.definition.setup_step is None else super().uncuttable()
 
     def adjusted(self, plan: ScenarioPlan) -> ScenarioPlan:
         deadline_ms = max(plan.thresholds.get(name, 0) for name in ("rto_max_ms", "rejoin_max_ms", "converge_max_ms"))
@@ -119,6 +122,12 @@ class ServiceTarget(Target):
     def fit_load(self, scenario: str) -> str:
         """Before a scenario begins, for a service whose writes would not fit through its lines: what is lighter."""
         return ""
+
+    def tracked_directories(self, node: NodeSpec) -> list[Path]:
+        """A client command that is given ``{dir}`` may write and sync there, which the supervisor would not see."""
+        requests = (self.definition.write, self.definition.read, self.definition.local)
+        commands = " ".join(word for request in requests if request is not None for word in words(request.command))
+        return [] if "dir" in named(commands) else [node.data_dir]
 
     def client_ports(self, count: int) -> list[int]:
         return self._fixed_ports() or free_ports(count, _HOST)
@@ -143,14 +152,18 @@ class ServiceTarget(Target):
         values = self._values(node.name, cluster)
         return ServiceConnection(node, names.index(node.name) + 1, values, self.context)
 
+    def setup_values(self, name: str, member: str) -> dict[str, str]:
+        """Return the placeholders of the setup step, with the addresses at which this node finds all nodes."""
+        return self._values(name, self._seen_from[name], member)
+
     async def is_whole(self, node: NodeSpec) -> bool:
         """Whether the node says that all copies are there. A file has no way to ask that."""
         return True
 
-    def _values(self, name: str, cluster: Sequence[NodeSpec]) -> dict[str, str]:
+    def _values(self, name: str, cluster: Sequence[NodeSpec], member: str = "") -> dict[str, str]:
         """What the placeholders mean for a node."""
         node = next(each for each in cluster if each.name == name)
-        return values_for(node, cluster, self.definition.member or MEMBER, self._here, sys.executable)
+        return values_for(node, cluster, member or self.definition.member or MEMBER, self._here, sys.executable)
 
     def _program(self) -> str:
         """Its name, or its path, which may be relative to the folder of the file."""

@@ -23,15 +23,17 @@ from plasmacloud.lab.service.definition import (
     NodeRequest,
     Read,
     Ready,
+    Setup,
     Thresholds,
     Write,
     milliseconds,
     words,
 )
-from plasmacloud.lab.service.placeholders import OF_A_NODE, named, nodes_named
+from plasmacloud.lab.service.placeholders import OF_A_MEMBER, OF_A_NODE, named, nodes_named
 from plasmacloud.lab.service.target import HERE, TEXT, ServiceTarget
 
 SECTIONS: Final[Mapping[str, type[msgspec.Struct]]] = {
+    "setup": Setup,
     "ready": Ready,
     "write": Write,
     "read": Read,
@@ -138,7 +140,7 @@ def _form(table: Mapping[str, Any], section: str, kind: type[msgspec.Struct], te
             except msgspec.ValidationError as error:
                 problem = re.sub(r" - at `\$.*`", "", str(error))
                 yield Mistake(line, f"{where}{name}: {problem[:1].lower()}{problem[1:]}")
-        elif not isinstance(value, dict):
+        elif not isinstance(value, dict) and not (name == "setup" and isinstance(value, str)):
             yield Mistake(line, f"{name} is a section: write [{name}] on a line of its own")
     for name, field in fields.items():
         if field.required and name not in table:
@@ -161,10 +163,10 @@ def _meaning(said: Definition, text: str, here: Path) -> Iterator[Mistake]:
     for section in ("write", "read"):
         if getattr(said, section) is None and not said.python:
             yield Mistake(0, f"there is no [{section}]: the lab cannot {section} anything")
-    for section in ("ready", "write", "read", "local", "leader"):
-        request = getattr(said, section)
-        if request is not None:
-            yield from _check_request(section, request, said, mistake)
+    for section, request in said.requests.items():
+        yield from _check_request(section, request, said, mistake)
+    if said.setup_step is not None:
+        yield from _check_setup(said.setup_step, mistake)
     for section in SECTIONS:
         for name in _DURATIONS:
             duration = getattr(getattr(said, section), name, "")
@@ -194,8 +196,7 @@ def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterato
     for name in places:
         if name not in OF_A_NODE:
             yield mistake("", "start", f"there is no placeholder {{{name}}}; there are {', '.join(OF_A_NODE)}")
-    requests = [getattr(said, section) for section in ("ready", "write", "read", "local", "leader")]
-    texts = [*line, *said.env.values(), *(text for request in requests if request for text in _all_texts(request))]
+    texts = [*line, *said.env.values(), *(text for request in said.requests.values() for text in _all_texts(request))]
     strangers = {*nodes_named(" ".join(texts))} - {f"n{number}" for number in range(1, said.nodes + 1)}
     if strangers:
         yield mistake("", "nodes", f"there is no node {min(strangers)}, which a placeholder names")
@@ -242,6 +243,15 @@ def _check_request(section: str, request: NodeRequest, said: Definition, mistake
     for needed in {"write": ("key", "value"), "read": ("key",), "local": ("key",)}.get(section, ()) if given else ():
         if needed not in named(everything):
             yield mistake(section, given[0], f"{{{needed}}} is nowhere in it")
+
+
+def _check_setup(setup: Setup, mistake: Named) -> Iterator[Mistake]:
+    for name in ("key", "value"):
+        if setup.ways and name in named(" ".join(_all_texts(setup))):
+            yield mistake("setup", setup.ways[0], f"{{{name}}} has no value here, because this step writes no key")
+    for name in named(setup.member):
+        if name not in OF_A_MEMBER:
+            yield mistake("setup", "member", f"there is no placeholder {{{name}}}; there are {', '.join(OF_A_MEMBER)}")
 
 
 def _all_texts(request: NodeRequest) -> list[str]:

@@ -82,10 +82,14 @@ start = {start}
 nodes = {nodes}
 # port = 8000                   # where the port cannot be told: that of n1; n2 has the next one
 # env = {{ LOG_LEVEL = "info" }}  # beside the variables that you have
+# io_uring = false              # hides io_uring from the service, so that a power cut can drop its unsynced writes
 # quorum = true                 # nothing is acknowledged without a majority
 """
 
 _REST: Final = """
+# [setup]                       # runs once after all nodes have started, for example to form a replica set
+# command = "my-client --port {port} init {members}"
+
 # [local]                       # what a node has itself, where clients read from the leader only
 # http = "GET /local/{key}"
 

@@ -5,7 +5,7 @@ import contextlib
 import os
 import signal
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from plasmacloud.lab.http_link import HttpLink
@@ -60,11 +60,14 @@ class HttpTransport(Transport):
 
 class CommandTransport(Transport):
     """A command line; its exit status and its output are the answer. It runs in the folder of the target's file.
-    ``started`` hears the PID of each."""
+    ``started`` hears the PID of each. ``inside``: words before the command, which run it on a node's host."""
 
-    def __init__(self, request: NodeRequest, node: NodeSpec, started: Callable[[int], None]) -> None:
+    def __init__(
+        self, request: NodeRequest, node: NodeSpec, started: Callable[[int], None], inside: Sequence[str] = ()
+    ) -> None:
         super().__init__(request, node)
         self._started = started
+        self._inside = inside
 
     async def ask(self, values: Mapping[str, str], timeout: float) -> Reply:
         meant = quoted(values) if self.request.shell else values
@@ -72,6 +75,7 @@ class CommandTransport(Transport):
         pipe, null = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
         try:
             child = await asyncio.create_subprocess_exec(
+                *self._inside,
                 *argv,
                 stdin=null,
                 stdout=pipe,
