@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,26 +13,15 @@ import pytest
 from chainfire_cluster import DEADLINE_S, Cluster, wait_until
 from differential import GrpcExecutor, run
 from differential_requests import RequestSource
-from etcd_server import etcd_binary, running_etcd
+from etcd_server import running_etcd
 
 from plasmacloud.rpc.proto import health_pb2, rpc_pb2
+from reference_etcd import each_etcdctl
 
 
-def _etcdctls() -> list[str]:
-    """Every etcdctl there is: the wheel's and Debian's are of different releases."""
-    found = [shutil.which("etcdctl", path="/usr/bin:/usr/local/bin") or ""]
-    try:
-        found.append(str(etcd_binary().parent / "etcdctl"))
-    except pytest.skip.Exception:
-        pass
-    return [path for path in found if path and Path(path).exists()] or ["missing"]
-
-
-@pytest.fixture(params=_etcdctls(), ids=lambda path: "debian" if path.startswith("/usr") else "wheel")
+@pytest.fixture(params=each_etcdctl())
 def etcdctl(request: pytest.FixtureRequest, calm_cluster: Cluster) -> "Etcdctl":
     """etcdctl, with an emptied store."""
-    if request.param == "missing":
-        pytest.skip("no etcdctl on this machine (Debian: etcd-client)")
     client = Etcdctl(request.param, calm_cluster.endpoints)
     client("del", "", "--from-key=true")
     return client

@@ -7,7 +7,9 @@ import subprocess
 from pathlib import Path
 
 from chainfire_cluster import running_cluster
-from etcd_server import etcd_binary, running_etcd
+from etcd_server import running_etcd
+
+from reference_etcd import etcd_binary
 
 COMMANDS = """
 put a 1

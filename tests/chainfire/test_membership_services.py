@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
-from etcd_server import etcd_binary, running_etcd
+from etcd_server import running_etcd
 from membership_server import LAGS, NEVER_CAME, MembershipServer, running_membership_server
 
 from plasmacloud.chainfire.services.validate import RpcRefusal, validate_peer_urls
@@ -19,6 +18,7 @@ from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.client import RequestRefused, SyncClient, Unavailable
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode
+from reference_etcd import each_etcdctl
 
 DEADLINE_S = 30.0
 ETCD_DEADLINE_S = 10.0
@@ -297,15 +297,6 @@ def test_peer_urls_are_taken_once_each() -> None:
 # -- etcdctl -------------------------------------------------------------------------------------------------------
 
 
-def _etcdctls() -> list[str]:
-    found = [shutil.which("etcdctl", path="/usr/bin:/usr/local/bin") or ""]
-    try:
-        found.append(str(etcd_binary().parent / "etcdctl"))
-    except pytest.skip.Exception:
-        pass
-    return [path for path in found if path and Path(path).exists()] or ["missing"]
-
-
 class Etcdctl:
     def __init__(self, path: str, endpoint: str) -> None:
         self.path, self.endpoint = path, endpoint
@@ -323,10 +314,8 @@ class Etcdctl:
         return result.stdout + (result.stderr if status else "")
 
 
-@pytest.fixture(params=_etcdctls(), ids=lambda path: "debian" if path.startswith("/usr") else "wheel")
+@pytest.fixture(params=each_etcdctl())
 def etcdctl(request: pytest.FixtureRequest, three: MembershipServer) -> Etcdctl:
-    if request.param == "missing":
-        pytest.skip("no etcdctl on this machine (Debian: etcd-client)")
     return Etcdctl(request.param, three.endpoint)
 
 

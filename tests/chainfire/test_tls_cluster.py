@@ -13,7 +13,6 @@ from pathlib import Path
 import grpc
 import pytest
 from chainfire_cluster import DEADLINE_S, SERVE, Cluster, Node, wait_until
-from etcd_server import etcd_binary
 
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -22,6 +21,7 @@ from plasmacloud.client import ClientError, SyncClient
 from plasmacloud.rpc.peer.frames import FRAME_HEADER, FrameType
 from plasmacloud.rpc.peer.wire import PROTOCOL_VERSION, Hello, RefusalCode, decode_refusal, encode_hello
 from plasmacloud.rpc.proto import rpc_pb2
+from reference_etcd import etcd_binary
 
 MEMBERS = ("n1", "n2", "n3")
 

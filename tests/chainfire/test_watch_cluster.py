@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 from chainfire_cluster import DEADLINE_S, Cluster, running_cluster, wait_until
-from etcd_server import etcd_binary
 from watch_client import WatchCall
 
 from plasmacloud.client import Client, Compacted, SyncClient
+from reference_etcd import etcd_binary
 
 WRITES = 400
 

@@ -8,7 +8,9 @@ from click.testing import Result
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "client"))
 sys.path.insert(0, str(Path(__file__).parent.parent / "chainfire"))
-from etcd_process import ChainFire, Etcd, Store, etcd_binary
+from etcd_process import ChainFire, Etcd, Store
+
+from reference_etcd import etcd_binary
 
 Plasma = Callable[..., Result]
 

@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_runner import Plasma, etcd_binary
+from cli_runner import Plasma
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
 from plasmacloud.cli.up_plan import check_port, check_ports, new_plan
+from reference_etcd import etcd_binary
 
 TIMEOUT_S = 60.0
 

@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
-from etcd_process import MemberFaults, Store, etcd_binary
+from etcd_process import MemberFaults, Store
 from waiting import eventually, on
 
 from plasmacloud.client import Client, LeadershipLost, Txn, boottime_s, put
+from reference_etcd import etcd_binary
 
 TTL_S = 2
 

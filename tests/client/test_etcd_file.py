@@ -7,13 +7,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from etcd_process import Etcd, etcd_binary
+from etcd_process import Etcd
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from plasmacloud.client import KeyValue, SyncClient, Txn, delete, put
 from plasmacloud.client.etcd_file import EtcdFile, NotEtcd, is_etcd_file
 from plasmacloud.storage.bbolt import DamagedBbolt
+from reference_etcd import etcd_binary
 
 Saved = tuple[Path, list[KeyValue], int, set[int]]
 

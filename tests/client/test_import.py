@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from etcd_process import ChainFire, Etcd, Store, etcd_binary
+from etcd_process import ChainFire, Etcd, Store
 
 from plasmacloud.base import pki
 from plasmacloud.client import (
@@ -26,6 +26,7 @@ from plasmacloud.client import (
     delete,
     put,
 )
+from reference_etcd import etcd_binary
 
 DEADLINE_S = 60.0
 PLASMA = [sys.executable, "-m", "plasmacloud", "chainfire", "import"]

@@ -6,10 +6,11 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
-from etcd_process import Store, etcd_binary
+from etcd_process import Store
 from waiting import eventually, on
 
 from plasmacloud.client import Client, DeadlineExceeded, LockHeld, NotExecuted, SyncClient, Txn, put
+from reference_etcd import etcd_binary
 
 TTL_S = 2
 

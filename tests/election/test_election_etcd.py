@@ -17,7 +17,7 @@ from plasmacloud.election.errors import NoLeases
 from plasmacloud.election.etcd_keys import fence
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.timers import Timers
-from plasmacloud.lab.targets.etcd import find_etcd
+from plasmacloud.lab.targets.etcd_program import find_etcd
 from plasmacloud.rpc.server import Server
 from plasmacloud.rpc.service import ServiceTable
 
