@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """At a release: store what its users store, and pack it for `open_data.py`, which later versions have to pass.
 
-    python tests/released/make_data.py         # writes data/VERSION/…; some two minutes
+    python tests/released/make_data.py         # writes data/VERSION/…; this takes a few minutes
 
 Everything is made as a user would: with `./dev plasma`, over HTTP, with etcdctl and pg_dump. A cluster keeps its
 addresses for ever, so every release takes new ones.
 """
 
 import hashlib
+import importlib
 import json
 import os
 import re
@@ -22,38 +23,14 @@ import urllib.parse
 import urllib.request
 from pathlib import Path
 
-import open_data as rd
+from archives import pack
+from components import COMPONENTS
+from components.common import Cloud, forget_settings, last_logs
+from core.keys import b64, describe, listing
 from user_machine import Machine, Postgres, Wrong, ask, free_port, request, wait_for
 
 HERE = Path(__file__).resolve().parent
-b64, ask, wait_for = rd.b64, ask, wait_for
 FOREVER = 36500  # days
-
-
-def pack(folder, target, kind, expected):
-    """The folder as content.tar.xz, with the zeros of log segments as holes, and what is in it as expected.json."""
-    for file in [*folder.rglob("*")]:
-        if file.is_file() and file.stat().st_size >= 1 << 20:
-            subprocess.run(["fallocate", "--dig-holes", file], check=True)
-    shutil.rmtree(target, ignore_errors=True)
-    target.mkdir(parents=True)
-    names = sorted(file.name for file in folder.iterdir())
-    tar = ["tar", "-C", folder, "--sparse", "--format=gnu", "--owner=0", "--group=0", "--numeric-owner", "--sort=name"]
-    packed = subprocess.Popen([*tar, "-c", *names], stdout=subprocess.PIPE)
-    with (target / "content.tar.xz").open("wb") as output:
-        subprocess.run(
-            ["xz", "-9e", "--lzma2=preset=9e,dict=64MiB", "-c"], stdin=packed.stdout, stdout=output, check=True
-        )
-    assert packed.wait() == 0
-    sizes = {str(file.relative_to(folder)): file.stat().st_size for file in sorted(folder.rglob("*")) if file.is_file()}
-    about = {"kind": kind, **expected, "files": sizes}
-    text = json.dumps(about, ensure_ascii=False, indent=1)  # and short lists on one line
-    text = re.sub(
-        r"\[[^\[\]{}]*\]", lambda found: re.sub(r"\s*\n\s*", " ", found[0]).replace("[ ", "[").replace(" ]", "]"), text
-    )
-    assert json.loads(text) == about
-    (target / "expected.json").write_text(text + "\n")
-    print(f"{target.name}: {(target / 'content.tar.xz').stat().st_size} bytes", flush=True)
 
 
 def put(url, key, value, tls=None, **more):
@@ -131,7 +108,7 @@ def stopped_cluster(machine, folder, target, net):
     ask(f"{url}/v3/kv/txn", {"success": [op_put(f"bulk/{n:03d}", str(n)) for n in range(100)]})
     assert delete(url, "bulk/", "bulk0")["deleted"] == "100"
     ask(f"{url}/v3/kv/txn", {"success": [op_put(f"bulk/{n:03d}", str(n)) for n in range(0, 100, 7)]})
-    compacted = rd.listing(url)[0] - 40
+    compacted = listing(url)[0] - 40
     ask(f"{url}/v3/kv/compaction", {"revision": compacted, "physical": True})
     past = [compacted, *(put(url, "counter", str(number)) for number in range(30))][::15]
 
@@ -148,9 +125,9 @@ def stopped_cluster(machine, folder, target, net):
     about["member_ids"] = wait_for("n4 votes", lambda: members(client))
     for number in range(20):
         put(f"http://{client}", f"after/{number:02d}", f"with n4 {number}")
-    content = rd.describe(url, past)
+    content = describe(url, past)
     for other, _ in about["members"].values():
-        wait_for("all are equal", lambda other=other: rd.describe(f"http://{other}", past) == content)
+        wait_for("all are equal", lambda other=other: describe(f"http://{other}", past) == content)
 
     saved = machine.folder / "snapshots"
     saved.mkdir()
@@ -227,7 +204,7 @@ def tls_member(machine, folder, target):
     wait_for("n1 serves", lambda: request(f"{url}/health", tls=tls)[0] == 200)
     for number in range(20):
         put(url, f"secret/{number % 13}", f"of {number}", tls)
-    content = rd.describe(url, [10], tls)
+    content = describe(url, [10], tls)
     machine.stop()
     pack(folder, target / "member-tls", "TLS member", content)
 
@@ -243,7 +220,7 @@ def up_folder(machine, folder, target, port):
     tls.load_cert_chain(data / "pki/client.crt", data / "pki/client.key")
     for number in range(25):
         put(f"https://127.0.0.1:{port + number % 3 * 10}", f"first/{number % 9}", f"steps {number}", tls)
-    content = rd.describe(f"https://127.0.0.1:{port}", [12], tls)
+    content = describe(f"https://127.0.0.1:{port}", [12], tls)
     machine.stop()
     for log in data.glob("*.log"):
         log.unlink()
@@ -392,9 +369,29 @@ def lab(machine, folder, target):
     pack(histories, target / "lab-histories", "histories", {"histories": answers})
 
 
+def component(name, target):
+    """Store the data of one component and pack it into ``target``."""
+    with tempfile.TemporaryDirectory(prefix="made-") as top:
+        forget_settings(Path(top, "home"))
+        cloud = Cloud(Path(top), Path.cwd())
+        try:
+            expected = importlib.import_module(f"components.{name}").make(cloud)
+        except Exception as error:
+            error.add_note(last_logs(cloud.folder))
+            raise
+        finally:
+            cloud.stop(clean=False)
+        for file in [*cloud.data.rglob("*")]:
+            if file.is_socket() or file.is_fifo():
+                file.unlink()
+        pack(cloud.data, target, name, expected)
+
+
 def main():
     version = subprocess.check_output(["./dev", "plasma", "version"], text=True).split()[1]
     target = HERE / "data" / version
+    if target.exists():
+        raise SystemExit(f"{target} exists; the data of a release is never made again")
     others = "".join(file.read_text() for file in HERE.glob("data/**/expected.json") if target not in file.parents)
     net = max(map(int, re.findall(r"127\.91\.(\d+)\.", others)), default=0) + 1
     port = max(map(int, re.findall(r"^ \"port\": (\d+)", others, re.M)), default=9270) + 40
@@ -408,6 +405,8 @@ def main():
                 make(machine, folder, target, *more)
             finally:
                 machine.stop(clean=False)
+    for name in COMPONENTS:
+        component(name, target / name)
 
 
 if __name__ == "__main__":

@@ -36,7 +36,8 @@ def plasma(*words, status=0):
 
 
 def port_base():
-    for base in random.sample(range(10000, 32000), 1000):
+    first, last = map(int, os.environ.get("PLASMA_PORT_RANGE", "19100-32000").split("-"))
+    for base in random.choices(range(first, last - 32), k=1000):
         try:
             for step in (0, 1, 10, 11, 20, 21, 30, 31, 32):
                 socket.create_server(("127.0.0.1", base + step)).close()

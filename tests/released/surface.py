@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Collect all that a user can hold on to, and say what is gone or changed since surface.json was written.
+"""Collect all that a user can hold on to, and say what is gone or changed since each file in surfaces/ was written.
 
     python tests/released/surface.py            # compare; exit status 0: nothing is gone
-    python tests/released/surface.py --write    # a release: what there is now becomes the promise
+    python tests/released/surface.py --write    # a release: what there is now becomes one more promise
 
 Commands with their options, environment variables and JSON output; exit codes; HTTP and gRPC of a running member and of
 a running election server; metrics; the lab's names and evidence files; the Python API that the documentation shows.
+What needs a running cloud is collected meanwhile by components/surface.py.
 Additions are fine, unless somebody who does not know them is refused for it: a new option that is required.
 """
 
@@ -18,10 +19,13 @@ import re
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from components import common, surface
+from user_machine import OPEN_S, Machine, Postgres, Wrong, free_port, request, wait_for
+
 HERE = Path(__file__).resolve().parent
-SURFACE = HERE / "surface.json"
 GATEWAY = re.compile(r"\"(/v3/[a-z/-]+)\"")
 EVIDENCE = re.compile(r"\"((?:val13x?|probe)-[\w-]+\.(?:txt|jsonl?|log))\"")
 MODULES = {  # module: names that the documentation shows or that the others take and give; None: its __all__
@@ -39,6 +43,7 @@ MODULES = {  # module: names that the documentation shows or that the others tak
     "plasmacloud.verify.linearizability": ["check", "Result"],
     "plasmacloud.verify.models": ["Read", "Write", "Cas", "Delete", "Add", "Append", "Insert", "Model"],
     "plasmacloud.verify.operations": ["Operation", "UNKNOWN"],
+    **surface.PYTHON,
 }
 MADE_BY_USERS = {
     "Client",
@@ -57,6 +62,8 @@ MADE_BY_USERS = {
     "Add",
     "Append",
     "Insert",
+    "ElectedLoop",
+    "Decision",
 }
 
 
@@ -339,20 +346,20 @@ def lab_names(text):
         if name := re.match(r" ([a-z][\w-]*)  ", line):
             current = found.setdefault(name[1], {})
         if current is not None:
-            current.update(dict(re.findall(r"\b([a-z_]+)=([\d.]+)", line)))
+            current.update(dict(re.findall(r"\b([a-z_][a-z_\d]*)=([\d.]+)", line)))
     return {name: limits for name, limits in found.items() if name not in ("scenario", "target")}
 
 
-def collect(rd, machine, known):
+def collect(machine, known):
     """Everything. ``known``: paths to ask for besides those that the source names."""
     source = "\n".join(file.read_text() for file in sorted((machine.checkout / "src").rglob("*.py")))
-    member_port, folder = rd.free_port(), machine.folder
+    member_port, folder = free_port(), machine.folder
     client = f"127.0.0.1:{member_port}"
     member = machine.serve(
-        "n1", "--data-dir", folder / "n1", "--listen-client", client, "--listen-peer", f"127.0.0.1:{rd.free_port()}"
+        "n1", "--data-dir", folder / "n1", "--listen-client", client, "--listen-peer", f"127.0.0.1:{free_port()}"
     )
-    postgres = rd.Postgres(machine)
-    http, hook = f"127.0.0.1:{rd.free_port()}", folder / "hook"
+    postgres = Postgres(machine)
+    http, hook = f"127.0.0.1:{free_port()}", folder / "hook"
     server = machine.start(
         "server",
         [
@@ -370,10 +377,10 @@ def collect(rd, machine, known):
             f"sh -c 'env >{hook}.part; mv {hook}.part {hook}'",
         ],
     )
-    rd.wait_for("the member serves", lambda: rd.request(f"http://{client}/health")[0] == 200, member)
-    rd.wait_for(
+    wait_for("the member serves", lambda: request(f"http://{client}/health")[0] == 200, member)
+    wait_for(
         "the server leads",
-        lambda: hook.exists() and rd.request(f"http://{http}/v1/health/write-ready")[0] == 200,
+        lambda: hook.exists() and request(f"http://{http}/v1/health/write-ready")[0] == 200,
         server,
     )
 
@@ -383,10 +390,10 @@ def collect(rd, machine, known):
         )
     }
     python = [machine.checkout / ".venv/bin/python", "-B", __file__, "--introspect", client]
-    found.update(json.loads(subprocess.run(python, stdout=subprocess.PIPE, check=True, timeout=60).stdout))
+    found.update(json.loads(subprocess.run(python, stdout=subprocess.PIPE, check=True, timeout=OPEN_S).stdout))
 
     def told(*words):
-        with contextlib.suppress(rd.Wrong, ValueError):  # a command that no longer works so has no output to rely on
+        with contextlib.suppress(Wrong, ValueError):  # a command that no longer works so has no output to rely on
             return shape(json.loads(machine.plasma(*words, "-o", "json")))
 
     at, backend = ("--endpoints", client), ("--backend", postgres.url())
@@ -408,7 +415,7 @@ def collect(rd, machine, known):
 
     def answer(path):
         try:
-            return rd.request(f"http://{client}{path}", {}, timeout=3)
+            return request(f"http://{client}{path}", {}, timeout=3)
         except TimeoutError:
             return 200, {}  # a stream that has nothing to say yet
 
@@ -417,12 +424,12 @@ def collect(rd, machine, known):
         path: True for path, (status, said) in answers.items() if status != 404 or isinstance(said, dict)
     }
     pages = {
-        path: rd.request(f"http://{client}{path}") for path in ("/health", "/version", "/livez", "/readyz", "/metrics")
+        path: request(f"http://{client}{path}") for path in ("/health", "/version", "/livez", "/readyz", "/metrics")
     }
     found["member pages"] = {path: {"status": status, "says": shape(said)} for path, (status, said) in pages.items()}
     found["member metrics"] = metrics(pages["/metrics"][1])
-    found["election HTTP"] = open_api(rd.request(f"http://{http}/schema/openapi.json")[1])
-    found["election metrics"] = metrics(rd.request(f"http://{http}/metrics")[1])
+    found["election HTTP"] = open_api(request(f"http://{http}/schema/openapi.json")[1])
+    found["election metrics"] = metrics(request(f"http://{http}/metrics")[1])
     found["problem types"] = dict(re.findall(r"ProblemKind\(\"([a-z-]+)\", (\d+)", source))
     found["hook environment"] = {
         line.partition("=")[0]: True for line in hook.read_text().splitlines() if line.startswith("PLASMA_ELECTION_")
@@ -449,6 +456,10 @@ def collect(rd, machine, known):
 def compare(old, new, path=()):
     """What somebody who relies on ``old`` misses in ``new``."""
     where = " › ".join(path)
+    if path[-1:] == ("[]",) and old == {}:
+        return  # a list that was empty promises nothing of its elements
+    if path[:1] == ("JSON output since 0.2",) and path[-1] == "[]" and new == {} and len(path) > 3:
+        return  # a list within an answer may be empty at the moment
     if isinstance(old, dict) and isinstance(new, dict):
         for name, value in old.items():
             if name not in new:
@@ -475,32 +486,57 @@ def count(found):
     return sum(map(count, found.values())) if isinstance(found, dict) and found else 1
 
 
-def main(write):
-    import user_machine as rd
-
-    subprocess.run(["./dev", "plasma", "version"], stdout=subprocess.DEVNULL, check=True)  # sets .venv up, if need be
-    known = json.loads(SURFACE.read_text()) if SURFACE.exists() else {}
+def in_folder(kind, work):
+    """What ``work`` finds with a machine of its own."""
     with tempfile.TemporaryDirectory(prefix="released-surface-") as folder:
-        machine = rd.Machine(Path(folder), Path.cwd())
+        machine = kind(Path(folder), Path.cwd())
         try:
-            found = json.loads(json.dumps(collect(rd, machine, known)))
-        except rd.Wrong as error:
-            sys.exit(f"released surface: cannot be collected: {error}")
+            return work(machine)
         finally:
-            with contextlib.suppress(rd.Wrong):
+            with contextlib.suppress(Wrong):
                 machine.stop(clean=False)
+
+
+def everything(known):
+    with tempfile.TemporaryDirectory(prefix="released-home-") as home, ThreadPoolExecutor() as both:
+        common.forget_settings(Path(home))
+        first = both.submit(in_folder, Machine, lambda machine: collect(machine, known))
+        second = both.submit(in_folder, common.Cloud, lambda cloud: surface.collect(cloud, shape, metrics, open_api))
+        try:
+            return json.loads(json.dumps(first.result() | second.result()))
+        except Wrong as error:
+            sys.exit(f"released surface: cannot be collected: {error}")
+
+
+def steady(one, other):
+    """What two runs have both found: the rest depends on the moment."""
+    if not (isinstance(one, dict) and isinstance(other, dict)):
+        return one if one == other else "null"
+    return {name: steady(value, other[name]) for name, value in one.items() if name in other}
+
+
+def main(write):
+    version = subprocess.check_output(["./dev", "plasma", "version"], text=True).split()[1]  # sets .venv up, if need be
+    promises = {file.stem: json.loads(file.read_text()) for file in sorted(HERE.glob("surfaces/*.json"))}
+    known = {"JSON gateway": {path: True for promise in promises.values() for path in promise["JSON gateway"]}}
+    if write and version in promises:
+        sys.exit(f"released surface: {version} is released; its promise stays as it is")
+    found = everything(known)
     if write:
-        SURFACE.write_text(json.dumps(found, indent=1, ensure_ascii=False, sort_keys=True) + "\n")
-        print(f"released surface: {count(found)} facts written to {SURFACE.name}")
+        file, found = HERE / "surfaces" / f"{version}.json", steady(found, everything(known))
+        file.write_text(json.dumps(found, indent=1, ensure_ascii=False, sort_keys=True) + "\n")
+        print(f"released surface: {count(found)} facts written to {file.name}")
         return 0
-    problems = list(compare(known, found))
-    print(*problems, sep="\n", end="\n" if problems else "")
-    print(f"released surface: {len(problems)} of {count(known)} facts gone or changed")
-    return 1 if problems else 0
+    broken = False
+    for version, promise in promises.items():
+        problems = list(compare(promise, found))
+        print(*problems, sep="\n", end="\n" if problems else "")
+        print(f"released surface of {version}: {len(problems)} of {count(promise)} facts gone or changed")
+        broken |= bool(problems)
+    return 1 if broken else 0
 
 
 if __name__ == "__main__":
-    sys.dont_write_bytecode = True
     if sys.argv[1:2] == ["--introspect"]:
         api = {"commands": commands(), "Python": python_api(), "gRPC": grpc_services(sys.argv[2])}
         print(json.dumps(api))

@@ -1,4 +1,4 @@
-"""What a user has to open his data with: processes of `./dev plasma`, HTTP, and a PostgreSQL. Python alone."""
+"""The means with which users open their data: `./dev plasma`, HTTP and PostgreSQL. This needs only Python."""
 
 import contextlib
 import ctypes
@@ -16,6 +16,8 @@ import urllib.request
 from pathlib import Path
 
 OPEN_S = 60.0  # for one server to serve
+_FIRST_PORT, _LAST_PORT = map(int, os.environ.get("PLASMA_PORT_RANGE", "19100-32000").split("-"))
+_ports = iter(random.sample(range(_FIRST_PORT, _LAST_PORT + 1), _LAST_PORT + 1 - _FIRST_PORT))
 
 
 class Wrong(Exception):
@@ -129,11 +131,12 @@ def wait_for(what, look, process=None, seconds=OPEN_S):
 
 
 def free_port(host="127.0.0.1"):
-    while True:  # below the ports from which the kernel chooses for outgoing connections
-        port = random.randrange(10000, 32000)
+    """Return a port that this process has not been given before, from the range of the test worker that runs it."""
+    for port in _ports:
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind((host, port))
             return port
+    raise Wrong(f"no port is free between {_FIRST_PORT} and {_LAST_PORT}")
 
 
 def find_postgres(checkout):
