@@ -92,18 +92,19 @@ def mutated(pool: list[bytes], chance: random.Random) -> bytes:
 def fuzz(
     target: Target, start: list[bytes], *, seconds: float, seed: int, tell: Callable[[str], None] = str
 ) -> Iterator[tuple[int, bytes, Exception]]:
-    """Yields (number of the run, input, what went wrong) of each broken promise; ends with the time.
+    """Yields (number of the run, input, what went wrong) of each broken promise.
 
-    ``tell`` hears a line about the run at its end.
+    ``seconds`` is CPU time, so that a busy machine tries as many inputs as an idle one. ``tell`` receives a summary
+    line at the end.
     """
     chance = random.Random(seed)
     coverage = Coverage()
     pool = list(start) or [b""]
     for data in pool:
         coverage.watch(lambda data=data: target(data))  # type: ignore[misc]
-    until = time.monotonic() + seconds
+    until = time.process_time() + seconds
     runs = 0
-    while time.monotonic() < until:
+    while time.process_time() < until:
         data = mutated(pool, chance)
         runs += 1
         try:
@@ -136,7 +137,7 @@ def run_atheris(name: str, seconds: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"one of: {', '.join(TARGETS)}")
-    parser.add_argument("--seconds", type=int, default=60, help="altogether")
+    parser.add_argument("--seconds", type=int, default=60, help="of CPU time, for all targets together")
     parser.add_argument("--seed", type=int, default=int(time.time()))
     parser.add_argument("--atheris", metavar="TARGET", choices=TARGETS)
     arguments = parser.parse_args()

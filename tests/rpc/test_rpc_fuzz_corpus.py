@@ -1,6 +1,6 @@
-"""The corpus replayed, and a short coverage-guided run on top of it; `fuzz_run.py` does the long ones.
+"""Replay the corpus, and run the coverage-guided fuzzer on top of it with fixed seeds. `./dev soak` uses fresh ones.
 
-``PLASMA_FUZZ_SECONDS`` makes the run of each target longer; it is a second or two by default.
+``PLASMA_FUZZ_SECONDS`` sets the CPU time of the short run of each target.
 """
 
 import os
@@ -24,10 +24,14 @@ def test_the_corpus(path: Path) -> None:
     TARGETS[path.parent.name](path.read_bytes())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
-def test_a_short_run(name: str) -> None:
-    seed = random.randrange(1 << 30)
-    for number, data, error in fuzz(TARGETS[name], seeds(name), seconds=SECONDS, seed=seed):
+@pytest.mark.parametrize(
+    ("seed", "seconds"),
+    [pytest.param(1, SECONDS, id="short"), pytest.param(2, 8, id="long", marks=pytest.mark.extended)],
+)
+def test_a_run_finds_nothing(name: str, seed: int, seconds: float) -> None:
+    for number, data, error in fuzz(TARGETS[name], seeds(name), seconds=seconds, seed=seed):
         pytest.fail(f"seed {seed}, input {number}, {name_of(data)}: {data!r}: {error!r}")
 
 

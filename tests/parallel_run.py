@@ -1,0 +1,170 @@
+"""The pytest plugin for parallel runs: it applies the rules of `scheduling` and gives each worker its own ports."""
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+from execnet import Gateway
+from xdist.scheduler import LoadScopeScheduling
+from xdist.workermanage import WorkerController
+
+from plasmacloud.base.process import PORT_RANGE
+from scheduling import UNKNOWN, Cost, choose, computes, module_of, read_costs, write_costs
+
+_PORTS = "19100-32699"  # the kernel takes the ports of outgoing connections from 32768 upwards
+_MOST_WORKERS = 20
+_WORKERS_PER_BACKGROUND_WORKER = 5
+_LOWEST_PRIORITY = 19
+_BACKGROUND_TIMEOUT_S = 1800
+_CORES = len(os.sched_getaffinity(0))
+
+
+class CostScheduling(LoadScopeScheduling):
+    """The scheduler. A worker that got a computing module has lowered its priority, so it gets no other kind again."""
+
+    def __init__(self, config: pytest.Config, cores: int) -> None:
+        super().__init__(config)
+        self._cores = cores
+        self._costs = read_costs()
+        self._latest: dict[WorkerController, str] = {}
+        self._by_module: bool | None = None
+
+    def _split_scope(self, nodeid: str) -> str:
+        if self._by_module is None:  # a user who names one or two modules wants their tests to run in parallel
+            self._by_module = len(set(map(module_of, self.collection or ()))) >= self.numnodes
+        return module_of(nodeid) if self._by_module else nodeid
+
+    def _reschedule(self, node: WorkerController) -> None:
+        # A worker starts a test only when it knows the next one, so it needs more work when one test is left.
+        while not node.shutting_down and self._pending_of(self.assigned_work[node]) <= 1:
+            self._assign_work_unit(node)
+
+    def _assign_work_unit(self, node: WorkerController) -> None:
+        computing = {unit: self._cost(unit) for unit in self.workqueue if computes(unit)}
+        others = {unit: self._cost(unit) for unit in self.workqueue if unit not in computing}
+        latest = self._latest.get(node)
+        if latest is None:
+            in_background = bool(computing) and (self.nodes.index(node) + 1) % _WORKERS_PER_BACKGROUND_WORKER == 0
+        else:
+            in_background = computes(latest)
+        if others and not in_background:
+            running = (self._latest.get(other) for other in self.nodes if other is not node)
+            unit = choose(others, [self._cost(each) for each in running if each and not computes(each)], self._cores)
+        elif computing:
+            unit = max(computing, key=lambda name: computing[name].cpu_s)
+        else:
+            node.shutdown()
+            return
+        self._latest[node] = unit
+        self.workqueue.move_to_end(unit, last=False)
+        super()._assign_work_unit(node)
+
+    def _cost(self, unit: str) -> Cost:
+        return self._costs.get(module_of(unit), UNKNOWN)
+
+
+class Controller:
+    """The hooks of the process that distributes the tests."""
+
+    def __init__(self) -> None:
+        self._pids: list[int] = []
+        self._costs: dict[str, Cost] = {}
+
+    def pytest_xdist_newgateway(self, gateway: Gateway) -> None:
+        self._pids.append(gateway.remote_exec("import os; channel.send(os.getpid())").receive(60))
+
+    def pytest_configure_node(self, node: WorkerController) -> None:
+        node.workerinput["by_cost"] = _by_cost(node.config)
+
+    def pytest_xdist_make_scheduler(self, config: pytest.Config) -> CostScheduling | None:
+        return CostScheduling(config, _CORES) if _by_cost(config) else None
+
+    def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
+        """Pass Ctrl-C on: the workers have their own sessions, so the terminal does not reach them."""
+        if excinfo.type is KeyboardInterrupt:  # xdist raises a subclass for --exitfirst
+            for pid in self._pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGINT)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        wall_s, cpu_s = self._costs.get(module := module_of(report.nodeid), (0.0, 0.0))
+        self._costs[module] = Cost(wall_s + report.duration, cpu_s + getattr(report, "cpu_s", 0.0))
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if session.config.getoption("record_costs"):
+            kept = {name: cost for name, cost in read_costs().items() if (session.config.rootpath / name).exists()}
+            write_costs(kept | self._costs)
+
+
+class Worker:
+    """The hooks of a process that runs tests."""
+
+    def __init__(self, workerinput: dict[str, object]) -> None:
+        self._by_cost = workerinput["by_cost"]
+        self._lowered = False
+        self._cpu_s = 0.0
+        os.environ[PORT_RANGE] = port_range(
+            os.environ.get(PORT_RANGE, _PORTS),
+            int(str(workerinput["workerid"]).removeprefix("gw")),
+            int(str(workerinput["workercount"])),
+        )
+        # Linux may share the CPU between sessions (sched(7), autogroup). Every server has its own session, so workers
+        # that shared one would starve.
+        os.setsid()
+
+    def pytest_itemcollected(self, item: pytest.Item) -> None:
+        if self._by_cost and computes(item.nodeid):
+            item.add_marker(pytest.mark.timeout(_BACKGROUND_TIMEOUT_S), append=False)
+
+    def pytest_collection_finish(self) -> None:
+        self._cpu_s = sum(os.times()[:4])
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self, item: pytest.Item) -> None:
+        if self._by_cost and computes(item.nodeid) and not self._lowered:
+            self._lowered = True
+            _lower_priority()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        """Add the CPU time. That of a server counts when the server ends, which is within its module."""
+        report = yield
+        before, self._cpu_s = self._cpu_s, sum(os.times()[:4])
+        report.cpu_s = self._cpu_s - before
+        return report
+
+
+def worker_count(config: pytest.Config) -> int:
+    """Return the number of workers for ``-n auto``. Short runs get fewer, because each has to collect the tests."""
+    if config.getoption("quick") or config.args_source is pytest.Config.ArgsSource.ARGS:
+        return min(_CORES, _MOST_WORKERS)
+    return min(_CORES * 5 // 2, _MOST_WORKERS)
+
+
+def port_range(ports: str, worker: int, workers: int) -> str:
+    """Return a worker's own part of a range of ports, so that it cannot take a port that another one found free."""
+    first, last = map(int, ports.split("-"))
+    size = (last + 1 - first) // workers
+    first += worker % workers * size
+    return f"{first}-{first + size - 1}"
+
+
+def _by_cost(config: pytest.Config) -> bool:
+    return config.getoption("dist") == "load" and not config.getoption("quick")
+
+
+def _lower_priority() -> None:
+    os.nice(_LOWEST_PRIORITY)
+    for _ in range(20):
+        try:
+            Path("/proc/self/autogroup").write_text(str(_LOWEST_PRIORITY))
+        except BlockingIOError:  # the kernel allows ordinary users one such change in 100 ms
+            time.sleep(0.1)
+            continue
+        except OSError:  # this kernel has no autogroups, so the niceness is enough
+            pass
+        return

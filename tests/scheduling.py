@@ -1,0 +1,61 @@
+"""The rules for the order of tests in a parallel run, which keep the cores busy and the clusters responsive.
+
+Most cluster tests wait more than they compute, so there are more workers than cores. A worker runs one module at a
+time, because the tests of a module share their servers. The longest module goes first, unless the modules that already
+run are expected to leave too little CPU time for it.
+
+Tests that are marked ``computes`` have no deadlines of their own. They run at the lowest priority, on the CPU time that
+the others leave: on every fifth worker from the start, and on all workers at the end.
+
+The expected costs are in ``module_costs.json``, which ``./dev test --all --record-costs`` rewrites. They affect only
+the order of the tests, never which tests run.
+"""
+
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+COSTS = Path(__file__).with_name("module_costs.json")
+_COMPUTING = ("tests/sim/", "tests/raft/", "tests/verify/", "tests/rpc/test_rpc_fuzz_corpus.py")
+
+
+class Cost(NamedTuple):
+    """What a module takes. The CPU time includes that of the processes that it starts."""
+
+    wall_s: float
+    cpu_s: float
+
+    @property
+    def cores(self) -> float:
+        return self.cpu_s / max(self.wall_s, 1.0)
+
+
+UNKNOWN = Cost(wall_s=10.0, cpu_s=3.0)
+
+
+def module_of(test: str) -> str:
+    return test.partition("::")[0]
+
+
+def computes(test: str) -> bool:
+    """Return whether a test is a simulation, a model or a fuzzer, which pass however little CPU time they get."""
+    return test.startswith(_COMPUTING) or module_of(test).endswith("_model.py")
+
+
+def read_costs() -> dict[str, Cost]:
+    return {module: Cost(*cost) for module, cost in json.loads(COSTS.read_text()).items()}
+
+
+def write_costs(costs: Mapping[str, Cost]) -> None:
+    lines = (f'"{module}": [{wall_s:.0f}, {cpu_s:.0f}]' for module, (wall_s, cpu_s) in sorted(costs.items()))
+    COSTS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def choose(waiting: Mapping[str, Cost], running: Iterable[Cost], cores: int) -> str:
+    """Return the longest waiting module that fits beside the running ones, or else the one that needs the least CPU."""
+    free = cores - sum(cost.cores for cost in running)
+    fitting = [name for name, cost in waiting.items() if cost.cores <= free]
+    if fitting:
+        return max(fitting, key=lambda name: waiting[name].wall_s)
+    return min(waiting, key=lambda name: waiting[name].cores)

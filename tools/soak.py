@@ -1,0 +1,150 @@
+"""Look for rare failures with fresh seeds for as long as you ask. Run: ./dev soak
+
+The stages take turns until the time is over or one of them fails. Each prints the command that repeats it. The evidence
+of a storm is kept only if the storm fails or is interrupted. Ctrl-C stops the current stage and all its processes.
+
+Exit status: 0 if nothing was found, 1 if a stage failed, 130 after Ctrl-C.
+"""
+
+import argparse
+import contextlib
+import itertools
+import os
+import random
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.units import parse_duration
+
+ROOT = Path(__file__).resolve().parents[1]
+PLASMA = (sys.executable, "-m", "plasmacloud")
+LONGEST_TURN_S = 600.0
+SHORTEST_TURN_S = 6.0  # the shortest storm that the lab accepts
+_OVERRUN_S = 900.0
+_STOP_S = 60.0
+
+
+@dataclass(frozen=True)
+class Turn:
+    """One run of a stage: about how long it may take, its seed, and the directory for its evidence."""
+
+    seconds: float
+    seed: int
+    out: Path
+
+    @property
+    def minutes(self) -> str:
+        return f"--minutes={self.seconds / 60:.2f}"
+
+    def seeds(self, per_second: float) -> str:
+        """Return the option for as many seeds as one core runs in this turn."""
+        return f"--seeds={self.seed}..{self.seed + int(self.seconds * per_second)}"
+
+
+@dataclass(frozen=True)
+class Stage:
+    """One kind of search."""
+
+    description: str
+    command: Callable[[Turn], Sequence[str]]
+
+
+def _storm(turn: Turn, *options: str) -> Sequence[str]:
+    return (*PLASMA, "lab", "run", "storm", turn.minutes, f"--seed={turn.seed}", f"--out={turn.out}", *options)
+
+
+STAGES = {
+    "sim": Stage("simulated ChainFire clusters", lambda turn: (*PLASMA, "sim", "run", turn.seeds(1e4), turn.minutes)),
+    "sim-vms": Stage("simulated VM failovers and migrations", lambda turn: (*PLASMA, "sim", "vms", turn.seeds(5))),
+    "sim-regions": Stage("simulated FlareDB regions", lambda turn: (*PLASMA, "sim", "regions", turn.seeds(1))),
+    "fuzz": Stage(
+        "coverage-guided fuzzing of the wire protocols",
+        lambda turn: (sys.executable, "tests/rpc/fuzz_run.py", f"--seconds={turn.seconds:.0f}", f"--seed={turn.seed}"),
+    ),
+    "storm": Stage("random faults on three real ChainFire members", _storm),
+    "large": Stage("random faults on seven real ChainFire members", lambda turn: _storm(turn, "--nodes=7")),
+}
+
+
+def run(command: Sequence[str], limit_s: float) -> bool:
+    """Return whether the command succeeded within the limit. No process of its group outlives this call."""
+    process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, start_new_session=True)
+    try:
+        return process.wait(limit_s) == 0
+    except subprocess.TimeoutExpired:
+        print(f"soak: the stage did not end within {limit_s:.0f} s", flush=True)
+        return False
+    finally:
+        try:
+            with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
+                os.killpg(process.pid, signal.SIGINT)  # the lab stops its clusters and writes its evidence
+                process.wait(_STOP_S)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait(_STOP_S)
+
+
+def soak(names: Sequence[str], duration_s: float, seed: int, out: Path) -> int:
+    """Run every stage at least once, and then in turn until the time is over. Return the exit status."""
+    end = time.monotonic() + duration_s
+    share_s = min(duration_s / len(names), LONGEST_TURN_S)
+    chance = random.Random(seed)
+    for number, name in enumerate(itertools.cycle(names), 1):
+        left_s = end - time.monotonic()
+        if left_s < SHORTEST_TURN_S and number > len(names):
+            print(f"soak: nothing was found in {number - 1} turns (seed {seed})")
+            break
+        turn = Turn(max(min(share_s, left_s), SHORTEST_TURN_S), chance.randrange(1 << 40), out / f"{number}-{name}")
+        command = STAGES[name].command(turn)
+        print(f"soak: turn {number}, {name}: {shlex.join(command)}", flush=True)
+        if not run(command, 3 * turn.seconds + _OVERRUN_S):
+            print(f"soak: {name} FAILED; repeat it with: {shlex.join(command)}")
+            return 1
+        shutil.rmtree(turn.out, ignore_errors=True)
+    return 0
+
+
+def _duration_s(text: str) -> float:
+    try:
+        return parse_duration(text)
+    except (PlasmaError, ValueError) as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def main() -> int:
+    """Parse the command line and soak."""
+    parser = argparse.ArgumentParser(
+        prog="./dev soak",
+        description=__doc__,
+        epilog="stages:\n" + "\n".join(f"  {name:12} {stage.description}" for name, stage in STAGES.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--duration", type=_duration_s, default="1h", help="about how long, such as 8h (default: 1h)")
+    parser.add_argument("--only", action="append", choices=STAGES, metavar="STAGE", help="run this stage; repeatable")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="(default: random)")
+    parser.add_argument("--out", type=Path, default=ROOT / "plasma-lab", help="for evidence (default: plasma-lab)")
+    given = parser.parse_args()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    out = given.out.absolute() / time.strftime(f"soak-%Y%m%d-%H%M%S-{os.getpid()}")
+    try:
+        return soak(given.only or list(STAGES), given.duration, given.seed, out)
+    except KeyboardInterrupt:
+        print("soak: interrupted")
+        return 130
+    finally:
+        with contextlib.suppress(OSError):
+            out.rmdir()  # only if no evidence was kept
+
+
+if __name__ == "__main__":
+    sys.exit(main())
