@@ -18,15 +18,13 @@ SCHEDULE = """\
 """
 
 
-@pytest.mark.timeout(420)
 def test_the_canary_fails_by_the_death_of_its_leader_alone(tmp_path: Path) -> None:
-    """Not in every run: its leader may die just after it has replicated."""
     file, out = tmp_path / "mine.jsonl", tmp_path / "shrunk"
     file.write_text(SCHEDULE)
-    command = [*LAB, "shrink", str(file), "--attempts", "5", "--out", str(out)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=400)
+    command = [*LAB, "shrink", str(file), "--attempts", "1", "--out", str(out)]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert "1 fault in 1 round: failed in 1 of " in ran.stdout
+    assert "1 fault in 1 round: failed in 1 of 1 run" in ran.stdout
     (fault,) = open_schedule(out / "shortest.jsonl").faults
     assert (fault.fault, fault.node) == ("kill", "leader")
     (evidence,) = out.glob("run-*")

@@ -17,6 +17,8 @@ REPLICATE_EVERY_S = 0.05
 WRITE_FILE_EVERY_S = 0.2
 SILENCE_S = 0.15
 CHUNK_ITEMS = 2000
+HELD_WRITES = 10
+HELD_FOR_S = 1.0
 
 _PUT = "/etcdserverpb.KV/Put"
 _RANGE = "/etcdserverpb.KV/Range"
@@ -53,6 +55,7 @@ class CanaryNode:
         }
         self._sent: dict[str, int] = {}  # by follower: how much of the log it has; absent: needs everything
         self._heard_at = 0.0
+        self._written_at = 0.0
 
     def services(self) -> ServiceTable:
         """What the node serves."""
@@ -77,8 +80,16 @@ class CanaryNode:
             elif loop.time() - self._heard_at > timeout_s:
                 self._take_over()
             if loop.time() >= write_at:
-                self.store.write_file()
+                self.store.write_file(keep=len(self._held()))
                 write_at = loop.time() + WRITE_FILE_EVERY_S
+
+    def _held(self) -> list[Item]:
+        """Return the newest writes, which a leader under load keeps in its memory only.
+
+        Without this, a leader that dies just after it has replicated loses nothing, and the canary escapes by chance.
+        """
+        busy = asyncio.get_running_loop().time() - self._written_at < HELD_FOR_S
+        return self.store.log[-HELD_WRITES:] if busy and self.leader == self.name else []
 
     def _take_over(self) -> None:
         self.term = (self.term // len(self.names) + 1) * len(self.names) + self._rank
@@ -86,11 +97,12 @@ class CanaryNode:
         self._sent.clear()
 
     async def _replicate(self, other: str) -> None:
-        log_end = len(self.store.log)
+        held = self._held()
+        log_end = max(len(self.store.log) - len(held), self._sent.get(other, 0))
         if other in self._sent:
             batches = [self.store.log[self._sent[other] : log_end]]
         else:
-            everything = list(self.store.items.values())
+            everything = [item for item in self.store.items.values() if item not in held]
             batches = [everything[at : at + CHUNK_ITEMS] for at in range(0, len(everything), CHUNK_ITEMS)] or [[]]
         for number, items in enumerate(batches):
             reset = other not in self._sent and number == 0
@@ -164,6 +176,7 @@ class CanaryNode:
 
     def _written(self, request: rpc_pb2.PutRequest) -> rpc_pb2.PutResponse:
         self.store.put(request.key.decode(), request.value.decode())
+        self._written_at = asyncio.get_running_loop().time()
         # Acknowledged here: in no file, on no other node.
         return rpc_pb2.PutResponse(header=self._header())
 

@@ -68,12 +68,13 @@ class Store:
         keys = sorted(key for key in self.items if (start <= key < end if end else key == start))
         return [self.items[key] for key in (keys[:limit] if limit else keys)], len(keys)
 
-    def write_file(self) -> None:
-        """Catch the file up. No fsync, and long after the acknowledgement: that is the defect."""
+    def write_file(self, keep: int = 0) -> None:
+        """Catch the file up, except for the newest ``keep`` writes. It comes late and is not synced: the defect."""
+        count = max(0, len(self._unwritten) - keep)
         mode = "wb" if self._rewrite else "ab"
         with self._path.open(mode) as file:
-            file.write(msgspec.json.Encoder().encode_lines(self._unwritten))
-        self._unwritten.clear()
+            file.write(msgspec.json.Encoder().encode_lines(self._unwritten[:count]))
+        del self._unwritten[:count]
         self._rewrite = False
 
     def _take(self, item: Item) -> None:
