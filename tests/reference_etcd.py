@@ -1,6 +1,7 @@
 """The etcd server and the etcdctl programs that tests compare ChainFire with."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -26,3 +27,14 @@ def each_etcdctl() -> list[object]:
     skip = pytest.mark.skip(reason="no etcdctl on this machine (Debian: etcd-client)")
     found = [pytest.param(str(path), id=name) for name, path in etcdctl_binaries().items()]
     return found or [pytest.param("", id="missing", marks=skip)]
+
+
+def as_upstream(document: Any) -> Any:
+    """Return an answer of etcd's JSON gateway as the upstream builds of etcd 3.5 give it.
+
+    Debian builds etcd with version 2 of grpc-gateway, whose error documents do not repeat ``message`` as ``error``.
+    ChainFire follows upstream, because clients read that field. Never apply this to ChainFire's answers.
+    """
+    if isinstance(document, dict) and document.keys() == {"code", "message"}:
+        return {**document, "error": document["message"]}
+    return document

@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from plasmacloud import __version__
 from plasmacloud.client import ClientError, RequestRefused, SyncClient
 from plasmacloud.rpc.proto import rpc_pb2
+from reference_etcd import as_upstream
 
 LEADER_REQUIRED = [("hasleader", "true")]
 
@@ -71,7 +72,7 @@ def test_every_page_that_is_got_has_a_head(member: str) -> None:
 
 
 def test_clients_with_a_password_are_told_that_they_need_none(member: str, tmp_path: Path) -> None:
-    def answers(address: str) -> list[object]:
+    def answers(address: str) -> list[tuple[int, object]]:
         found = []
         for path in ("status", "authenticate"):
             status, _, body = ask(address, "POST", f"/v3/auth/{path}", '{"name": "root", "password": "x"}')
@@ -81,7 +82,7 @@ def test_clients_with_a_password_are_told_that_they_need_none(member: str, tmp_p
         return found
 
     with running_etcd(tmp_path) as etcd:
-        assert answers(member) == answers(etcd.address)
+        assert answers(member) == [(status, as_upstream(answer)) for status, answer in answers(etcd.address)]
 
 
 def test_calls_are_counted_as_etcd_counts_them(member: str, tmp_path: Path) -> None:

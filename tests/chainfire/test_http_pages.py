@@ -15,6 +15,7 @@ from etcd_server import running_etcd
 from prometheus_client.parser import text_string_to_metric_families
 
 from plasmacloud.client import SyncClient
+from reference_etcd import as_upstream
 
 Answer = tuple[int, str, object]
 
@@ -86,7 +87,7 @@ def test_the_gateway_answers_as_etcds_does(pair: Pair) -> None:
     for number, (method, body) in enumerate(REQUESTS):
         text = json.dumps(body)
         ours, theirs = (ask(address, "POST", f"/v3/kv/{method}", text) for address in (pair.chainfire, pair.etcd))
-        assert without_names(ours) == without_names(theirs), (number, method, body)
+        assert without_names(ours) == without_names((*theirs[:2], as_upstream(theirs[2]))), (number, method, body)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +102,7 @@ def test_what_is_no_request_is_refused_with_the_same_status(pair: Pair, body: st
     assert isinstance(theirs, dict)
     assert ours["code"] == theirs["code"] == 3
     assert ours["error"] == ours["message"]
-    assert ours.keys() == theirs.keys()
+    assert ours.keys() == as_upstream(theirs).keys()
 
 
 @pytest.mark.parametrize("depth", [2_000, 100_000])
@@ -119,7 +120,7 @@ def test_nesting_without_end_is_refused(pair: Pair, depth: int) -> None:
 )
 def test_paths_and_methods(pair: Pair, method: str, path: str) -> None:
     ours, theirs = ask(pair.chainfire, method, path), ask(pair.etcd, method, path)
-    assert ours[0] == theirs[0]
+    assert ours[0] == (405 if theirs[0] == 501 else theirs[0])  # Debian's build answers a wrong method with 501
     assert ours[2] == theirs[2] or ours[0] == 405
 
 

@@ -15,6 +15,7 @@ from chainfire_cluster import Cluster, running_cluster, wait_until
 from etcd_server import running_etcd
 
 from plasmacloud.client import SyncClient
+from reference_etcd import as_upstream
 
 Document = dict[str, Any]
 
@@ -108,13 +109,16 @@ def test_what_is_no_request_is_refused(member: str, path: str, body: str) -> Non
 
 def test_a_filter_that_does_not_exist_is_refused_in_etcds_words(both: tuple[str, str]) -> None:
     """By name. A number that means nothing is none, as over gRPC."""
+    words = 'unknown value "\\"NOPE\\"" for enum etcdserverpb.WatchCreateRequest_FilterType'
     said = []
     for address in both:
         with stream(address, "/v3/watch", '{"create_request":{"key":"YQ==","filters":["NOPE"]}}') as answer:
-            said.append(json.loads(answer.read())["error"])
+            said.append(json.loads(answer.readline()))
         with stream(address, "/v3/watch", '{"create_request":{"key":"YQ==","filters":[7]}}') as answer:
             assert json.loads(answer.readline())["result"]["created"]
-    assert said[0] == said[1]
+    assert said[0]["error"] == words
+    if "result" not in said[1]:  # Debian's build of etcd ignores unknown names; the words are those of upstream
+        assert said[1]["error"] == words
 
 
 def test_a_client_that_has_gone_is_watched_for_no_longer(member: str) -> None:
@@ -221,6 +225,8 @@ def test_locks_and_elections_are_etcds(both: tuple[str, str]) -> None:
         with stream(address, "/v3/election/leader", '{"name":"ZQ=="}') as answer:
             answers.append(plain_answer(answer))
         told.append(answers)
+    for index in (1, -1):  # the two errors
+        told[1][index] = (told[1][index][0], as_upstream(told[1][index][1]))
     assert told[0] == told[1]
     assert told[0][1] == (500, {"error": LEASE_GONE, "code": 2, "message": LEASE_GONE})
 

@@ -21,6 +21,7 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from reference_etcd import as_upstream
 
 
 class Stores(NamedTuple):
@@ -103,7 +104,7 @@ def test_the_json_gateway_has_the_calls_that_are_no_streams(stores: Stores) -> N
     ]
     for path, body in requests:
         ours, etcd = (store.post(path, body) for store in stores)
-        assert ours == etcd, f"{path}: {ours} against {etcd}"
+        assert ours == (etcd[0], as_upstream(etcd[1])), f"{path}: {ours} against {etcd}"
 
 
 def test_the_server_chooses_an_id_and_no_less_than_a_time_that_outlives_a_change_of_the_leader(stores: Stores) -> None:

@@ -174,6 +174,10 @@ def test_refusals_of_hashes_are_those_of_etcd(host: MembershipServer, tmp_path: 
             for revision in range(9):
                 answers = [api("Maintenance/HashKV", revision=revision) for api in (ours, etcds)]
                 plain = [a if isinstance(a, tuple) else (a.compact_revision, a.header.revision) for a in answers]
+                if compacted and revision == compacted and not isinstance(answers[1], tuple):
+                    # Newer releases of etcd kept the hash from before the compaction. ChainFire keeps none.
+                    assert plain[1] == (-1, 6)
+                    plain[1] = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted")
                 assert plain[0] == plain[1], f"revision {revision}, compacted {compacted}"
 
 

@@ -10,6 +10,8 @@ from typing import Any
 from chainfire_cluster import running_cluster
 from etcd_server import running_etcd
 
+from reference_etcd import as_upstream
+
 Document = dict[str, Any]
 DIFFERS = {"cluster_id", "member_id", "raft_term"}
 
@@ -75,4 +77,4 @@ def test_every_answer_is_etcds(tmp_path: Path) -> None:
             if path == "cluster/member/list":
                 assert [member.keys() for member in ours[1]["members"]] == [m.keys() for m in theirs[1]["members"]]
             else:
-                assert ours == theirs, (path, body)
+                assert ours == (theirs[0], as_upstream(theirs[1])), (path, body)
