@@ -38,6 +38,13 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
     return None if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else worker_count(config)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """With ``-m extended``, do not import the modules that have no such test: each worker would pay for that."""
+    if config.getoption("markexpr") == "extended" and collection_path.match("test_*.py"):
+        return "mark.extended" not in collection_path.read_text() or None
+    return None
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     if computes(item.nodeid):
         item.add_marker("computes")

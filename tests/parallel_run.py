@@ -1,6 +1,7 @@
 """The pytest plugin for parallel runs: it applies the rules of `scheduling` and gives each worker its own ports."""
 
 import contextlib
+import gc
 import os
 import signal
 import time
@@ -115,12 +116,16 @@ class Worker:
         # Linux may share the CPU between sessions (sched(7), autogroup). Every server has its own session, so workers
         # that shared one would starve.
         os.setsid()
+        gc.disable()  # until the tests are collected
 
     def pytest_itemcollected(self, item: pytest.Item) -> None:
         if self._by_cost and computes(item.nodeid):
             item.add_marker(pytest.mark.timeout(_BACKGROUND_TIMEOUT_S), append=False)
 
     def pytest_collection_finish(self) -> None:
+        # A full garbage collection over all modules and tests stalls the worker long enough to end a lease.
+        gc.freeze()
+        gc.enable()
         self._cpu_s = sum(os.times()[:4])
 
     @pytest.hookimpl(tryfirst=True)

@@ -59,7 +59,10 @@ def test_a_backup_is_its_owners_alone_and_replaces_files_only(plasma: Plasma, et
     with ThreadPoolExecutor(1) as reader:
         received = reader.submit(pipe.read_bytes)
         assert plasma(*save, str(pipe)).exit_code == 0
-        assert received.result(timeout=30) == data
+        piped = received.result(timeout=30)
+    # The two snapshots may differ, because etcd commits its bookkeeping in the background.
+    assert len(piped) >= len(data)
+    assert hashlib.sha256(piped[:-32]).digest() == piped[-32:]
     assert pipe.is_fifo()
     full = plasma(*save, "/dev/full")
     assert (full.exit_code, "No space left" in full.stderr) == (7, True)

@@ -70,7 +70,7 @@ def test_a_member_that_answers_and_is_not_accepted_is_told_and_sent_nothing() ->
     async def main() -> None:
         answerer = Answerer()
         one = (await Member(1, judge=Bench(FORGOTTEN)).start()).knows(2, await answerer.start())
-        await until(lambda: len(answerer.callers) == 1)
+        await until(lambda: len(answerer.greetings) == 1)  # until then, the answerer itself reads from the stream
         kind, payload = await answerer.callers[0].read_frame()
         assert (kind, decode_refusal(payload)) == (FrameType.REFUSAL, FORGOTTEN)
         await answerer.callers[0].closed_by_other_side()

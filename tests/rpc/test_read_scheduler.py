@@ -15,7 +15,7 @@ from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
 from plasmacloud.rpc.channel import Channel
 from plasmacloud.rpc.h2.frames import DATA, END_STREAM, HEADERS
-from plasmacloud.rpc.limits import Limits
+from plasmacloud.rpc.limits import ChannelOptions, Limits
 from plasmacloud.rpc.read_scheduler import SHARE_FRAMES, ReadScheduler
 from plasmacloud.rpc.routes import Shedding
 from plasmacloud.rpc.server import Server
@@ -254,7 +254,10 @@ def test_over_real_sockets_everything_put_off_is_answered(tmp_path: Path, secure
         loop = asyncio.get_running_loop()
         server.turns = ReadScheduler(loop.call_soon, loop.time, budget_s=0.0)
         own = ClientTls(TlsFiles(authority=tmp_path / "ca.crt")) if secured else None
-        channels = [Channel(host, port, tls=own) for _ in range(4)]
+        # Client and server share this loop, and starting the calls takes one long turn of it. On a busy machine that
+        # turn outlasts the default timeouts for connecting and for keepalive pings, which this test is not about.
+        options = ChannelOptions(connect_timeout_s=20.0, keepalive_interval_s=None, stream_keepalive_interval_s=None)
+        channels = [Channel(host, port, tls=own, options=options) for _ in range(4)]
         try:
             bodies = [b"%d" % number + b"x" * (number % 3000) for number in range(4000)]
             calls = [channels[number % 4].unary(UNARY, body, timeout=20.0) for number, body in enumerate(bodies)]

@@ -2,8 +2,8 @@
 
 import base64
 
-from core.keys import b64
-from user_machine import ask, listing
+from core.keys import b64, listing
+from user_machine import ask
 
 from . import metrics, vms
 from .common import address, call, pick, same
