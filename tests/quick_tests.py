@@ -1,11 +1,11 @@
-"""Which tests `./dev test --quick` takes: so many that a changed line is answered within two minutes.
+"""Which tests `./dev test --quick` runs, so that a change gets an answer within two minutes.
 
-Every test that starts no process and is not marked ``slow``, of all rooms. And completely, with their processes, the
-test modules that have changed since the last common commit with the main branch, or are named after a module that has:
-``tests/storage/test_wal_faults.py`` after ``storage/wal.py``.
+It runs all tests of the test modules that have changed since the last common commit with the main branch, or that are
+named after a module that has: ``tests/storage/test_wal_faults.py`` is named after ``storage/wal.py``.
 
-Properties are tried with fewer examples. Nobody keeps a list of tests that start processes: they are skipped at the
-moment in which they do.
+Of the other modules it takes the cheap ones, according to ``module_costs.json``, and of these the tests that start no
+process and are not marked ``slow``. There is no list of the tests that start processes: they are skipped at the moment
+at which they try. Properties are tried with fewer examples, and ``extended`` tests never run.
 """
 
 import subprocess
@@ -16,10 +16,13 @@ from pathlib import Path, PurePath
 import pytest
 from hypothesis import settings
 
+from scheduling import Cost, read_costs
+
 RULE = (
-    "take the tests that start no process and are not marked slow; and completely the test modules that changed since "
-    "the last common commit with main, or are named after a module that did"
+    "run the test modules that changed since the last common commit with main, or are named after a module that did; "
+    "and of the cheap modules, the tests that start no process and are not marked slow"
 )
+CHEAP = Cost(wall_s=3, cpu_s=2)
 _STARTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.exec"})
 
 
@@ -28,12 +31,19 @@ class QuickTests:
 
     def __init__(self, root: Path) -> None:
         self._changed = changed_files(root)
+        self._costly = {
+            root / name for name, cost in read_costs().items() if cost.wall_s > CHEAP.wall_s or cost.cpu_s > CHEAP.cpu_s
+        }
         self._refuses = False
         self._refused = False
         self._errors: list[Exception] = []
         sys.addaudithook(self._heard)
         settings.register_profile("quick", max_examples=20)
         settings.load_profile("quick")
+
+    def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
+        """Do not even import a costly module, unless it is about what was changed."""
+        return (collection_path in self._costly and not is_about(collection_path, self._changed)) or None
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -67,7 +67,7 @@ assert not raft.__file__.endswith(".py")
 sys.exit(pytest.main(["-x", "--timeout=120", "-m", "not extended", *sys.argv[1:]]))
 """
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
 def run(*argv: str, **variables: str) -> subprocess.CompletedProcess[str]:

@@ -16,7 +16,7 @@ from plasmacloud.lab.targets.released import RELEASE, released_command, why_miss
 _WHY = why_missing(None)
 TODAY = SERVE[:-2]
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(_WHY is not None, reason=str(_WHY))]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.skipif(_WHY is not None, reason=str(_WHY))]
 
 
 @pytest.fixture(scope="module")

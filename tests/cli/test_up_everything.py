@@ -17,6 +17,8 @@ from served_cluster import eventually
 sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))
 from headless_chromium import chromium, find_chromium
 
+pytestmark = pytest.mark.extended
+
 PAINTER = bytes.fromhex("b81300 cd10 6800a0 07 30e4 cd16 31ff b900fa 2c40 f3aa ebf1").ljust(510, b"\0") + b"\x55\xaa"
 """A guest that fills its screen with the colour of each key: A is blue, B green."""
 

@@ -16,6 +16,8 @@ from test_up_vms import ready, skip_unless_possible, vms_of
 from plasmacloud.guests.caller import Call, read_calls
 from plasmacloud.lab.network import enter
 
+pytestmark = pytest.mark.extended
+
 
 class Cloud:
     """Three hosts, and the VMs on them."""

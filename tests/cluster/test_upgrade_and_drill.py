@@ -12,6 +12,8 @@ from plasmacloud.cluster.machine_state import read_state
 from plasmacloud.cluster.releases import Release
 from plasmacloud.maintenance.installation import check_release, install
 
+pytestmark = pytest.mark.extended
+
 
 def release(path: Path, defect: str = "pass") -> str:
     """An environment with today's program; ``defect`` runs at the start of each of its processes."""

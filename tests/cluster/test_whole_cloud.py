@@ -5,6 +5,8 @@ from three_machines import NAMES, empty_cloud, found
 
 from plasmacloud.guests.ticker import read_disk
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)

@@ -97,6 +97,7 @@ def test_regions_through_bad_days(tmp_path):
         assert cluster.samples("load") == written
 
 
+@pytest.mark.extended
 def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
     written, flags = {}, ("--no-monitoring", "--copies", "1", "--seal-every", "500ms")
     with FlareCluster(tmp_path / "a", *flags) as here, FlareCluster(tmp_path / "b", *flags) as there:

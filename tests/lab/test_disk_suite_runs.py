@@ -7,6 +7,8 @@ import pytest
 from plasmacloud.lab.suites import SUITES
 from served_cluster import PLASMA
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)

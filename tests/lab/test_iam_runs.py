@@ -45,6 +45,7 @@ def test_a_service_decides_by_itself(tmp_path: Path) -> None:
     assert (out / IamFailover.name / "states.md").read_text().count("\n") == 2 + FAULTS
 
 
+@pytest.mark.extended
 def test_a_service_that_asks_about_every_caller_is_found_out(tmp_path: Path) -> None:
     """Without this, everything that the lab says about callers would be worth nothing."""
     out = tmp_path / "evidence"

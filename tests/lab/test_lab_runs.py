@@ -74,6 +74,7 @@ def test_a_good_system_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     assert "judging it again gives the same report" in again.stdout
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("target", ["etcd-tuned", "chainfire"])
 def test_a_frozen_leader_is_replaced_and_reads_nothing_stale(target: str, tmp_path: Path) -> None:
     require(target)
@@ -89,6 +90,7 @@ def test_a_frozen_leader_is_replaced_and_reads_nothing_stale(target: str, tmp_pa
     assert report(out).returncode == 0
 
 
+@pytest.mark.extended
 def test_nothing_is_acknowledged_without_a_quorum(tmp_path: Path) -> None:
     """Not on etcd: release 3.5.1 loses a write in it now and then."""
     require("chainfire")
@@ -99,6 +101,7 @@ def test_nothing_is_acknowledged_without_a_quorum(tmp_path: Path) -> None:
     assert report(out).returncode == 0
 
 
+@pytest.mark.extended
 def test_nodes_join_under_load_and_dead_learners_block_nothing(tmp_path: Path) -> None:
     require("chainfire")
     out = tmp_path / "evidence"
@@ -114,6 +117,7 @@ def test_nodes_join_under_load_and_dead_learners_block_nothing(tmp_path: Path) -
     assert report(out).returncode == 0
 
 
+@pytest.mark.extended
 def test_a_lost_majority_is_recovered_from_and_the_cluster_grown_again(tmp_path: Path) -> None:
     require("etcd-tuned")
     out = tmp_path / "evidence"
@@ -124,6 +128,7 @@ def test_a_lost_majority_is_recovered_from_and_the_cluster_grown_again(tmp_path:
     assert report(out).returncode == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("scenario", "check"), [("watch-recovery", "every-event-once"), ("lease-expiry", "never-early")]
 )
@@ -136,6 +141,7 @@ def test_watches_and_leases_survive_their_leader(scenario: str, check: str, tmp_
     assert report(out).returncode == 0
 
 
+@pytest.mark.extended
 def test_the_canary_is_caught(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     ran = run_lab(out, "leader-kill", "power-loss", "quorum-loss", "--target", "canary", "--trials", "2")
@@ -186,6 +192,7 @@ def test_the_same_store_passes_where_only_processes_can_be_killed_and_the_report
     assert "only processes were killed, and unsynced writes survived: no seccomp" in " ".join(ran.stdout.split())
 
 
+@pytest.mark.extended
 def test_without_a_fault_even_the_canary_passes(tmp_path: Path) -> None:
     """What the canary does wrong shows only under a fault: the FAIL above is no artefact of the lab."""
     ran = run_lab(tmp_path / "evidence", "write-replicate-commit", "--target", "canary", "--quick")
@@ -204,6 +211,7 @@ def test_a_store_whose_followers_read_from_memory_is_caught_without_any_fault(tm
     assert "judging it again gives the same report" in again.stdout
 
 
+@pytest.mark.extended
 def test_an_interrupt_keeps_the_evidence_and_leaves_nothing_running(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     command = [*LAB, "run", "leader-kill", "power-loss", "--target", "canary", "--out", str(out)]

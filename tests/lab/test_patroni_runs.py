@@ -9,7 +9,7 @@ import pytest
 
 from plasmacloud.lab.patroni.suite import PatroniSuite
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(400)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 

@@ -34,6 +34,7 @@ def test_a_host_without_management_has_to_forward_all_the_same():
     assert expect(1, Cut("data", "in", "gateway"), "h1", "h1", 7) == cut
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from plasmacloud.lab import examples
 from plasmacloud.lab.network.namespaces import namespaces_problem
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(150)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 EXAMPLES = Path(examples.__path__[0])

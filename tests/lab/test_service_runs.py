@@ -62,6 +62,7 @@ def describe(folder: Path, server: str, *settings: str, within: str = "30s") -> 
     return file
 
 
+@pytest.mark.extended
 def test_the_service_with_sqlite_survives_a_power_loss_and_a_restart(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     ran = run_lab(EXAMPLES / "sqlite.toml", out, "power-loss", "rolling-restart", "--trials", "2")
@@ -95,6 +96,7 @@ def test_the_replicated_service_survives_the_loss_of_its_leader(tmp_path: Path) 
     assert len(result["distributions"]["elect_ms"]) == 2
 
 
+@pytest.mark.extended
 def test_the_replicated_service_without_a_majority_and_with_a_frozen_leader(tmp_path: Path) -> None:
     """How long it takes is the machine's business here; what is promised is not."""
     out = tmp_path / "evidence"
@@ -107,6 +109,7 @@ def test_the_replicated_service_without_a_majority_and_with_a_frozen_leader(tmp_
         )
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not (shutil.which("redis-server") or shutil.which("valkey-server")), reason="no redis-server here")
 def test_redis_with_sentinel_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
@@ -116,6 +119,7 @@ def test_redis_with_sentinel_fails_over_and_loses_nothing(tmp_path: Path) -> Non
     assert (result["verdict"], result["lost"], result["trials"]) == ("PASS", 0, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("nats-server"), reason="no nats-server here")
 def test_nats_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
@@ -125,6 +129,7 @@ def test_nats_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     assert (result["verdict"], result["lost"]) == ("PASS", 0)
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not (shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")), reason="no haproxy here")
 def test_a_service_behind_proxies_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     out, file = tmp_path / "evidence", tmp_path / "target.toml"
@@ -135,6 +140,7 @@ def test_a_service_behind_proxies_fails_over_and_loses_nothing(tmp_path: Path) -
     assert left_over(str(tmp_path)) == []
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(400)
 def test_postgresql_under_patroni_is_written_to_in_sql_and_loses_nothing(tmp_path: Path) -> None:
     if problem := PatroniSuite().missing():
@@ -183,6 +189,7 @@ timeout = "5s"
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("setting", "sections"), [("python = 'client.py:Client'", ""), ("", BY_COMMAND)])
 def test_a_class_or_a_command_writes_and_reads(setting: str, sections: str, tmp_path: Path) -> None:
     (tmp_path / "client.py").write_text(CLIENT)
@@ -197,6 +204,7 @@ def test_a_class_or_a_command_writes_and_reads(setting: str, sections: str, tmp_
     assert results(out)["power-loss"]["acknowledged"] > 10
 
 
+@pytest.mark.extended
 def test_without_a_leader_any_node_is_killed(tmp_path: Path) -> None:
     (tmp_path / "replicated.py").write_bytes((EXAMPLES / "replicated.py").read_bytes())
     text = (EXAMPLES / "replicated.toml").read_text()
@@ -234,6 +242,7 @@ notes.main()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("server", "said"),
     [
@@ -296,6 +305,7 @@ notes.main()
 """
 
 
+@pytest.mark.extended
 def test_noise_deaf_ears_children_and_litter_do_no_harm(tmp_path: Path) -> None:
     file, out = describe(tmp_path, UNPLEASANT), tmp_path / "evidence"
     before = {*tmp_path.iterdir(), tmp_path / "__pycache__"}
@@ -316,6 +326,7 @@ notes.main()
 """
 
 
+@pytest.mark.extended
 def test_a_service_that_does_not_come_back_fails_at_once_and_says_why(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     ran = run_lab(describe(tmp_path, LEAVES_A_LOCK), out, "power-loss", "--trials", "2")
@@ -338,6 +349,7 @@ notes.main()
 """
 
 
+@pytest.mark.extended
 def test_what_a_service_prints_stays_text_everywhere(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     ran = run_lab(describe(tmp_path, DIES_WITH_A_WORD), out, "write-replicate-commit")
@@ -349,6 +361,7 @@ def test_what_a_service_prints_stays_text_everywhere(tmp_path: Path) -> None:
     assert "<script>alert(1)</script>" in failures
 
 
+@pytest.mark.extended
 def test_an_interrupt_stops_everything_and_keeps_what_was_recorded(tmp_path: Path) -> None:
     file, out = tmp_path / "target.toml", tmp_path / "evidence"
     for name in ("replicated.toml", "replicated.py"):

@@ -8,7 +8,7 @@ import pytest
 
 from plasmacloud.lab.storm.schedule import open_schedule
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(120)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 SCHEDULE = """\

@@ -28,7 +28,7 @@ from plasmacloud.lab.runner import prepare_directory, run_plans
 from plasmacloud.lab.suites import SUITES
 from plasmacloud.verify.checks import Verdict
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(300)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 NOT_ROOT = ["unshare", "--user", "--map-user=1000", "--map-group=1000", "--"]

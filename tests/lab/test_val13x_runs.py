@@ -19,7 +19,7 @@ from plasmacloud.lab.election.val13x.suite import Val13x
 from plasmacloud.lab.network import NAMESPACES, PROXIES
 from plasmacloud.lab.network.namespaces import namespaces_problem
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(240)]
 
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 NOT_ROOT = ["unshare", "--user", "--map-user=1000", "--map-group=1000", "--"]

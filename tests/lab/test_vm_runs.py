@@ -66,6 +66,7 @@ def test_a_vm_ticks_elsewhere_when_its_host_dies(tmp_path: Path) -> None:
     assert "judging it again gives the same report" in again.stdout, again.stdout
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "suite",
     [VmDrain, VmMigrationFaults, VmStoreLost, VmControlPlaneRestart, VmReplicaFailover, VmKeeperFreeze, ServiceRestart],
@@ -77,6 +78,7 @@ def test_what_an_operator_does_and_what_happens_to_the_store(suite: type[VmHostD
     assert set(verdicts(out).values()) == {"PASS"}
 
 
+@pytest.mark.extended
 def test_etcd_can_be_the_store(tmp_path: Path) -> None:
     if problem := find_target("etcd").missing():
         pytest.skip(problem)
@@ -86,6 +88,7 @@ def test_etcd_can_be_the_store(tmp_path: Path) -> None:
     assert '"etcdserver/' in (out / VmQemuKill.name / "logs" / "h1-member.log").read_text()
 
 
+@pytest.mark.extended
 def test_a_second_copy_is_found_out(tmp_path: Path) -> None:
     """Without this, everything that the lab says about second copies would be worth nothing."""
     out = tmp_path / "evidence"
@@ -96,6 +99,7 @@ def test_a_second_copy_is_found_out(tmp_path: Path) -> None:
     assert processes_of(out) == []
 
 
+@pytest.mark.extended
 def test_an_interrupt_in_the_middle_of_a_failover_leaves_nothing(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     command = [*LAB, "run", VmHostDeath.name, "--trials", "1", "--out", str(out)]

@@ -14,6 +14,8 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.cli.main import cli
 from served_cluster import eventually, http
 
+pytestmark = pytest.mark.extended
+
 CONFIG = """[global]
 fsid = {fsid}
 mon host = v2:127.0.0.1:{monitor}

@@ -80,6 +80,7 @@ def test_three_machines_through_bad_days(tmp_path):
         assert (len(cluster.pieces("n1")), everything(s3)) == (1, written)
 
 
+@pytest.mark.extended
 def test_seven_machines_keep_shards_and_one_leaves(tmp_path):
     names = [f"n{number}" for number in range(1, 8)]
     with S3Cluster(tmp_path, "--heal-after", "1s") as cluster:
@@ -99,6 +100,7 @@ def test_seven_machines_keep_shards_and_one_leaves(tmp_path):
         assert everything(s3) == written
 
 
+@pytest.mark.extended
 def test_a_second_site_catches_up_and_disks_are_not_mixed_up(tmp_path):
     with S3Cluster(tmp_path / "a", "--copies", "1") as here, S3Cluster(tmp_path / "b", "--copies", "1") as there:
         s3 = begin(here, "n1")
