@@ -109,7 +109,7 @@ def test_what_is_no_request_is_refused(member: str, path: str, body: str) -> Non
 
 def test_a_filter_that_does_not_exist_is_refused_in_etcds_words(both: tuple[str, str]) -> None:
     """By name. A number that means nothing is none, as over gRPC."""
-    words = 'unknown value "\\"NOPE\\"" for enum etcdserverpb.WatchCreateRequest_FilterType'
+    words = 'unknown value "\\"NOPE\\"" for enum etcdserverpb.WatchCreateRequest.FilterType'
     said = []
     for address in both:
         with stream(address, "/v3/watch", '{"create_request":{"key":"YQ==","filters":["NOPE"]}}') as answer:
