@@ -19,8 +19,8 @@ from scheduling import UNKNOWN, Cost, choose, computes, module_of, read_costs, w
 _PORTS = "19100-32699"  # the kernel takes the ports of outgoing connections from 32768 upwards
 _MOST_WORKERS = 20
 _WORKERS_PER_BACKGROUND_WORKER = 5
-_LOWEST_PRIORITY = 19
-_BACKGROUND_TIMEOUT_S = 1800
+_BACKGROUND_NICENESS = 10  # a tenth of a normal share; at 19, a saturated machine starves a test beyond its timeout
+_BACKGROUND_TIMEOUT_S = 3600
 _CORES = len(os.sched_getaffinity(0))
 
 
@@ -163,10 +163,10 @@ def _by_cost(config: pytest.Config) -> bool:
 
 
 def _lower_priority() -> None:
-    os.nice(_LOWEST_PRIORITY)
+    os.nice(_BACKGROUND_NICENESS)
     for _ in range(20):
         try:
-            Path("/proc/self/autogroup").write_text(str(_LOWEST_PRIORITY))
+            Path("/proc/self/autogroup").write_text(str(_BACKGROUND_NICENESS))
         except BlockingIOError:  # the kernel allows ordinary users one such change in 100 ms
             time.sleep(0.1)
             continue

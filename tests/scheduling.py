@@ -4,7 +4,7 @@ Most cluster tests wait more than they compute, so there are more workers than c
 time, because the tests of a module share their servers. The longest module goes first, unless the modules that already
 run are expected to leave too little CPU time for it.
 
-Tests that are marked ``computes`` have no deadlines of their own. They run at the lowest priority, on the CPU time that
+Tests that are marked ``computes`` have no deadlines of their own. They run at a low priority, on the CPU time that
 the others leave: on every fifth worker from the start, and on all workers at the end.
 
 The expected costs are in ``module_costs.json``, which ``./dev test --all --record-costs`` rewrites. They affect only
@@ -17,7 +17,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 COSTS = Path(__file__).with_name("module_costs.json")
-_COMPUTING = ("tests/sim/", "tests/raft/", "tests/verify/", "tests/rpc/test_rpc_fuzz_corpus.py")
+_COMPUTING = (
+    "tests/sim/",
+    "tests/raft/",
+    "tests/verify/",
+    "tests/rpc/test_rpc_fuzz_corpus.py",
+    "tests/chainfire/test_discovery.py",
+    "tests/chainfire/test_membership_policy.py",
+    "tests/chainfire/test_proposals.py",
+    "tests/storage/test_install.py",
+    "tests/storage/test_wal_faults.py",
+)
 
 
 class Cost(NamedTuple):

@@ -18,9 +18,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 
 
-def run_lab(out: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+def run_lab(out: Path, *arguments: str, timeout: float = 100) -> subprocess.CompletedProcess[str]:
     command = [*LAB, "run", *arguments, "--out", str(out), "--seed", "11"]
-    return subprocess.run(command, capture_output=True, text=True, timeout=100)
+    return subprocess.run(command, capture_output=True, text=True, timeout=timeout)
 
 
 def report(out: Path) -> subprocess.CompletedProcess[str]:
@@ -102,11 +102,13 @@ def test_nothing_is_acknowledged_without_a_quorum(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(360)
 def test_nodes_join_under_load_and_dead_learners_block_nothing(tmp_path: Path) -> None:
     require("chainfire")
     out = tmp_path / "evidence"
-    # At the default rate the load alone takes most of a core, and a busy machine then misses the limits of the joins.
-    ran = run_lab(out, "cluster-join", "--target", "chainfire", "--quick", "--rate", "100")
+    # The six trials start a dozen processes, one after the other. The lab has a deadline for each step, so the timeout
+    # here must not come first. At the default rate, the load alone would take most of a core.
+    ran = run_lab(out, "cluster-join", "--target", "chainfire", "--quick", "--rate", "100", timeout=300)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     result = results(out)["chainfire/cluster-join"]
     assert result["trials"] == 6

@@ -33,7 +33,7 @@ def test_every_test_runs_once_and_only_computing_tests_have_a_low_priority(tmp_p
         shutil.copy(ROOT / "tests" / name, tmp_path / "tests")
     (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers =\n computes\n extended\n")
     for number in range(6):
-        for directory, niceness in (("tests", os.nice(0)), ("tests/sim", 19)):
+        for directory, niceness in (("tests", os.nice(0)), ("tests/sim", min(19, os.nice(0) + 10))):
             text = f"import os, pytest\ndef test_a(): assert os.nice(0) == {niceness}\n"
             text += "@pytest.mark.extended\ndef test_b(): test_a()\n"
             (tmp_path / directory / f"test_{len(directory)}_{number}.py").write_text(text)
