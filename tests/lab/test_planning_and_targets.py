@@ -24,6 +24,7 @@ from plasmacloud.lab.targets import TARGETS, etcd, find_target, released
 from plasmacloud.lab.targets import base as targets_base
 from plasmacloud.lab.targets.base import NodeSpec
 from plasmacloud.lab.vms import suite as vms
+from plasmacloud.lab.vms.linux import suites as linux_suites
 from plasmacloud.lab.vms.suite import VmHostDeath
 
 
@@ -160,7 +161,7 @@ def test_the_demo_adds_the_comparison_when_etcd_is_there(monkeypatch: pytest.Mon
     plans, remarks = make_plans(request(targets=(), preset=DEMO))
     assert {plan.target for plan in plans} == {"chainfire"}
     no_etcd = [f"no comparison with {name}: not installed" for name in ("etcd", "etcd-tuned")]
-    assert remarks == ["vm-host-death is not run: no QEMU", "val13 is not run: no PostgreSQL", *no_etcd]
+    assert remarks == ["vm-power-cut is not run: no QEMU", "val13 is not run: no PostgreSQL", *no_etcd]
 
 
 def test_lost_hosts_come_first_and_say_what_is_missing_when_they_were_asked_for(
@@ -168,10 +169,20 @@ def test_lost_hosts_come_first_and_say_what_is_missing_when_they_were_asked_for(
 ) -> None:
     monkeypatch.setattr(vms, "machines_problem", lambda: None)
     monkeypatch.setattr(vms, "find_qemu", lambda: ("QEMU 9", None))
+    monkeypatch.setattr(linux_suites, "guest_problem", lambda: "no apt mirror")
+    (first, *_), remarks = make_plans(request(targets=(), preset=DEMO))
+    assert first.options["guest"] == "ticker"
+    assert "vm-power-cut runs the ticker instead of Linux: no apt mirror" in remarks
+    assert "runs the ticker instead of Linux" in first.shortened, "the evidence says so too"
+    monkeypatch.setattr(linux_suites, "guest_problem", lambda: None)
     (first, *_), _ = make_plans(request(targets=(), preset=DEMO))
-    assert (first.target, first.scenario, first.trials) == ("vmc", "vm-host-death", 3)
+    assert first.options["guest"] == "linux"
+    assert (first.target, first.scenario, first.trials) == ("vmc", "vm-power-cut", 3)
     plans, _ = make_plans(request(targets=("vmc",)))
     assert {plan.scenario: plan.trials for plan in plans} == {
+        "vm-power-cut": 5,
+        "vm-power-cut-all": 4,
+        "vm-migration-under-load": 5,
         "vm-host-death": 10,
         "vm-host-freeze": 5,
         "vm-host-cut-off": 5,

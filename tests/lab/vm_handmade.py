@@ -76,6 +76,9 @@ class Story:
         self.old_copy_ms: float | None = 800
         self.frozen_ms = 5_000
         self.frozen_states = "TTT"
+        self.options = {"vms": "2"}
+        self.primary = "h1"
+        self.more_events: list[Any] = []
 
     def judge(self, directory: Path) -> Judgement:
         """Write it down and have it judged."""
@@ -91,7 +94,7 @@ class Story:
             seed=1,
             thresholds=self.thresholds,
             min_traffic=30,
-            options={"vms": "2"},
+            options=self.options,
         )
         recorder = Recorder(directory, plan)
         self._record_events(recorder)
@@ -99,7 +102,7 @@ class Story:
             at_ns, key = at_ms * MS, f"{vm} tick {counter}"
             recorder.op(Op(1, int(vm[2:]), counter, "", key, str(boot), at_ns, at_ns, Outcome.OK, counter))
         recorder.flush()
-        before = {"vm1": VmBefore("h1", 1, 1, 36), "vm2": VmBefore("h2", 1, 1, 36)}
+        before = {"vm1": VmBefore("h1", 1, 1, 36, self.primary), "vm2": VmBefore("h2", 1, 1, 36, self.primary)}
         now = Situation(1, FAULT_MS * MS, WALL + FAULT_MS * MS, "h1", "h1", "h2", before)
         (directory / names.SITUATIONS).write_bytes(encode_lines([now]))
         looked = Processes(1, 20_000 * MS, tuple(self.processes))
@@ -123,6 +126,7 @@ class Story:
             ServiceResumed(at_ns=BACK_MS * MS, trial=1, ok=True, waited_ms=3_600),
             WindowClosed(at_ns=END_MS * MS, trial=1),
             CaughtUp(at_ns=19_000 * MS, trial=1, ok=True, revision=1, waited_ms=1),
+            *self.more_events,
         ):
             recorder.event(event)
         if self.scenario == VmHostFreeze.name:

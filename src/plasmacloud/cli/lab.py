@@ -58,7 +58,7 @@ def lab() -> None:
         "plasma lab run leader-kill --target chainfire --target etcd --trials 50",
         "plasma lab run --preset demo                              # under two minutes",
         "plasma lab run --preset resilience --target chainfire --target etcd",
-        "plasma lab run vm-host-death                              # a host dies: does its VM really move?",
+        "plasma lab run vm-power-cut                               # does a Linux VM survive a power cut?",
         "plasma lab run val13 --trials 20                          # leader election on PostgreSQL",
         "plasma lab run val13x --only partition_leader             # and where VAL13 stops",
         "plasma lab run power-loss --target canary                 # a broken store: must FAIL",

@@ -142,6 +142,9 @@ FULL = Preset(
     storm_s=60.0,
     shortened="",
     suites=(
+        "vm-power-cut",
+        "vm-power-cut-all",
+        "vm-migration-under-load",
         "vm-host-death",
         "vm-host-freeze",
         "vm-host-cut-off",
@@ -210,6 +213,9 @@ QUICK = Preset(
         "membership-churn": 2,
         "watch-recovery": 3,
         "lease-expiry": 2,
+        "vm-power-cut": 3,
+        "vm-power-cut-all": 2,
+        "vm-migration-under-load": 3,
         "vm-host-death": 3,
     },
     hold_s=5.0,
@@ -228,6 +234,9 @@ DEMO = Preset(
         "follower-kill": 3,
         "power-loss": 3,
         "val13": 3,
+        "vm-power-cut": 3,
+        "vm-power-cut-all": 2,
+        "vm-migration-under-load": 3,
         "vm-host-death": 3,
     },
     hold_s=6.0,
@@ -235,7 +244,7 @@ DEMO = Preset(
     storm_s=5.0,
     shortened="demo run: few trials, leadership held for 6 s instead of 30 s",
     scenarios=BASIC,
-    suites=("vm-host-death", "val13"),
+    suites=("vm-power-cut", "val13"),
 )
 
 RESILIENCE = Preset(

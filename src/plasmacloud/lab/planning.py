@@ -47,6 +47,7 @@ def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], list[str]]:
             remarks.append(f"{suite.name} is not run: {problem}")
         else:
             (first if suite.goes_first else plans).append(suite.plan(request))
+            remarks += suite.remarks()
     plans = [*first, *plans]
     if request.preset is DEMO and not request.targets and not request.scenarios:
         _add_comparison(request, plans, remarks)

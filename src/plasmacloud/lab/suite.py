@@ -68,6 +68,8 @@ class Suite(ABC):
     of_vms = False
     """Its outages are those of virtual machines. They take seconds where a store takes milliseconds, so they are not
     summed up with others."""
+    outage_ends = "the VM ticked on another host"
+    """For suites of VMs: the event with which an outage ends, as reports name it."""
     goes_first = False
     """Run and shown before everything else: what most people want to know."""
     thresholds: ClassVar[Mapping[str, float]]
@@ -79,6 +81,10 @@ class Suite(ABC):
     def missing_for(self, request: "RunRequest") -> str | None:
         """The same for this run, which may bring what is missing."""
         return self.missing()
+
+    def remarks(self) -> list[str]:
+        """Return what the user should know about how the suite will run on this machine."""
+        return []
 
     @abstractmethod
     def plan(self, request: "RunRequest") -> ScenarioPlan:

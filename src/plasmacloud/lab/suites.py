@@ -21,6 +21,7 @@ from plasmacloud.lab.vms.infrastructure_suites import (
     VmReplicaFailover,
     VmStorageCutOff,
 )
+from plasmacloud.lab.vms.linux.suites import VmMigrationUnderLoad, VmPowerCut, VmPowerCutAll
 from plasmacloud.lab.vms.moving_suites import VmDrain, VmLiveMigration, VmMigrationFaults
 from plasmacloud.lab.vms.suite import (
     VmAgentKill,
@@ -39,6 +40,9 @@ if TYPE_CHECKING:
     from plasmacloud.lab.judgement import Judgement
 
 _ALL: tuple[Suite, ...] = (
+    VmPowerCut(),
+    VmPowerCutAll(),
+    VmMigrationUnderLoad(),
     VmHostDeath(),
     VmHostFreeze(),
     VmHostCutOff(),

@@ -4,10 +4,11 @@ from collections.abc import Iterable
 
 _WORDS = {
     "rto_ms": "outage (RTO)",
+    "running_ms": "VM running again",
     "detect_ms": "noticed",
     "fence_ms": "fenced",
     "place_ms": "started",
-    "boot_ms": "ticking",
+    "boot_ms": "booted",
     "elect_ms": "elected",
     "serve_ms": "serving",
     "rto_term_ms": "outage, SIGTERM",

@@ -39,6 +39,7 @@ def draw(plan: ScenarioPlan) -> frozenset[int]:
 
 async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool) -> None:
     await rig.all_alive()
+    await fault.arrange(rig)
     await rig.all_settled()
     victim = await _choose(rig, number)
     elsewhere = next(host for host in names.HOSTS if host != victim)
@@ -63,6 +64,7 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
     rig.record(WindowClosed)
     for copy in copies:
         copy.kill()
+    await rig.inspect_disks()
     rig.workload.file_ticks(hit)
     rig.recorder.flush()
 

@@ -12,6 +12,8 @@ class VmBefore(msgspec.Struct, frozen=True):
     """How often its guest had been started."""
     counter: int
     """Its newest tick on the disk."""
+    primary: str = ""
+    """The machine with its primary replica, where hosts serve the disks."""
 
 
 class Situation(msgspec.Struct, frozen=True):

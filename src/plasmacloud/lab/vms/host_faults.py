@@ -26,6 +26,9 @@ class HostFault(ABC):
     async def prepare(self, rig: VmRig) -> None:  # noqa: B027 - few faults need more than the rig has
         """Before the first trial, when the VMs tick."""
 
+    async def arrange(self, rig: VmRig) -> None:  # noqa: B027
+        """Before each trial, put VMs and replicas where the fault needs them."""
+
     def close(self) -> None:  # noqa: B027
         """End what `prepare` has started."""
 
@@ -59,9 +62,7 @@ class PowerCut(HostFault):
         return at_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        old = rig.machines.pid(host)
-        await rig.hosts.power_on(host)
-        rig.record(NodeRestarted, node=host, old_pid=old, new_pid=rig.machines.pid(host))
+        await restore_power(rig, host)
 
 
 class Freeze(HostFault):
@@ -139,6 +140,13 @@ async def cut_power(rig: VmRig, fault: str, hosts: Sequence[str]) -> int:
     evidence = "; ".join(proof.text for proof in proofs)
     rig.record(FaultProof, fault=fault, landed=all(proof.landed for proof in proofs), evidence=evidence)
     return proofs[0].at_ns
+
+
+async def restore_power(rig: VmRig, host: str) -> None:
+    """Boot a machine that has lost power, and record it."""
+    old = rig.machines.pid(host)
+    await rig.hosts.power_on(host)
+    rig.record(NodeRestarted, node=host, old_pid=old, new_pid=rig.machines.pid(host))
 
 
 def guests_on(rig: VmRig, host: str) -> list[GuestProcess]:

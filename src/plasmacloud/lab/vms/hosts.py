@@ -152,8 +152,16 @@ class Hosts:
 
     def console(self, host: str, vm: str) -> bytes:
         """What a VM has printed on a host, as that host kept it; nothing where there is no such file."""
-        files = sorted((self.data / host / "vms").glob(f"{vm}-*.console"))
-        return files[-1].read_bytes() if files else b""
+        file = self.console_file(host, vm)
+        return file.read_bytes() if file is not None else b""
+
+    def console_file(self, host: str, vm: str) -> Path | None:
+        """Return the console log of a VM on a host, if it has ever run there."""
+        return max((self.data / host / "vms").glob(f"{vm}-*.console"), default=None)
+
+    def disk_file(self, host: str, vm: str) -> Path:
+        """Return the replica of a VM's disk on a machine that has one."""
+        return min((self._pool(host) / "disks").glob(f"{vm}-*.raw"))
 
     def guests(self) -> tuple[GuestProcess, ...]:
         """Every QEMU on every host."""

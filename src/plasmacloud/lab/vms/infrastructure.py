@@ -10,10 +10,10 @@ from typing import Final
 from plasmacloud.lab.network.base import both
 from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.facts import Situation
-from plasmacloud.lab.vms.host_faults import HostFault, cut_power
+from plasmacloud.lab.vms.host_faults import HostFault, cut_power, restore_power
 from plasmacloud.lab.vms.rig import VmRig
 from plasmacloud.lab.vms.store_records import CopiesSeen, ExportSeen
-from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted
+from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _IN_SYNC_S: Final = 60.0
 _CUT_S: Final = 5.0
@@ -42,9 +42,7 @@ class StorageDeath(HostFault):
         return await _go_on(rig, host, before)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        old = rig.machines.pid(self._off)
-        await rig.hosts.power_on(self._off)
-        rig.record(NodeRestarted, node=self._off, old_pid=old, new_pid=rig.machines.pid(self._off))
+        await restore_power(rig, self._off)
         await self.spare_is_ready(rig)
 
 

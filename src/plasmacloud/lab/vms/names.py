@@ -12,6 +12,7 @@ CONSOLE_PORT = 7390
 DISKS_PORT = 10809
 
 POWER_OFF = "power-off"
+POWER_OFF_ALL = "power-off-all"
 FREEZE = "freeze"
 CUT_OFF = "cut-off"
 DRAIN = "drain"

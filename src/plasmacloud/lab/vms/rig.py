@@ -13,8 +13,9 @@ from plasmacloud.lab.plan import ScenarioPlan
 from plasmacloud.lab.recorder import Recorder
 from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.facts import Processes, Situation, VmBefore
+from plasmacloud.lab.vms.guest_load import GuestLoad
 from plasmacloud.lab.vms.hosts import Hosts
-from plasmacloud.lab.vms.store_records import HostAlive, OwnerSeen, StoreWatch
+from plasmacloud.lab.vms.store_records import CopiesSeen, HostAlive, OwnerSeen, ServerSeen, StoreWatch
 from plasmacloud.lab.vms.ticks import Ticks
 from plasmacloud.lab.watcher import WaitedTooLong
 from plasmacloud.lab.wire import AttemptFailed, NodeApi
@@ -33,6 +34,10 @@ _CONTROLLER = "vmc-controller"
 class VmRig(ObservedLoad):
     """See `Hosts` and `Ticks`. The machines are open; nothing runs on them before `start_all`."""
 
+    image = names.IMAGE
+    boot_s = 0.0
+    """The longest time that a guest may need until it writes."""
+
     def __init__(self, plan: ScenarioPlan, recorder: Recorder, machines: Machines, hosts: Hosts) -> None:
         super().__init__(plan, recorder)
         self.directory = recorder.directory
@@ -41,7 +46,7 @@ class VmRig(ObservedLoad):
         self.vms = names.vm_names(int(plan.options["vms"]))
         self.client = Client(hosts.endpoints)
         self.store = StoreWatch(self.client, self.directory / names.RECORDS)
-        self.workload: Ticks = Ticks(self.vms, hosts.disks, self.host_of, recorder)
+        self.workload: GuestLoad = Ticks(self.vms, hosts.disks, self.host_of, recorder)
         self._members = {host: NodeApi("127.0.0.1", port) for host, port in hosts.ports.items()}
         self._tasks: list[asyncio.Task[None]] = []
         self._told_ended: set[int] = set()
@@ -67,7 +72,7 @@ class VmRig(ObservedLoad):
         await self.until(lambda: names.POOL in self.store.names("pools"), what="the pool serves")
         self.doing("launching the VMs")
         for vm in self.vms:
-            self.note(await self.plasma("vm", "launch", names.IMAGE, vm, "--endpoints", ",".join(self.hosts.endpoints)))
+            self.note(await self.plasma("vm", "launch", self.image, vm, "--endpoints", ",".join(self.hosts.endpoints)))
         await self.all_settled()
 
     async def stop(self) -> None:
@@ -103,6 +108,16 @@ class VmRig(ObservedLoad):
         """The host that has a VM; empty when none has."""
         owner = self.owner(vm)
         return owner.host if owner is not None else ""
+
+    def replicas(self, vm: str) -> list[str]:
+        """Return the hosts whose storage servers are up and have an in-sync replica of a VM's disk, primary first."""
+        every = (self.store.newest("copies", disk, CopiesSeen) for disk in self.store.names("copies"))
+        copies = next((each for each in every if each is not None and each.vm == vm), None)
+        if copies is None:
+            return []
+        in_sync = (copies.server, copies.replica) if copies.in_sync else (copies.server,)
+        servers = (self.store.newest("servers", f"{names.POOL}/{name}", ServerSeen) for name in in_sync)
+        return [server.host for server in servers if server is not None and server.host]
 
     async def store_leader(self, *, timeout: float = START_S) -> str:
         """The host whose member leads the store. Raises `WaitedTooLong` when none does."""
@@ -161,7 +176,8 @@ class VmRig(ObservedLoad):
         for vm in self.vms:
             owner, tick = self.owner(vm), self.workload.newest[vm]
             if owner is not None:
-                vms[vm] = VmBefore(owner.host, owner.generation, tick.boot, tick.counter)
+                primary = next(iter(self.replicas(vm)), "")
+                vms[vm] = VmBefore(owner.host, owner.generation, tick.boot, tick.counter, primary)
         found = Situation(self.trial, time.monotonic_ns(), time.time_ns(), host, store_leader, controller, vms)
         self.fact(names.SITUATIONS, found)
         return found
@@ -175,6 +191,9 @@ class VmRig(ObservedLoad):
         file = self.directory / names.console_file(self.trial, vm, host)
         file.parent.mkdir(exist_ok=True)
         file.write_bytes(self.hosts.console(host, vm))
+
+    async def inspect_disks(self) -> None:
+        """Check the guests' disks after a trial was measured. A ticker's disk is judged from the evidence instead."""
 
     def fact(self, name: str, fact: object) -> None:
         """Write a fact into a file of its kind."""
@@ -228,8 +247,9 @@ class VmRig(ObservedLoad):
             return all((owner := self.owner(vm)) is not None and owner.phase == RUNNING for vm in self.vms)
 
         await self.until(settled, timeout=timeout, what="every VM runs")
+        timeout += self.boot_s
         if not await self.ticks(2, timeout=timeout):
-            raise WaitedTooLong(f"not within {timeout:g} s: every guest ticks", hint=self._programs())
+            raise WaitedTooLong(f"not within {timeout:g} s: every guest writes", hint=self._programs())
 
     async def plasma(self, *arguments: str) -> str:
         """See `Hosts.plasma`."""

@@ -14,6 +14,7 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.hosts import command_line
 from plasmacloud.lab.vms.rig import VmRig
+from plasmacloud.lab.vms.ticks import Ticks
 
 _START_S = 30.0
 _OWN = "-name"
@@ -23,6 +24,7 @@ _OWN = "-name"
 async def start_second_copy(rig: VmRig, vm: str) -> ManagedProcess:
     """Start it on the machine that has the disks, and wait until it ticks; the caller ends it. Raises `PlasmaError`."""
     guest = next((guest for guest in rig.hosts.guests() if guest.name.rpartition(".g")[0] == vm), None)
+    assert isinstance(rig.workload, Ticks)
     disk = rig.workload.disk_of(vm)
     if guest is None or disk is None:
         raise PlasmaError(f"{vm} does not run, so there can be no second copy")

@@ -82,6 +82,12 @@ class CopiesSeen(msgspec.Struct, frozen=True):
     in_sync: bool = False
 
 
+class ServerSeen(msgspec.Struct, frozen=True):
+    """``servers/POOL/NAME``."""
+
+    host: str = ""
+
+
 class ReportSeen(msgspec.Struct, frozen=True):
     """``reports/VM``."""
 
@@ -104,6 +110,7 @@ class MoveSeen(msgspec.Struct, frozen=True):
     detected_ns: int = 0
     committed_ns: int = 0
     fenced_ns: int = 0
+    stopped_ns: int = 0
     started_ns: int = 0
     running_ns: int = 0
 

@@ -85,6 +85,10 @@ class VmHostDeath(Suite):
         """What befalls the hosts."""
         return PowerCut()
 
+    def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
+        """Return the rig that knows the plan's kind of guest."""
+        return VmRig
+
     def missing(self) -> str | None:
         return machines_problem() or find_qemu()[1]
 
@@ -123,7 +127,7 @@ class VmHostDeath(Suite):
             hosts.storages, hosts.shared = self.storages, self.shared
             if self.fault().cuts_power:
                 hosts.track_unsynced_writes()
-            return VmRig(plan, recorder, machines, hosts)
+            return self.rig_class(plan)(plan, recorder, machines, hosts)
         except BaseException:
             machines.close()
             raise

@@ -14,7 +14,7 @@ from plasmacloud.lab.report.html.source import Attempt
 from plasmacloud.lab.report.html.timeline import acknowledged_ns
 from plasmacloud.lab.report.html.words import name_of, sign
 from plasmacloud.lab.report.metrics import PARTS, metric_words
-from plasmacloud.lab.suites import is_of_vms
+from plasmacloud.lab.suites import SUITES, is_of_vms
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.statistics import max_coverage, summarize
 
@@ -73,10 +73,10 @@ def _render(tile: Tile) -> Markup:
 
 def _hosts(result: Judgement, scenes: Mapping[str, Scene]) -> Tile:
     """What became of VMs whose host was hit, and what the time went into."""
-    title = f"{result.scenario}: until the VM ticked on another host"
+    title = f"{result.scenario}: until {SUITES[result.scenario].outage_ends}"
     times = result.distributions.get(OUTAGE)
     if not times:
-        return Tile(title, [("median", "–"), ("longest", "–")], "no VM ticked elsewhere", "", result.verdict)
+        return Tile(title, [("median", "–"), ("longest", "–")], "no VM came back", "", result.verdict)
     summary = summarize(times)
     parts = [(part, result.distributions[part]) for part in PARTS if result.distributions.get(part)]
     split = ", ".join(f"{metric_words(part)} {duration(summarize(values).p50)}" for part, values in parts)
