@@ -11,7 +11,7 @@ MEMORY_MIB: Final = 128
 """The memory that the guest needs."""
 
 BOOT_OFFSET: Final = 1 << 20
-"""Where the FAT partition with the boot loader, the kernel and the initrd begins. The guest never writes to it."""
+"""Where the partition with the kernel and the initrd begins, as in ``loader.s``. The guest never writes to it."""
 DATA_OFFSET: Final = 32 << 20
 """Where the ext4 partition begins."""
 DATA_BYTES: Final = 96 << 20
@@ -36,6 +36,7 @@ _SKIPPED_INITCALLS: Final = (
 _KERNEL_ARGUMENTS: Final = (
     "console=ttyS0,115200",
     "quiet",
+    "edd=off",  # The BIOS cannot reach the disk any more once the boot sector has used it directly.
     # A busy or paused host must not look like broken hardware to the guest.
     "no_timer_check",
     "tsc=reliable",
@@ -62,8 +63,9 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     schema: str = ""
     """The SQL that creates the database on the ext4 partition. Without it, the disk has no such partition."""
     kernel_arguments: tuple[str, ...] = _KERNEL_ARGUMENTS
+    loader: bytes = Path(__file__).with_name("loader.bin").read_bytes()
     layout: tuple[int, ...] = (BOOT_OFFSET, DATA_OFFSET, DATA_BYTES)
-    revision: int = 1
+    revision: int = 2
     """Raise this number when a change to the builder must replace cached images."""
 
 

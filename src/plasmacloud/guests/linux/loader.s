@@ -1,0 +1,163 @@
+# The boot sector of the Linux guests: copies three parts of the disk into memory and starts the kernel.
+#
+# A general boot loader reads through the BIOS, which takes hundreds of round trips to the storage server and polls
+# during each of them. This one reads everything with a single request to the first virtio disk, and uses the BIOS only
+# if there is no such disk with the legacy interface. The builder (boot_area.py) has filled in the kernel's setup header.
+#
+#   as --32 -o loader.o loader.s && ld -m elf_i386 -Ttext 0x7c00 --oformat binary -o loader.bin loader.o
+
+        .code16
+        .globl _start
+
+        .set SETUP_SEGMENT, 0x1000      # The kernel's real-mode code, its stack and the command line.
+        .set SETUP_STACK, 0xe000
+        .set BUFFER_SEGMENT, 0x2000     # The BIOS reads only into the first MiB.
+        .set CHUNK_SECTORS, 128         # 64 KiB, the most that SeaBIOS reads or moves in one call.
+        .set FIRST_SECTOR, 2048         # The parts follow each other from here on.
+
+        .set QUEUE_SIZE, 256
+        .set QUEUE, 0x8000              # A virtqueue of this size in the legacy layout: the descriptors come first.
+        .set AVAILABLE, QUEUE + 0x1000
+        .set USED, QUEUE + 0x2000
+        .set REQUEST, QUEUE + 0x2c00
+        .set STATUS, REQUEST + 16
+        .set CHAINED, 1                 # Flags of a descriptor.
+        .set WRITABLE, 2
+
+_start: cli
+        cld
+        xor %ax, %ax
+        mov %ax, %ds
+        mov %ax, %es
+        mov %ax, %ss
+        mov $0x7c00, %sp
+        sti
+        mov %dl, drive
+
+        mov $0xb102, %ax                # Find the PCI device.
+        mov $0x1001, %cx
+        mov $0x1af4, %dx
+        xor %si, %si
+        int $0x1a
+        jc use_bios
+        mov $0xb109, %ax                # Read its first base address: the I/O ports, with bit 0 set.
+        mov $0x10, %di
+        int $0x1a
+        mov %cx, %bp
+        dec %bp
+        lea 12(%bp), %dx                # Queue size.
+        in %dx, %ax
+        cmp $QUEUE_SIZE, %ax
+        jne use_bios
+
+        mov $QUEUE, %di
+        mov $0x1800, %cx
+        xor %ax, %ax
+        rep stosw
+        movw $FIRST_SECTOR, REQUEST + 8
+        mov $QUEUE, %di
+        movw $REQUEST, (%di)
+        movb $16, 8(%di)
+        movb $CHAINED, 12(%di)
+        mov $parts, %si
+next_descriptor:
+        inc %cx
+        mov %cx, 14(%di)
+        add $16, %di
+        movb $CHAINED | WRITABLE, 12(%di)
+        lodsl
+        mov %eax, (%di)
+        lodsw
+        mov %ax, 10(%di)                # The upper half of the length counts chunks.
+        test %ax, %ax
+        jnz next_descriptor
+        movw $STATUS, (%di)
+        incb 8(%di)
+        movb $WRITABLE, 12(%di)
+        movl $0x10001, AVAILABLE        # No interrupt, and one request, which begins with descriptor 0.
+
+        lea 18(%bp), %dx                # Device status: reset.
+        out %al, %dx
+        lea 8(%bp), %dx                 # Queue address, in pages.
+        mov $QUEUE >> 12, %al
+        out %eax, %dx
+        lea 18(%bp), %dx                # Device status: the driver is ready.
+        mov $7, %al
+        out %al, %dx
+        lea 16(%bp), %dx                # Notify queue 0.
+        xor %ax, %ax
+        out %ax, %dx
+wait:   hlt                             # Until the next timer tick.
+        cmp %ax, USED + 2
+        je wait
+        cmp %al, STATUS
+        je start_kernel
+        jmp failed
+
+use_bios:
+        mov $parts, %bp
+next_part:
+        mov (%bp), %edi                 # The address of the part.
+        mov 4(%bp), %bx                 # Its number of chunks, or 0 after the last part.
+        add $6, %bp
+        test %bx, %bx
+        jz start_kernel
+
+next_chunk:
+        mov %di, target + 2
+        mov %edi, %eax
+        shr $16, %eax
+        mov %al, target + 4
+        mov %ah, target + 7
+        pushal
+        mov $0x42, %ah                  # Extended read.
+        mov drive, %dl
+        mov $packet, %si
+        int $0x13
+        jc failed
+        mov $0x87, %ah                  # Move a block to extended memory.
+        mov $CHUNK_SECTORS * 256, %cx
+        mov $descriptors, %si
+        int $0x15
+        jc failed
+        popal
+        addl $CHUNK_SECTORS, sector
+        add $CHUNK_SECTORS * 512, %edi
+        dec %bx
+        jnz next_chunk
+        jmp next_part
+
+start_kernel:                           # As the Linux/x86 boot protocol prescribes for the 16-bit entry point.
+        cli
+        mov $SETUP_SEGMENT, %ax
+        mov %ax, %ds
+        mov %ax, %es
+        mov %ax, %fs
+        mov %ax, %gs
+        mov %ax, %ss
+        mov $SETUP_STACK, %sp
+        ljmp $SETUP_SEGMENT + 0x20, $0
+
+failed: mov $message, %si
+        mov $message_end - message, %cx
+        mov $0x3f8, %dx                 # The first serial port.
+        rep outsb
+halt:   hlt
+        jmp halt
+
+message:
+        .ascii "FAILED: disk error\r\n"
+message_end:
+drive:  .byte 0
+
+        .balign 4
+packet: .word 16, CHUNK_SECTORS, 0, BUFFER_SEGMENT
+sector: .quad FIRST_SECTOR
+
+descriptors:
+        .fill 16, 1, 0
+        .byte 0xff, 0xff, 0, 0, BUFFER_SEGMENT >> 12, 0x93, 0, 0
+target: .byte 0xff, 0xff, 0, 0, 0, 0x93, 0, 0
+        .fill 16, 1, 0
+
+parts:                                  # The builder appends an address and a number of chunks for each part.
