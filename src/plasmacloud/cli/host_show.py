@@ -50,6 +50,7 @@ def _facts(host: "HostDetails") -> list[tuple[str, str | None]]:
         ("dead, says", f"{host.death.operator}: {host.death.reason}" if host.death else None),
         ("accelerator", host.accelerator),
         ("QEMU", host.qemu),
+        ("hardware", f"up to version {host.hardware}" if host.hardware else None),
         ("processor", host.cpu),
         ("CPUs", share(host.cpus_taken, host.cpus)),
         ("memory", memory_share(host)),

@@ -38,7 +38,7 @@ class _NotSent(PlasmaError):
 
 @click.group(
     cls=LazyGroup,
-    epilog=examples("plasma image import debian-13-nocloud-amd64.qcow2 --as debian", "plasma image list"),
+    epilog=examples("plasma image import debian-13-genericcloud-amd64.qcow2 --as debian", "plasma image list"),
 )
 def image() -> None:
     """Bring images into pools: what the disks of virtual machines are made of."""
@@ -47,7 +47,7 @@ def image() -> None:
 @image.command(
     "import",
     epilog=examples(
-        "plasma image import debian-13-nocloud-amd64.qcow2 --as debian",
+        "plasma image import debian-13-genericcloud-amd64.qcow2 --as debian",
         "plasma image import https://cloud.example/debian-13.qcow2 --as debian --sha256 9f86d0…",
         "plasma image import s3://images/debian-13.qcow2 --as debian",
         "xz -dc fedora.raw.xz | plasma image import - --as fedora",

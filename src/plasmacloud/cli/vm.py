@@ -25,7 +25,8 @@ _MIB = 1 << 20
 PRIORITY = click.IntRange(-100, 100)
 PRIORITY_HELP = "Who has more gets room, and is started, first."
 AFTER_HELP = "A VM that is started before this one, when both are. May be given several times."
-SCREEN_HELP = "With a video card: `plasma vm screen` shows what is on it."
+SCREEN_HELP = "Serve its display by VNC, for `plasma vm screen`."
+HARDWARE_HELP = "Virtual hardware version: 1 is that of 0.2.0; 2 adds a display adapter and disk serial numbers."
 SPREAD_HELP = "VMs with the same WORD run on different hosts, as far as there is room."
 
 
@@ -105,6 +106,9 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--network", type=NetworkName(), default="none", show_default=True, metavar="NAME", help=NETWORK_HELP)
 @click.option("--screen", is_flag=True, help=SCREEN_HELP)
 @click.option(
+    "--hardware", type=int, metavar="VERSION", help=f"{HARDWARE_HELP} Default: the newest that all hosts have."
+)
+@click.option(
     "--cloud-init",
     type=click.Path(exists=True, path_type=Path),
     metavar="FILE",
@@ -126,6 +130,7 @@ def launch(
     spread: str,
     network: str,
     screen: bool,
+    hardware: int | None,
     cloud_init: Path | None,
     within: float,
     wait: bool,
@@ -142,8 +147,9 @@ def launch(
 
     async def order(client: "Client") -> "VmSpec":
         from plasmacloud.vmc import catalogue
+        from plasmacloud.vmc.hardware import NEWEST
 
-        return await catalogue.launch(
+        spec = await catalogue.launch(
             client,
             image,
             name,
@@ -157,8 +163,15 @@ def launch(
             spread=spread,
             network=network,
             screen=screen,
+            hardware=hardware,
             cloud_init=seed,
         )
+        if hardware is None and spec.hardware < NEWEST:
+            errors.say(
+                f"{name} gets hardware version {spec.hardware}, because not every host supports version {NEWEST}; "
+                "an image that needs a display adapter needs --screen"
+            )
+        return spec
 
     _carry_out(settings, name, order, within, wait=wait and not stopped, takes_room=not stopped)
 

@@ -45,6 +45,7 @@ def apply(settings: Settings, file: BinaryIO, dry_run: bool) -> None:
         pool = "fast"           # default
         network = "lan"         # none; also user, or bridge:br0
         screen = true           # false
+        hardware = 2            # the newest that all hosts support; an existing VM keeps its version
         cloud-init = "web.yaml" # none; beside this file
 
     What stands in the comments is taken if a line is missing.

@@ -14,8 +14,8 @@ from plasmacloud.cli.settings import Settings, cluster_command
 def export(settings: Settings, names: tuple[str, ...]) -> None:
     """Print these VMs, or all, as a file for `apply`: TOML, or with -o yaml YAML.
 
-    Applied as it is, it changes nothing. What is as by default is left out, and so is cloud-init, which may hold
-    secrets.
+    Applied as it is, it changes nothing. Default values are left out, and so is cloud-init, which may hold
+    secrets. The hardware version is always included.
     """
     from plasmacloud.vmc.catalogue import no_such_vm, read_inventory
     from plasmacloud.vmc.spec_file import describe

@@ -111,6 +111,8 @@ def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
         "network": wanted_network(spec) if spec else None,
         "address": ip_address(spec) or None if spec else None,
         "screen": spec.screen if spec else None,
+        "hardware": spec.hardware if spec else None,
+        "running_hardware": vm.running_hardware,
         "cloud_init": bool(spec.cloud_init) if spec else None,
     }
 

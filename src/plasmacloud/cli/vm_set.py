@@ -11,6 +11,7 @@ from plasmacloud.cli.output import emit
 from plasmacloud.cli.settings import Settings, Size, cluster_command
 from plasmacloud.cli.vm import (
     AFTER_HELP,
+    HARDWARE_HELP,
     PRIORITY,
     PRIORITY_HELP,
     SCREEN_HELP,
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 @click.option("--spread", metavar="WORD", help=SPREAD_HELP)
 @click.option("--network", type=NetworkName(), metavar="NAME", help=NETWORK_HELP)
 @click.option("--screen/--no-screen", default=None, help=SCREEN_HELP)
+@click.option("--hardware", type=int, metavar="VERSION", help=HARDWARE_HELP)
 @cluster_command
 def set_vm(
     settings: Settings,
@@ -53,10 +55,11 @@ def set_vm(
     spread: str | None,
     network: str | None,
     screen: bool | None,
+    hardware: int | None,
 ) -> None:
     """Change a VM. What is not given stays as it is.
 
-    A VM that runs gets another size, network or screen when it is started the next time: `plasma vm restart` does that.
+    A running VM gets a new size, network, screen or hardware version at its next start, as by `plasma vm restart`.
     """
     from plasmacloud.vmc import catalogue
 
@@ -64,7 +67,8 @@ def set_vm(
         raise click.UsageError("a VM has at least 1MiB of memory")
     if after and no_after:
         raise click.UsageError("--after and --no-after contradict each other")
-    if not any((cpus, memory, priority is not None, after, no_after, spread is not None, network, screen is not None)):
+    at_start = cpus or memory or network or screen is not None or hardware is not None
+    if not any((at_start, priority is not None, after, no_after, spread is not None)):
         raise click.UsageError("say what to change, for example --memory 4GiB")
     wanted_after = after if after or no_after else None
 
@@ -79,6 +83,7 @@ def set_vm(
             spread=spread,
             network=network,
             screen=screen,
+            hardware=hardware,
         )
         if changed.running and (cpus or memory):
             warn_of_risk(await catalogue.read_inventory(client))
@@ -98,10 +103,10 @@ def set_vm(
                 "spread": spec.spread,
                 "network": wanted_network(spec),
                 "screen": spec.screen,
+                "hardware": spec.hardware,
             },
             settings.output,
         )
         return
-    at_start = cpus or memory or network or screen is not None
-    later = " (size, network and screen from its next start on)" if spec.running and at_start else ""
+    later = " (size, network, screen and hardware from its next start on)" if spec.running and at_start else ""
     click.echo(f"{name}: changed{later}")

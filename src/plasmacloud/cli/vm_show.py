@@ -94,6 +94,7 @@ async def _read(client: "Client", name: str) -> "tuple[Protections, tuple[Move, 
 
 def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> list[tuple[str, str]]:
     """Label and value, in the order in which people ask."""
+    from plasmacloud.vmc.hardware import describe_version
     from plasmacloud.vmc.state import reason_of, state_of
 
     inventory, protection = protections.inventory, protections.of(vm)
@@ -112,6 +113,10 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
     if spec is not None:
         size = format_size(spec.disk_bytes) if spec.disk_bytes else "as large as its image"
         facts.append(("size", f"{spec.cpus} CPU, {format_size(spec.memory_mib * MIB)} memory"))
+        hardware = describe_version(spec.hardware)
+        if vm.running_hardware not in (None, spec.hardware):
+            hardware += f" from its next start on; it runs with version {vm.running_hardware}"
+        facts.append(("hardware", hardware))
         facts.append(("image", safe(spec.image)))
         facts.append(("disk", f"{size}, in pool {safe(spec.pool)}"))
         if network := _network(spec, inventory):

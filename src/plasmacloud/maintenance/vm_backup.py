@@ -64,6 +64,7 @@ class VmSubject:
                 file.with_name("disk"),
                 progress=lambda _: None,
                 lock=lock.fileno(),
+                must_boot=False,
             )
 
 
@@ -84,7 +85,7 @@ async def restore_vm(client: Client, file: Path, name: str, image: str, tls: Tls
                 yield part
 
     places = (await image_servers(client, spec.pool, tls))[spec.pool]
-    await import_everywhere(places, ImportImage(name=image, replace=True), parts(), lambda _: None)
+    await import_everywhere(places, ImportImage(name=image, replace=True, must_boot=False), parts(), lambda _: None)
     await until_known(client, spec.pool, image)
     same = {field: getattr(spec, field) for field in ("cpus", "memory_mib", "pool", "priority", "spread", "screen")}
     after = (await catalogue.read_inventory(client)).vms.keys() & spec.after
@@ -95,6 +96,7 @@ async def restore_vm(client: Client, file: Path, name: str, image: str, tls: Tls
         running=start,
         after=sorted(after),
         network=wanted_network(spec),
+        hardware=spec.hardware,
         cloud_init=saved.seed,
         **same,
     )

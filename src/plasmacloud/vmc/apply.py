@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 _FOR_GOOD: Final = ("image", "pool", "disk_bytes")
-_FROM_NEXT_START: Final = ("cpus", "memory_mib", "network", "screen")
+_FROM_NEXT_START: Final = ("cpus", "memory_mib", "network", "screen", "hardware")
 
 
 class Action(Enum):

@@ -36,6 +36,7 @@ def rooms(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[Room,
                 bridges=host.record.bridges,
                 ovn=host.record.ovn,
                 certificate=host.record.certificate,
+                hardware=host.record.hardware,
             )
             found.append(room)
     return tuple(found)
@@ -63,6 +64,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             spread=vm.spec.spread,
             segment=vm.spec.segment,
             tls=inventory.pools[vm.spec.pool].tls,
+            hardware=vm.spec.hardware,
         )
         for name, host in avoid.items()
         if (vm := inventory.vms[name]).spec is not None and vm.spec.pool in inventory.pools
@@ -70,7 +72,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
 
 
 def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
-    """With the size and the network that it runs with."""
+    """With the size, the network and the hardware version that it runs with."""
     assert vm.spec is not None
     assert vm.owner is not None
     pool = inventory.pools.get(vm.spec.pool)
@@ -81,6 +83,7 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
         spread=vm.spec.spread,
         segment=vm.owner.segment,
         tls=pool is not None and pool.tls,
+        hardware=vm.running_hardware or vm.spec.hardware,
     )
 
 

@@ -19,6 +19,7 @@ from plasmacloud.networks.addresses import ATTEMPTS, Allocation, allocate, give_
 from plasmacloud.networks.errors import NetworkError
 from plasmacloud.vmc import records
 from plasmacloud.vmc.cloud_init import check_size, digest
+from plasmacloud.vmc.hardware import NEWEST, OLDEST, VERSIONS, default_version
 from plasmacloud.vmc.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.network.names import is_switched, new_uuid, stored
 from plasmacloud.vmc.records import CloudInit, Move, Owner, Phase, PoolRecord, VmSpec
@@ -81,6 +82,10 @@ class NoSuchImage(VmError):
     """The pool has no such image."""
 
 
+class UnbootableImage(VmError):
+    """A VM with this image would never get past its firmware."""
+
+
 class VmRuns(VmError):
     """What was asked for needs a VM that is stopped."""
 
@@ -134,11 +139,13 @@ async def launch(
     spread: str = "",
     network: str = "none",
     screen: bool = False,
+    hardware: int | None = None,
     cloud_init: CloudInit | None = None,
 ) -> VmSpec:
     """Create a VM. The arguments are those of `WantedVm`. Raises `VmError`.
 
-    Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if its image is known to need more.
+    Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if its image is known to need more. Without
+    ``hardware`` it gets the newest hardware version that all hosts support.
     """
     card = stored(network)
     check_name(name)
@@ -165,6 +172,7 @@ async def launch(
         network=card.network,
         segment=card.segment,
         screen=screen,
+        hardware=await _default_hardware(client) if hardware is None else _check_hardware(hardware),
         cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "",
         created_ns=time.time_ns(),
     )
@@ -188,6 +196,19 @@ async def launch(
         if view or not is_switched(card.segment):
             raise _taken(name, there)
     raise Busy(f"others take the addresses of {network} all the time", hint="try again")
+
+
+async def _default_hardware(client: "Client") -> int:
+    """The record of a host that is down counts only if no host is alive, because it may never come back."""
+    hosts = InventoryReader().read(await _read(client, records.HOSTS, records.ALIVE)).hosts.values()
+    alive = [host for host in hosts if host.lease is not None]
+    return default_version(host.record.hardware for host in alive or hosts if host.record is not None)
+
+
+def _check_hardware(version: int) -> int:
+    if version not in VERSIONS:
+        raise VmError(f"there is no hardware version {version}", hint=f"this release knows {OLDEST} to {NEWEST}")
+    return version
 
 
 async def _allocate(client: "Client", vm: str, segment: str) -> Allocation:
@@ -268,8 +289,9 @@ async def change(
     spread: str | None = None,
     network: str | None = None,
     screen: bool | None = None,
+    hardware: int | None = None,
 ) -> VmSpec:
-    """Change what is given. A VM that runs gets another size, network or screen when it is started the next time.
+    """Change what is given. A running VM gets a new size, network, screen or hardware version at its next start.
 
     Raises `VmError`.
     """
@@ -283,6 +305,7 @@ async def change(
         "network": None if card is None else card.network,
         "segment": None if card is None else card.segment,
         "screen": screen,
+        "hardware": None if hardware is None else _check_hardware(hardware),
     }
 
     def changed(spec: VmSpec, _owner: Owner | None) -> VmSpec:
@@ -389,7 +412,7 @@ async def _read_specs(client: "Client") -> list[VmSpec]:
 
 
 async def _check_image(client: "Client", image: str, pool: str) -> int:
-    """Refuse an image that the pool does not list. Return the MiB of memory that it needs, or 0 if that is unknown."""
+    """Refuse a missing or unbootable image. Return the MiB of memory that it needs, or 0 if that is unknown."""
     pools = {key.removeprefix(records.POOLS): kv for key, kv in (await _read(client, records.POOLS)).items()}
     if pool not in pools:
         hint = f"there are: {', '.join(sorted(pools))}" if pools else "`plasma pool serve` runs one"
@@ -397,6 +420,9 @@ async def _check_image(client: "Client", image: str, pool: str) -> int:
     record = _legible(pools[pool], PoolRecord)
     if record is not None and record.images and image not in record.images:
         raise NoSuchImage(f"the pool {pool!r} has no image {image!r}", hint=f"it has: {', '.join(record.images)}")
+    if record is not None and image in record.unbootable:
+        problem, _, hint = record.unbootable[image].partition("; ")
+        raise UnbootableImage(problem, hint=hint or None)
     return record.min_memory_mib.get(image, 0) if record is not None else 0
 
 

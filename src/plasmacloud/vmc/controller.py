@@ -255,7 +255,11 @@ def _why_not(vm: Vm, free: Collection[Room], choice: Choice | None) -> str:
         return "no host is alive"
     if all(room.closed for room in free):
         return "all hosts that are alive are drained"
+    if all(room.hardware < vm.spec.hardware for room in free if not room.closed):
+        return f"no available host supports hardware version {vm.spec.hardware}"
     bridge = bridge_of(vm.spec.segment)
     which = f"no host with the bridge {bridge}" if bridge else "no host"
+    if any(room.hardware < vm.spec.hardware for room in free):
+        which += f" {'and' if bridge else 'with'} hardware version {vm.spec.hardware}"
     which += " with OVN" if is_on_ovn(vm.spec.segment) else ""
     return f"{which} has room for {cpus_in_words(vm.spec.cpus)} and {vm.spec.memory_mib} MiB"

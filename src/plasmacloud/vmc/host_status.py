@@ -27,7 +27,8 @@ class DeathNote(msgspec.Struct, frozen=True):
 class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     """``state``: one of `HOST_STATES`. None: not known, or not so.
 
-    ``tunnels``: its VMs can be on networks that span hosts; ``bridges``: and on these.
+    ``tunnels``: its VMs can be on networks that span hosts; ``bridges``: and on these. ``hardware``: the newest
+    hardware version that it supports.
     """
 
     name: str
@@ -41,6 +42,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     memory_taken_mib: int | None = None
     accelerator: str | None = None
     qemu: str | None = None
+    hardware: int | None = None
     console: str | None = None
     incarnation: str | None = None
     tunnels: bool | None = None
@@ -68,6 +70,7 @@ def _status(host: Host, room: Room | None, inventory: Inventory) -> HostStatus:
         memory_taken_mib=room.memory_taken_mib if room else None,
         accelerator=record.accelerator if record else None,
         qemu=record.qemu if record else None,
+        hardware=record.hardware if record else None,
         console=record.console or None if record else None,
         incarnation=record.incarnation if record else None,
         tunnels=record.tunnels if record else None,

@@ -145,7 +145,8 @@ async def until_known(client: "Client", pool: str, name: str) -> None:
         async with asyncio.timeout(_KNOWN_S):
             while True:
                 record = (await client.get(POOLS + pool)).first
-                if record is None or name in decode_record(record.value, PoolRecord).images:
+                known = None if record is None else decode_record(record.value, PoolRecord)
+                if known is None or (name in known.images and name not in known.unbootable):
                     return
                 await asyncio.sleep(_LOOK_S)
 

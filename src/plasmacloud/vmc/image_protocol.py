@@ -31,6 +31,8 @@ class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
     size_bytes: int = 0
     sha256: str = ""
     replace: bool = False
+    must_boot: bool = True
+    """Refuse an image that cannot boot. A restore turns this off, because the data on the disk is still wanted."""
 
 
 class DeleteImage(msgspec.Struct, frozen=True, kw_only=True, tag="delete"):

@@ -85,6 +85,12 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         return self.spec is not None and (self.spec.screen if started is None else started)
 
     @property
+    def running_hardware(self) -> int | None:
+        """The hardware version that its guest runs with, or None if no host reports a guest."""
+        report = self.current_report
+        return None if report is None or report.state is RunState.ENDED else report.hardware
+
+    @property
     def pool_says(self) -> str:
         """How far the pool is with the disk, or what hinders it; nothing: it is open, or not wanted."""
         export = self.export if self.owner and self.export and self.export.uuid == self.owner.uuid else None

@@ -50,7 +50,9 @@ def can_go(vm: Vm, inventory: Inventory, target: str) -> bool:
     if owner is None or owner.phase is not Phase.RUNNING or not vm.runs_as_wanted:
         return False
     source, there = inventory.hosts.get(owner.host), inventory.hosts.get(target)
-    return owner.drain_attempts < ATTEMPTS and source is not None and there is not None and not hindrance(source, there)
+    if source is None or there is None or there.record is None or hindrance(source, there):
+        return False
+    return owner.drain_attempts < ATTEMPTS and (vm.running_hardware or 0) <= there.record.hardware
 
 
 def choose_target(vm: Vm, inventory: Inventory) -> Choice:

@@ -37,6 +37,8 @@ class Room(msgspec.Struct, frozen=True, kw_only=True):
     bridges: tuple[str, ...] = ()
     ovn: bool = False
     certificate: bool = False
+    hardware: int = 1
+    """The newest hardware version that it can provide."""
 
 
 class Demand(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +56,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     spread: str = ""
     segment: str = ""
     tls: bool = False
+    hardware: int = 1
     among: frozenset[str] | None = None  # the hosts that reach its disk, if not all do
 
 
@@ -108,6 +111,7 @@ def fits(demand: Demand, room: Room) -> bool:
         not room.closed
         and not _lacks_network(demand, room)
         and (room.certificate or not demand.tls)
+        and demand.hardware <= room.hardware
         and demand.cpus <= room.cpus
         and demand.memory_mib <= room.memory_mib - room.memory_taken_mib
         and demand.cpus <= room.cpus * CPUS_SHARED - room.cpus_taken
@@ -137,6 +141,8 @@ def _lack(demand: Demand, room: Room) -> str:
         return lack
     if demand.tls and not room.certificate:
         return "has no certificate, and the disk is reached over TLS only"
+    if demand.hardware > room.hardware:
+        return f"does not support hardware version {demand.hardware}"
     if demand.cpus > room.cpus:
         return f"has {cpus_in_words(room.cpus)}, {demand.cpus} are needed"
     free_mib = max(0, room.memory_mib - room.memory_taken_mib)

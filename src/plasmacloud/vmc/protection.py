@@ -53,6 +53,8 @@ class Protections:
         host = (vm.owner.next_host or vm.owner.host) if vm.owner is not None else ""
         if not host:
             return Protection(False, "it has no host now")
+        if vm.pool_says and vm.owner is not None and vm.owner.phase is Phase.FENCING:
+            return Protection(False, f"its disk is not ready: {vm.pool_says}")
         if host not in self._elsewhere:
             self._elsewhere[host] = elsewhere(self.inventory, host)
         choice = self._elsewhere[host].get(vm.name)

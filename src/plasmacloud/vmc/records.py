@@ -123,6 +123,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     ovn: bool = False  # it can put them on OVN
     tls: bool = False  # it speaks TLS there, and takes the memory of guests that move so
     certificate: bool = False  # it has one, so it can reach others that speak TLS only
+    hardware: int = 1  # the newest hardware version that it can provide; see `hardware`
     started_ns: int = 0
 
 
@@ -164,6 +165,7 @@ class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
     address: str  # host:port of its NBD server, as hosts reach it
     free_bytes: int = 0
     images: tuple[str, ...] = ()
+    unbootable: dict[str, str] = {}  # by image: why it cannot boot, and what to do
     min_memory_mib: dict[str, int] = {}  # by image, where it is known that a guest does not boot with less
     tls: bool = False  # it speaks TLS there
 
@@ -249,7 +251,9 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     segment: str = ""
     """The network of VMs, or ``bridge:NAME``; ``network`` is ``none`` then. See `network.names`."""
     screen: bool = False
-    """It has a video card, and its host a VNC server for that."""
+    """Its host serves its display by VNC, and it has a pointer. It then has a display adapter in every version."""
+    hardware: int = 1
+    """The hardware version that it gets at its next start. See `hardware`."""
     cloud_init: str = ""
     """`cloud_init.digest` of the `CloudInit` that belongs to it; empty: it has none."""
     created_ns: int = 0
@@ -322,6 +326,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     running_ns: int = 0  # the guest's first instruction was about to run
     status: str = ""  # of an ended one: "powered off", "exit 1: what it said", "signal 9"
     clean: bool = False  # it ended because the guest powered off or the host was told to end it
+    hardware: int = 1  # the hardware version that the guest runs with, which may differ from `VmSpec.hardware`
 
 
 class Arrival(msgspec.Struct, frozen=True, kw_only=True):
@@ -332,6 +337,7 @@ class Arrival(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     address: str = ""  # host:port where QEMU waits for the guest's memory
     tls: bool = False  # over TLS only
+    hardware: int = 1  # the hardware version that this QEMU was started with
     problem: str = ""
 
 

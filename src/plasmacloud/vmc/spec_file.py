@@ -26,6 +26,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_size
 from plasmacloud.vmc.catalogue import BadName, check_name
 from plasmacloud.vmc.cloud_init import read_seed
+from plasmacloud.vmc.hardware import HardwareVersion
 from plasmacloud.vmc.network.names import NetworkName
 from plasmacloud.vmc.records import MAX_PRIORITY, CloudInit
 from plasmacloud.vmc.wanted import WantedVm
@@ -51,6 +52,7 @@ class DescribedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     spread: str = ""
     network: NetworkName = "none"
     screen: bool = False
+    hardware: HardwareVersion | None = None
     cloud_init: str = msgspec.field(default="", name="cloud-init")
     """A file or directory, as `cloud_init.read_seed` takes it; as seen from the file that names it."""
 

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Self
 import msgspec
 
 from plasmacloud.vmc.cloud_init import digest
+from plasmacloud.vmc.hardware import HardwareVersion
 from plasmacloud.vmc.network.names import NetworkName, wanted_network
 from plasmacloud.vmc.records import MAX_PRIORITY, CloudInit, VmSpec
 
@@ -26,6 +27,8 @@ class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     spread: str = ""
     network: NetworkName = "none"
     screen: bool = False
+    hardware: HardwareVersion | None = None
+    """Left out: a new VM gets the newest version that all hosts support, and an existing VM keeps its version."""
     cloud_init: CloudInit | None = None
     """For a new VM. Left out: of one that is there, what it has."""
 
@@ -41,6 +44,8 @@ class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             before, wanted = _said(spec, field), getattr(self, field)
             if field == "cloud_init":
                 wanted = before if self.cloud_init is None else digest(self.cloud_init)
+            elif field == "hardware" and wanted is None:
+                continue
             if before != wanted:
                 found[field] = before, wanted
         return found

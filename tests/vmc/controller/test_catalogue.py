@@ -178,3 +178,47 @@ def test_names_that_no_file_or_machine_should_have_are_refused(name: str) -> Non
 @pytest.mark.parametrize("name", ["a", "7", "web-1", "a" * 40])
 def test_names(name: str) -> None:
     assert catalogue.check_name(name) == name
+
+
+def test_a_new_vm_gets_the_newest_hardware_that_all_live_hosts_support_and_keeps_it(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        for name, version in (("old", 1), ("new", 2)):
+            host = records.HostRecord(
+                name=name,
+                incarnation="i",
+                boot_id="b",
+                accelerator="tcg",
+                qemu="7.2",
+                cpus=1,
+                memory_mib=1,
+                hardware=version,
+            )
+            await client.put(records.HOSTS + name, encode_record(host))
+            await client.put(records.ALIVE + name, encode_record(records.HostLease(incarnation="i")))
+        assert (await catalogue.launch(client, "ticker", "during-upgrade")).hardware == 1
+        await client.delete(records.ALIVE + "old")
+        assert (await catalogue.launch(client, "ticker", "afterwards")).hardware == 2
+        assert (await catalogue.change(client, "afterwards", cpus=2)).hardware == 2
+        assert (await catalogue.change(client, "during-upgrade", cpus=2)).hardware == 1
+        assert (await catalogue.change(client, "during-upgrade", hardware=2)).hardware == 2
+        with pytest.raises(catalogue.VmError, match="there is no hardware version 99"):
+            await catalogue.launch(client, "ticker", "future", hardware=99)
+
+    on(vm_store, work)
+
+
+def test_a_launch_heeds_what_the_pool_knows_about_the_image(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        pool = PoolRecord(
+            name="default", address="a:1", min_memory_mib={"linux": 128}, unbootable={"uefi": "needs UEFI; use another"}
+        )
+        await client.put(records.POOLS + "default", encode_record(pool))
+        with pytest.raises(catalogue.UnbootableImage, match="needs UEFI") as raised:
+            await catalogue.launch(client, "uefi", "a")
+        assert raised.value.hint == "use another"
+        with pytest.raises(catalogue.VmError, match="does not boot with 64MiB"):
+            await catalogue.launch(client, "linux", "a", memory_mib=64)
+        assert (await catalogue.launch(client, "linux", "a")).memory_mib == 128
+        assert (await catalogue.launch(client, "ticker", "b")).memory_mib == 64
+
+    on(vm_store, work)

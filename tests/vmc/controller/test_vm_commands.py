@@ -131,8 +131,8 @@ def test_one_host_with_what_it_can_do_and_where_its_vms_would_go(plane: RunningP
 
 def test_vms_come_back_as_they_were_described(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     written = (
-        '[vm.db]\nimage = "ticker"\nmemory = "1GiB"\ndisk = "2GB"\nrunning = false\npriority = 50\n\n'
-        '[vm.web]\nimage = "ticker"\ncpus = 2\nmemory = "100MiB"\nafter = ["db"]\nspread = "front"\n'
+        '[vm.db]\nimage = "ticker"\nmemory = "1GiB"\ndisk = "2GB"\nrunning = false\npriority = 50\nhardware = 2\n\n'
+        '[vm.web]\nimage = "ticker"\ncpus = 2\nmemory = "100MiB"\nafter = ["db"]\nspread = "front"\nhardware = 1\n'
     )
     assert plasma("vm", "export").stdout == "[vm]\n"
     (tmp_path / "vms.toml").write_text(written)

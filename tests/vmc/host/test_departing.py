@@ -123,6 +123,17 @@ def test_a_guest_whose_disk_fails_is_not_copied_any_further(tmp_path: Path) -> N
     asyncio.run(main())
 
 
+def test_no_copy_begins_between_different_hardware_versions(tmp_path: Path) -> None:
+    async def main() -> None:
+        monitor, store = Monitor(), Store()
+        async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
+            departures(store, tmp_path / "ctl").begin(GUEST, msgspec.structs.replace(ARRIVAL, hardware=2), None, tasks)
+        assert [each.problem for each in store.said] == ["h2 provides hardware version 2, but the VM runs with 1"]
+        assert monitor.commands == []
+
+    asyncio.run(main())
+
+
 def test_a_host_without_a_certificate_is_told_by_name_what_it_lacks(tmp_path: Path) -> None:
     async def main() -> None:
         monitor, store = Monitor(), Store()

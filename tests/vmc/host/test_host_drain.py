@@ -53,6 +53,7 @@ def test_a_guest_goes_on_counting_elsewhere(store: Store, tmp_path: Path) -> Non
         eventually("hosts and pool are there", lambda: plasma("host", "list").count(" ready ") == 2)
         plasma("vm", "launch", "ticker", "clock")
         eventually("the guest ticks", lambda: ticks().ring)
+        plasma("vm", "set", "clock", "--hardware", "1")
 
         drained = json.loads(plasma("host", "drain", "h1", "-o", "json"))
         assert (drained["state"], drained["moved"]) == ("drained", {"clock": "h2"})
@@ -60,3 +61,5 @@ def test_a_guest_goes_on_counting_elsewhere(store: Store, tmp_path: Path) -> Non
         eventually("it ticks elsewhere", lambda: ticks().ring[-1].counter > before)
         assert ticks().ring[-1].boot == 1, "it moved while it ran"
         assert find_flaws(ticks()) == ()
+        shown = json.loads(plasma("vm", "show", "clock", "-o", "json"))
+        assert (shown["hardware"], shown["running_hardware"]) == (1, 2), "it keeps its devices until its next start"

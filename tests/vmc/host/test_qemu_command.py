@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plasmacloud.vmc.host.qemu_command import Program, UnusableSpecError, qemu_command
+from plasmacloud.vmc.host.qemu_command import Program, UnusableSpecError, hardware_of_command, qemu_command
 from plasmacloud.vmc.records import Export, VmSpec
 
 UUID = "0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"
@@ -105,3 +105,24 @@ def test_text_of_users_never_becomes_an_option(name: str, export: str, cpus: int
     expected = options(qemu_command(PROGRAM, SPEC, EXPORT))
     del shape["-blockdev"], expected["-blockdev"]  # JSON
     assert shape == {option: [value.count(",") for value in values] for option, values in expected.items()}
+
+
+@pytest.mark.parametrize("screen", [False, True])
+def test_hardware_version_2_adds_one_display_adapter_and_serial_numbers_and_moves_no_device(screen: bool) -> None:
+    spec = msgspec.structs.replace(SPEC, network="user", cloud_init="0123456789abcdef", screen=screen)
+    old, new = (qemu_command(PROGRAM, msgspec.structs.replace(spec, hardware=each), EXPORT) for each in (1, 2))
+    disk, seed, nic, *display = options(old)["-device"]
+    assert [each.partition(",")[0] for each in display] == (["VGA", "qemu-xhci", "usb-tablet"] if screen else [])
+    assert options(new)["-device"] == [
+        f"{disk},serial=disk0",
+        f"{seed},serial=cloud-init",
+        nic,
+        *(display or ["VGA,id=screen0"]),
+    ]
+    assert ("-vnc" in new, "-smbios" in old) == (screen, False)
+    assert (hardware_of_command(old), hardware_of_command(new)) == (1, 2)
+
+
+def test_the_hardware_of_a_later_release_is_refused() -> None:
+    with pytest.raises(UnusableSpecError, match="needs hardware version 99"):
+        qemu_command(PROGRAM, msgspec.structs.replace(SPEC, hardware=99), EXPORT)

@@ -100,12 +100,13 @@ def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
 def test_what_is_no_image_is_refused_and_leaves_nothing(store, tmp_path):
     async def work(pool: Pool) -> None:
         for data, options, said in [
-            (b"<html>not found</html>", (), "this image is of no known kind, and no disk that a machine can boot from"),
+            (b"<html>not found</html>", (), "this image has no boot sector\nhint: use an image of a whole disk"),
             (b"\x1f\x8b" + bytes(600), (), "this image is packed with gzip\nhint: `gunzip` it first"),
             (b"vhdxfile" + bytes(4096), (), "this image cannot be read: "),
             (DISK, ("--sha256", "0" * 64), f"its SHA-256 is {hashlib.sha256(DISK).hexdigest()}, not 0000"),
             (DISK, ("--max-size", "4MiB"), "it has 5.0 MiB or more; 4.0 MiB are allowed"),
-            (b"", (), "this image is of no known kind"),
+            (b"", (), "this image has no boot sector"),
+            (bytes(450) + b"\xef".ljust(60, b"\0") + b"\x55\xaa", (), "this image needs UEFI"),
         ]:
             refused = await plasma(pool, "import", "-", "--as", "x", *options, data=data)
             assert (refused.returncode, said in refused.stderr) == (ExitCode.NOT_EXECUTED, True), refused.stderr

@@ -10,9 +10,10 @@ import msgspec
 import pytest
 
 from plasmacloud.base.errors import ConfigError, StorageError
-from plasmacloud.guests import ticker
+from plasmacloud.guests import linux, ticker
+from plasmacloud.vmc.pool import linux_image
 from plasmacloud.vmc.pool.disks import Disks, Notes
-from plasmacloud.vmc.pool.images import ImageError, list_images, make_disk
+from plasmacloud.vmc.pool.images import ImageError, list_images, make_disk, minimum_memory
 from plasmacloud.vmc.programs import Qemu, find_qemu
 
 
@@ -34,10 +35,16 @@ def files(tmp_path):
     files.close()
 
 
-def make(qemu: Qemu, files: Disks, image: str, size_bytes: int = 0) -> tuple[Path, list[str]]:
+def make(
+    qemu: Qemu, files: Disks, image: str, size_bytes: int = 0, *, must_boot: bool = True
+) -> tuple[Path, list[str]]:
     said: list[str] = []
     target = files.path("vm-1")
-    asyncio.run(make_disk(qemu, files.images, image, size_bytes, target, progress=said.append, lock=files.lock))
+    asyncio.run(
+        make_disk(
+            qemu, files.images, image, size_bytes, target, progress=said.append, lock=files.lock, must_boot=must_boot
+        )
+    )
     return target, said
 
 
@@ -51,10 +58,29 @@ def test_the_ticker_needs_no_file(qemu, files):
     assert disk.read_bytes() == ticker.IMAGE.ljust(ticker.DISK_BYTES, b"\0")
 
 
+def test_the_built_in_linux_comes_from_the_cache_unless_a_file_has_its_name(qemu, files, tmp_path, monkeypatch):
+    (cached := tmp_path / "cached").write_bytes(b"built in".ljust(1024, b"\0"))
+    monkeypatch.setattr(linux, "cached_image", lambda: cached)
+    assert make(qemu, files, "linux", 2048)[0].read_bytes() == b"built in".ljust(2048, b"\0")
+    assert minimum_memory(files.images) == {"linux": linux.MEMORY_MIB}
+    (files.images / "linux.raw").write_bytes(ticker.IMAGE)
+    assert make(qemu, files, "linux")[0].read_bytes() == ticker.IMAGE
+    assert (minimum_memory(files.images), list_images(files.images)) == ({}, ("ticker", "caller", "linux"))
+
+
+def test_a_linux_image_that_cannot_be_built_is_explained_and_not_retried_at_once(qemu, files, tmp_path, monkeypatch):
+    monkeypatch.setattr(linux_image, "_last_failure", {})
+    for cache in ("first", "second"):
+        (tmp_path / cache).touch()  # A file cannot hold the cache.
+        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / cache))
+        with pytest.raises(ImageError, match=r"cannot be built in .*/first/.*; set XDG_CACHE_HOME"):
+            make(qemu, files, "linux")
+
+
 @pytest.mark.parametrize("kind", ["raw", "qcow2"])
 def test_an_image_becomes_a_raw_disk_as_large_as_wanted(qemu, files, tmp_path, kind):
     source = tmp_path / "source"
-    source.write_bytes(b"system" * 100_000)
+    source.write_bytes(ticker.IMAGE + b"system" * 100_000)
     qemu_img(qemu, "convert", "-f", "raw", "-O", kind, source, files.images / f"debian.{kind}")
     assert list_images(files.images) == ("ticker", "caller", "linux", "debian")
     disk, said = make(qemu, files, "debian", 1 << 20)
@@ -95,7 +121,7 @@ def test_what_is_no_image_is_named(qemu, files, name):
 )
 def test_images_of_other_hypervisors(qemu, files, tmp_path, ending, kind):
     source = tmp_path / "source"
-    source.write_bytes(b"system" * 100_000 + bytes((4 << 20) - 600_000))
+    source.write_bytes((ticker.IMAGE + b"system" * 100_000).ljust(4 << 20, b"\0"))
     kind, _, options = kind.partition(",")
     more = ["-o", options] if options else []
     qemu_img(qemu, "convert", "-f", "raw", "-O", kind, *more, source, files.images / f"debian.{ending}")
@@ -152,8 +178,10 @@ def test_a_disk_smaller_than_its_image_is_refused(qemu, files):
 
 def test_a_damaged_image_leaves_nothing_behind(qemu, files):
     (files.images / "broken.qcow2").write_bytes(b"QFI\xfb" + bytes(200))
-    with pytest.raises(ImageError, match=r"the image broken\.qcow2 cannot be copied: "):
+    with pytest.raises(ImageError, match=r"the image broken\.qcow2 cannot be read: "):
         make(qemu, files, "broken")
+    with pytest.raises(ImageError, match=r"the image broken\.qcow2 cannot be copied: "):
+        make(qemu, files, "broken", must_boot=False)
     assert list(files.path("x").parent.iterdir()) == []
 
 
@@ -196,7 +224,7 @@ def test_names_that_lead_elsewhere_are_refused(files, name):
 
 
 def test_without_qemu_img_only_the_built_in_image_is_there(qemu, files):
-    (files.images / "debian.raw").write_bytes(bytes(512))
+    (files.images / "debian.raw").write_bytes(ticker.IMAGE)
     without = msgspec.structs.replace(qemu, img=None)
     with pytest.raises(ImageError, match="apt-get install qemu-utils"):
         make(without, files, "debian")

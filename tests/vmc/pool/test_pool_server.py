@@ -165,9 +165,11 @@ def test_what_is_missing_is_said_and_tried_again(store, tmp_path):
             assert (problem.generation, problem.name) == (1, "")
             assert "there is no image 'debian'; the pool has ticker" in problem.problem
 
-            (tmp_path / "pool" / "images" / "debian.raw").write_bytes(b"made by hand".ljust(1 << 20, b"\0"))
+            (tmp_path / "pool" / "images" / "debian.raw").write_bytes(
+                (ticker.IMAGE + b"made by hand").ljust(1 << 20, b"\0")
+            )
             await pool.export("web", lambda export: export.name)
-            assert pool.disk("web").read_bytes().startswith(b"made by hand")
+            assert pool.disk("web").read_bytes().startswith(ticker.IMAGE + b"made by hand")
 
     asyncio.run(main())
 

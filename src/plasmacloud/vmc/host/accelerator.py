@@ -16,7 +16,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.vmc.host.qemu_command import MACHINE
+from plasmacloud.vmc.hardware import NEWEST, VERSIONS
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.programs import Qemu
@@ -82,7 +82,7 @@ def _boot(qemu: "Qemu", accelerator: str) -> str:
         disk, said = Path(name, "disk"), Path(name, "said")
         disk.write_bytes(ticker.IMAGE.ljust(1 << 20, b"\0"))
         argv = [str(qemu.system), *qemu.arguments, "-nodefaults", "-no-user-config", "-display", "none", "-vga", "none"]
-        argv += ["-machine", MACHINE, "-accel", accelerator, "-cpu", _CPUS[accelerator], "-m", "16"]
+        argv += ["-machine", VERSIONS[NEWEST].machine, "-accel", accelerator, "-cpu", _CPUS[accelerator], "-m", "16"]
         argv += ["-blockdev", f"driver=file,node-name=file,filename={disk}"]
         argv += ["-blockdev", "driver=raw,node-name=disk,file=file", "-device", "virtio-blk-pci,drive=disk"]
         process = ManagedProcess(

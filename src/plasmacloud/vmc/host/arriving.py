@@ -17,7 +17,8 @@ from plasmacloud.base.address import Address, is_loopback
 from plasmacloud.vmc.host import disk_way
 from plasmacloud.vmc.host.guest_monitor import GuestMonitor, MonitorError, connect
 from plasmacloud.vmc.host.host_tls import HostTls
-from plasmacloud.vmc.records import Export, Owner, VmSpec
+from plasmacloud.vmc.host.qemu_command import UnusableSpecError
+from plasmacloud.vmc.records import Export, Owner, Report, VmSpec
 
 _COMPLETE_S: Final = 5.0
 """After the other side has said that it has sent everything."""
@@ -36,6 +37,13 @@ def as_started(spec: VmSpec, owner: Owner) -> VmSpec:
     card = {} if owner.network is None else {"network": owner.network, "segment": owner.segment}
     screen = spec.screen if owner.screen is None else owner.screen
     return msgspec.structs.replace(spec, **size, **card, screen=screen)
+
+
+def as_running(spec: VmSpec, owner: Owner, report: Report | None) -> VmSpec:
+    """Return `as_started` with the hardware version that the guest's host reports. Raises `UnusableSpecError`."""
+    if report is None or (report.uuid, report.generation) != (owner.uuid, owner.generation):
+        raise UnusableSpecError(f"{owner.host} has not reported the hardware version of {spec.name}")
+    return msgspec.structs.replace(as_started(spec, owner), hardware=report.hardware)
 
 
 def own_address(listen: str, pool: Address) -> str:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.host.guest_monitor import FINAL, GuestMonitor, MonitorError, connect
+from plasmacloud.vmc.host.hardware_probe import running_hardware
 from plasmacloud.vmc.host.host_tls import HostTls, NoCertificate
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.records import DEPARTURES, Arrival, Departure, Owner, Phase, encode_record
@@ -104,6 +105,11 @@ class Departures:
         await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted meanwhile"))
 
     async def _copy(self, guest: GuestView, arrival: Arrival) -> None:
+        # A controller of 0.2.0 orders migrations without regard to hardware versions, so this check has the last word.
+        if (hardware := running_hardware(guest)) != arrival.hardware:
+            problem = f"{arrival.host} provides hardware version {arrival.hardware}, but the VM runs with {hardware}"
+            await self._say(guest, _departure(arrival, self._host, problem=problem))
+            return
         await self._say(guest, _departure(arrival, self._host))
         log.info("copying a guest while it runs", vm=guest.vm, to=arrival.host, address=arrival.address)
         async with connect(self._monitor_path(guest)) as monitor:

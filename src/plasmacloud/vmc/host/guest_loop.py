@@ -20,13 +20,14 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, KeyValue, Mirror, Txn, mod_revision, put
 from plasmacloud.vmc import records
 from plasmacloud.vmc.host import console_log, protocol
-from plasmacloud.vmc.host.arriving import MemoryLost, announce, as_started, listen, own_address, take_over
+from plasmacloud.vmc.host.arriving import MemoryLost, announce, as_running, as_started, listen, own_address, take_over
 from plasmacloud.vmc.host.bridged_cards import plug_in, unplug
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.departing import Departures
 from plasmacloud.vmc.host.disk_follower import DiskFollower
 from plasmacloud.vmc.host.guest_monitor import MonitorError
+from plasmacloud.vmc.host.hardware_probe import running_hardware
 from plasmacloud.vmc.host.host_tls import NoCertificate, host_tls
 from plasmacloud.vmc.host.keeper_client import KeeperClient, KeeperGone, KeeperSilent, OrderRefused
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
@@ -153,6 +154,9 @@ class GuestLoop:
             self._departures.check(vm, wanted.owner)
             behind = self._follower.is_behind(guest, wanted.export)
             planned = plan(self._host, self._config.incarnation, wanted, guest, self._last_line(guest), behind=behind)
+            if planned.report is not None and guest is not None and guest.state is not GuestState.ENDED:
+                report = msgspec.structs.replace(planned.report, hardware=running_hardware(guest))
+                planned = msgspec.structs.replace(planned, report=report)
             if planned.step is Step.DEPART and guest is not None and wanted.arrival is not None:
                 self._departures.begin(guest, wanted.arrival, wanted.departure, tasks)
             if self._departures.has(vm) and planned.step in _WHILE_COPIED:
@@ -288,8 +292,8 @@ class GuestLoop:
         now = wanted.owner
         assert now is not None
         assert wanted.spec is not None
-        spec = as_started(wanted.spec, now)
         try:
+            spec = as_running(wanted.spec, now, wanted.report)
             assert wanted.export is not None
             own_address(self._listen_host, parse_address(wanted.export.address))
             none = Export(uuid=now.uuid, generation=now.next_generation, name="")
@@ -308,7 +312,12 @@ class GuestLoop:
         here = own_address(self._listen_host, parse_address(wanted.export.address))
         address = await listen(self._monitor_path(guest), here, self._tls)
         arrival = Arrival(
-            uuid=guest.uuid, generation=guest.generation, host=self._host, address=address, tls=self._tls.required
+            uuid=guest.uuid,
+            generation=guest.generation,
+            host=self._host,
+            address=address,
+            tls=self._tls.required,
+            hardware=running_hardware(guest),
         )
         await self._say(ARRIVALS + guest.vm, arrival, owner)
 

@@ -7,7 +7,7 @@ one, which is closed, and so it can connect again as often as it likes and never
 
 import re
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -15,15 +15,16 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.networks.cards import is_on_ovn
+from plasmacloud.vmc.hardware import NEWEST, OLDEST, VERSIONS, Hardware
 from plasmacloud.vmc.host import disk_way
 from plasmacloud.vmc.host.data_dir import file_stem, run_stem
 from plasmacloud.vmc.network.names import bridge_of, mac_address, network_of, stored, tap_name
 from plasmacloud.vmc.records import Export, VmSpec
 
-MACHINE: Final = "pc-q35-7.2"
-"""Pinned: a guest must find the same machine on every host, whatever QEMU is there."""
 MAX_CPUS: Final = 255
 
+_VERSION_LABEL: Final = "type=11,value=plasmacloud.hardware="
+"""An SMBIOS OEM string. Version 1 has none, because it must stay exactly as 0.2.0 made it."""
 _NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", re.ASCII)
 
 
@@ -54,6 +55,7 @@ def qemu_command(
     only the generation counts. Raises `UnusableSpecError`.
     """
     _check(spec, export, arrives=arrives)
+    hardware = VERSIONS[spec.hardware]
     way = disk_way.no_way() if arrives else disk_way.way(export, str(credentials["id"]) if credentials else "")
     run = f"vms/{run_stem(spec.name, spec.uuid, export.generation)}"
     kept = f"vms/{file_stem(spec.name, spec.uuid)}.console"
@@ -63,7 +65,8 @@ def qemu_command(
         *("-name", f"guest={spec.name}.g{export.generation}"),
         *("-uuid", spec.uuid),
         *("-nodefaults", "-no-user-config", "-display", "none", "-vga", "none", "-S"),
-        *("-machine", MACHINE, "-accel", program.accelerator),
+        *("-machine", hardware.machine, "-accel", program.accelerator),
+        *(("-smbios", f"{_VERSION_LABEL}{spec.hardware}") if spec.hardware > OLDEST else ()),
         *("-cpu", "host" if program.accelerator == "kvm" else "max"),
         *("-smp", str(spec.cpus), "-m", f"size={spec.memory_mib}M"),
         *(("-object", msgspec.json.encode(credentials).decode()) if credentials else ()),
@@ -74,9 +77,12 @@ def qemu_command(
             msgspec.json.encode(disk_way.disk(way)).decode(),
         ),
         # With ioeventfd QEMU says STOP only when the disk has answered: the keeper would kill a guest that is paused.
-        *("-device", "virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop,ioeventfd=off"),
-        *_seed(spec, run),
+        "-device",
+        "virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop,ioeventfd=off" + _serial(hardware, "disk0"),
+        *_seed(spec, hardware, run),
         *_network(spec, run),
+        # After the disks and the NIC, which thereby have the same PCI addresses and names in every version.
+        *(("-device", "VGA,id=screen0") if hardware.display_adapter or spec.screen else ()),
         *_screen(spec, run),
         *("-chardev", f"socket,id=serial,path={run}.tty,server=on,wait=off,logfile={kept},logappend=on"),
         *("-serial", "chardev:serial"),
@@ -88,12 +94,23 @@ def qemu_command(
     )
 
 
-def _seed(spec: VmSpec, run: str) -> tuple[str, ...]:
+def hardware_of_command(argv: Iterable[str]) -> int:
+    """Return the hardware version of a command line that `qemu_command` made, in this or an earlier release."""
+    return next((int(word.removeprefix(_VERSION_LABEL)) for word in argv if word.startswith(_VERSION_LABEL)), OLDEST)
+
+
+def _serial(hardware: Hardware, serial: str) -> str:
+    """A serial number does not depend on the VM, so that a restored backup finds its disks under the same names."""
+    return f",serial={serial}" if hardware.disk_serials else ""
+
+
+def _seed(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
     """The disk of `seed_disk`."""
     if not spec.cloud_init:
         return ()
     node = {"driver": "file", "node-name": "seed", "filename": f"{run}.seed", "read-only": True}
-    return ("-blockdev", msgspec.json.encode(node).decode(), "-device", "virtio-blk-pci,id=disk1,drive=seed")
+    device = "virtio-blk-pci,id=disk1,drive=seed" + _serial(hardware, "cloud-init")
+    return ("-blockdev", msgspec.json.encode(node).decode(), "-device", device)
 
 
 def _network(spec: VmSpec, run: str) -> tuple[str, ...]:
@@ -116,11 +133,11 @@ def _network(spec: VmSpec, run: str) -> tuple[str, ...]:
 
 
 def _screen(spec: VmSpec, run: str) -> tuple[str, ...]:
-    """A card that every guest knows, and a pointer that is where the viewer's is; the machine has a keyboard."""
+    """Return the VNC server and a pointer that follows the viewer's. The machine already has a keyboard."""
     if not spec.screen:
         return ()
     pointer = ("-device", "qemu-xhci,id=usb0", "-device", "usb-tablet,id=pointer0,bus=usb0.0")
-    return ("-device", "VGA,id=screen0", *pointer, "-vnc", f"unix:{run}.vnc")
+    return (*pointer, "-vnc", f"unix:{run}.vnc")
 
 
 def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
@@ -138,6 +155,8 @@ def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
         stored(network_of(spec.segment) or "none")
     except ConfigError as error:
         raise UnusableSpecError(f"{spec.name}: {error}") from error
+    if spec.hardware not in VERSIONS:
+        raise UnusableSpecError(f"{spec.name} needs hardware version {spec.hardware}; this host knows up to {NEWEST}")
     if spec.memory_mib < 1:
         raise UnusableSpecError(f"{spec.name}: {spec.memory_mib} MiB of memory are not possible")
     if (not export.name and not arrives) or export.uuid != spec.uuid:

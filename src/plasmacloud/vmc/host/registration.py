@@ -8,6 +8,7 @@ from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.vmc.host.accelerator import boot_id, cpu_model
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.disk_reach import DiskReach
+from plasmacloud.vmc.host.hardware_probe import supported_hardware
 from plasmacloud.vmc.host.networks import tunnel_address
 from plasmacloud.vmc.network.bridges import has_ovn, usable_bridges
 from plasmacloud.vmc.programs import Qemu
@@ -28,6 +29,7 @@ class Registration:
         self._client = client
         self._listen = listen
         self._tunnels = False
+        self._hardware = supported_hardware(qemu)
         self._started_ns = time.time_ns()
         self.done = asyncio.Event()
 
@@ -60,6 +62,7 @@ class Registration:
             bridges=usable_bridges(),
             reaches=self._reach.answers(),
             ovn=has_ovn(),
+            hardware=self._hardware,
             started_ns=self._started_ns,
         )
 

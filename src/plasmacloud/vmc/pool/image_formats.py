@@ -26,13 +26,6 @@ SECTOR_BYTES: Final = 512
 _HEAD_BYTES: Final = 64 << 10
 _EXTERNAL_DATA: Final = 1 << 2
 _VHD_FIXED, _VHD_DYNAMIC = 2, 3
-_PACKED: Final = {
-    b"\x1f\x8b": ("gzip", "gunzip"),
-    b"\xfd7zXZ": ("xz", "unxz"),
-    b"(\xb5/\xfd": ("zstd", "unzstd"),
-    b"BZh": ("bzip2", "bunzip2"),
-    b"PK\x03\x04": ("zip", "unzip"),
-}
 
 
 class ImageError(PlasmaError):
@@ -78,21 +71,6 @@ def recognise(path: Path) -> Image:
             raise _needs_others(path)
         return Image(path, "vpc", None)
     return Image(path, "raw", size)
-
-
-def check_bootable(image: Image) -> None:
-    """Whether a raw file can be an image at all: a web page or an archive is raw, too. Raises `ImageError`."""
-    if image.format != "raw":
-        return
-    with image.path.open("rb") as file:
-        head = file.read(SECTOR_BYTES)
-    for magic, (kind, unpack) in _PACKED.items():
-        if head.startswith(magic):
-            raise ImageError(f"the image {image.path.name} is packed with {kind}", hint=f"`{unpack}` it first")
-    if head[257:262] == b"ustar":
-        raise ImageError(f"the image {image.path.name} is a tar archive", hint="an OVA has the disk as a .vmdk in it")
-    if head[510:512] != b"\x55\xaa":
-        raise ImageError(f"the image {image.path.name} is of no known kind, and no disk that a machine can boot from")
 
 
 def _number(data: bytes, start: int, end: int) -> int:

@@ -37,8 +37,10 @@ from plasmacloud.vmc.image_protocol import (
     check_image_name,
     read_line,
 )
-from plasmacloud.vmc.pool.image_formats import ENDING_OF, ENDINGS, ImageError, check_bootable, recognise
+from plasmacloud.vmc.pool.boot_check import check_bootable
+from plasmacloud.vmc.pool.image_formats import ENDING_OF, ENDINGS, ImageError, recognise
 from plasmacloud.vmc.pool.images import BUILT_IN, disk_size, files_of, find_image, is_built_in, list_images
+from plasmacloud.vmc.pool.unbootable_images import UnbootableImages
 from plasmacloud.vmc.programs import Qemu
 from plasmacloud.vmc.records import IMAGE_SERVERS, ImageServer, encode_record
 
@@ -112,6 +114,7 @@ class _Door:
             unfinished.unlink()
         self._directory = directory
         self._qemu = qemu
+        self._unbootable = UnbootableImages(directory)
         self._copy_disk = copy_disk
         self.busy: set[asyncio.Task[None]] = set()
 
@@ -174,14 +177,15 @@ class _Door:
             await asyncio.to_thread(draft.unlink, missing_ok=True)
 
     def _list(self) -> tuple[ImageInfo, ...]:
-        return tuple(map(self._describe, list_images(self._directory)))
+        unbootable = self._unbootable.scan()
+        return tuple(self._describe(name, unbootable.get(name, "")) for name in list_images(self._directory))
 
-    def _describe(self, name: str) -> ImageInfo:
+    def _describe(self, name: str, problem: str = "") -> ImageInfo:
         if is_built_in(self._directory, name):
             return ImageInfo(name=name, format="built in")
         try:
             image = find_image(self._directory, name)
-            return ImageInfo(name=name, format=image.format, file_bytes=image.path.stat().st_size)
+            return ImageInfo(name=name, format=image.format, file_bytes=image.path.stat().st_size, problem=problem)
         except ImageError as error:
             return ImageInfo(name=name, problem=str(error))
 
@@ -223,7 +227,8 @@ class _Door:
             image = recognise(draft)
             if image.size_bytes is None:
                 await disk_size(self._qemu, image)
-            check_bootable(image)
+            if wanted.must_boot:
+                await asyncio.to_thread(check_bootable, self._qemu, image)
         except ImageError as error:
             raise ImageRefused(str(error).replace(f"the image {draft.name}", "this image"), hint=error.hint) from error
         self._check_free(wanted)  # somebody else may have been quicker

@@ -18,6 +18,7 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.sparse_files import copy_sparse
 from plasmacloud.base.units import format_size
 from plasmacloud.guests import caller, linux, ticker
+from plasmacloud.vmc.pool.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.pool.disks import write_durably
 from plasmacloud.vmc.pool.image_formats import ENDINGS, SECTOR_BYTES, Image, ImageError, recognise
 from plasmacloud.vmc.pool.linux_image import obtain_linux_image
@@ -76,11 +77,20 @@ def _short(name: str) -> str:
 
 
 async def make_disk(
-    qemu: Qemu, directory: Path, name: str, size_bytes: int, target: Path, *, progress: Progress, lock: int
+    qemu: Qemu,
+    directory: Path,
+    name: str,
+    size_bytes: int,
+    target: Path,
+    *,
+    progress: Progress,
+    lock: int,
+    must_boot: bool = True,
 ) -> None:
     """Make the disk ``target`` from an image, durably; ``size_bytes`` 0: as large as the image.
 
     It has its name only when it is complete. Raises `ImageError`. ``lock``: inherited by what writes.
+    ``must_boot``: refuse an image that cannot boot.
     """
     draft = target.with_suffix(".new")
     try:
@@ -98,9 +108,13 @@ async def make_disk(
             image = find_image(directory, name)
             least = await disk_size(qemu, image) if image.size_bytes is None else image.size_bytes
             size_bytes = _size(name, least, size_bytes)
+            if must_boot:
+                await asyncio.to_thread(check_bootable, qemu, image)
             await _convert(qemu, image, draft, progress, lock)
             await asyncio.to_thread(_finish, draft, size_bytes)
         draft.rename(target)
+    except UnbootableImageError as error:  # Only the message reaches the VM's status.
+        raise UnbootableImageError(f"{error}; {error.hint}") from error
     except OSError as error:
         raise ImageError(f"the disk cannot be made from the image {name!r}: {error.strerror}") from error
     finally:

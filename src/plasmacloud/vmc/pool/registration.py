@@ -15,6 +15,7 @@ from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.pool.disks import Disks
 from plasmacloud.vmc.pool.images import list_images, minimum_memory
 from plasmacloud.vmc.pool.trouble import Trouble
+from plasmacloud.vmc.pool.unbootable_images import UnbootableImages
 from plasmacloud.vmc.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
 
 LEASE_S = 3
@@ -45,6 +46,7 @@ class Registration:
         self._server = server
         self._address = address
         self._disks = disks
+        self._unbootable: dict[str, str] = {}
         self._trouble = Trouble("register with the pool")
 
     @property
@@ -54,6 +56,18 @@ class Registration:
 
     async def run(self) -> None:
         """Until cancelled; then the record goes."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._scan_images())
+            await self._register()
+
+    async def _scan_images(self) -> None:
+        """Reading an image may be slow, and must not delay the registration."""
+        images = UnbootableImages(self._disks.images)
+        while True:
+            self._unbootable = await asyncio.to_thread(images.scan)
+            await asyncio.sleep(_UPDATE_S)
+
+    async def _register(self) -> None:
         while True:
             try:
                 async with self._client.lease(LEASE_S) as lease:
@@ -100,6 +114,7 @@ class Registration:
             address=self._address,
             free_bytes=free,
             images=list_images(self._disks.images),
+            unbootable=self._unbootable,
             min_memory_mib=minimum_memory(self._disks.images),
             tls=self._tls,
         )

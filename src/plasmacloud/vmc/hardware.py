@@ -1,0 +1,49 @@
+"""Virtual hardware versions: the machine type and the devices that a guest finds.
+
+A released version never changes. A guest can only be live-migrated between identical device sets, and an installed
+system may depend on its devices, so each VM keeps its version until its user changes it.
+
+PlasmaCloud 0.2.0 knows nothing of versions and always provides version 1. That is why every record defaults to 1, and
+why the version of a *running* guest is taken from its host's `Report` and never from the `VmSpec`.
+"""
+
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+
+class Hardware(msgspec.Struct, frozen=True, kw_only=True):
+    """One hardware version."""
+
+    machine: str
+    """QEMU's machine type, with its version, so that a guest finds the same machine under every QEMU."""
+    display_adapter: bool = False
+    """The VM has a VGA adapter even without a screen. Debian 13's GRUB hangs without one."""
+    disk_serials: bool = False
+    """Each disk has a serial number, from which Linux makes its name in ``/dev/disk/by-id``."""
+
+    def __str__(self) -> str:
+        devices = {"display adapter": self.display_adapter, "disk serial numbers": self.disk_serials}
+        return ", ".join([self.machine, *(name for name, present in devices.items() if present)])
+
+
+VERSIONS: Final = {
+    1: Hardware(machine="pc-q35-7.2"),
+    2: Hardware(machine="pc-q35-7.2", display_adapter=True, disk_serials=True),
+}
+OLDEST: Final = min(VERSIONS)
+NEWEST: Final = max(VERSIONS)
+
+HardwareVersion = Annotated[int, msgspec.Meta(ge=OLDEST, le=NEWEST)]
+"""A version that a user may ask for. Stored records may have higher ones, written by a later release."""
+
+
+def default_version(supported: Iterable[int]) -> int:
+    """Return the version for a new VM: the newest one that all hosts support, so that it can fail over to any."""
+    return min([NEWEST, *supported])
+
+
+def describe_version(version: int) -> str:
+    """Return the version with its machine type and devices, for people."""
+    return f"version {version} ({VERSIONS.get(version, 'unknown to this release')})"
