@@ -22,6 +22,9 @@ LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 EXAMPLES = Path(examples.__path__[0])
 TIMED = ("leader-kill", "node-kill", "power-loss", "rolling-restart")
 """On a busy machine a restart or an election takes its time, which is not what these tests are about."""
+RATE = "40"
+"""Writes per second for SQLite in `power-loss`. It syncs each write, and on a busy machine the tracking of its writes
+leaves it fewer than the default 100 commits per second, so that requests would queue up without end."""
 
 
 def run_lab(target: Path, out: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -65,7 +68,7 @@ def describe(folder: Path, server: str, *settings: str, within: str = "30s") -> 
 @pytest.mark.extended
 def test_the_service_with_sqlite_survives_a_power_loss_and_a_restart(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    ran = run_lab(EXAMPLES / "sqlite.toml", out, "power-loss", "rolling-restart", "--trials", "2")
+    ran = run_lab(EXAMPLES / "sqlite.toml", out, "power-loss", "rolling-restart", "--trials", "2", "--rate", RATE)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     found = results(out)
     assert {name: (each["verdict"], each["lost"]) for name, each in found.items()} == {
@@ -190,7 +193,7 @@ timeout = "5s"
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("setting", "sections"), [("python = 'client.py:Client'", ""), ("", BY_COMMAND)])
+@pytest.mark.parametrize(("setting", "sections"), [("python = 'client.py:Client'", f"[load]\nrate = {RATE}"), ("", BY_COMMAND)], ids=["class", "command"])
 def test_a_class_or_a_command_writes_and_reads(setting: str, sections: str, tmp_path: Path) -> None:
     (tmp_path / "client.py").write_text(CLIENT)
     file, out = describe(tmp_path, "notes.main()", setting), tmp_path / "evidence"
@@ -309,7 +312,7 @@ notes.main()
 def test_noise_deaf_ears_children_and_litter_do_no_harm(tmp_path: Path) -> None:
     file, out = describe(tmp_path, UNPLEASANT), tmp_path / "evidence"
     before = {*tmp_path.iterdir(), tmp_path / "__pycache__"}
-    ran = run_lab(file, out, "power-loss", "--trials", "1")
+    ran = run_lab(file, out, "power-loss", "--trials", "1", "--rate", RATE)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert {*tmp_path.iterdir()} - before == {out}
     assert {each.name for each in out.iterdir() if each.is_dir()} == {"notes"}

@@ -105,6 +105,10 @@ class Call(NamedTuple):
                     if low < end and start < high:
                         yield f"/proc/{self.thread}/root{os.fsdecode(rest[-1])}"
 
+    def process(self) -> int:
+        """Return the PID of the process that the thread belongs to."""
+        return int(_read(f"/proc/{self.thread}/status", 512).partition(b"\nTgid:")[2].split()[0])
+
     def may_be_running(self) -> bool:
         """Return False only if the thread is known to have left this call, which was answered earlier."""
         try:

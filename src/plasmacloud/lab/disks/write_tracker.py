@@ -45,7 +45,8 @@ class WriteTracker:
         """Each has a descriptor, which keeps the inode number from being reused, and a description."""
         self._sync_writes: dict[int, tuple[Inode, Call]] = {}
         """The writes that are also syncs and may still be running, by thread."""
-        self._has_mappings = False
+        self._mappers: set[int] = set()
+        """The processes that have mapped a tracked file read-only. Only their mprotect calls need a closer look."""
         self._has_written = False
         self._problem = ""
         self._pruned_s = 0.0
@@ -94,7 +95,8 @@ class WriteTracker:
             os.close(fd)
         self._untracked.clear()
         self._sync_writes.clear()
-        self._problem, self._has_mappings = "", False
+        self._mappers.clear()
+        self._problem = ""
         return Dropped(dropped_bytes, files, tuple(untracked), problem)
 
     def _dispatch(self, call: Call) -> None:
@@ -118,7 +120,7 @@ class WriteTracker:
                 self._map(call)
             case "msync":
                 self._use_mappings(call)
-            case "mprotect" if self._has_mappings:
+            case "mprotect" if self._mappers and call.process() in self._mappers:
                 self._use_mappings(call)
             case "io_uring_setup":
                 self.give_up(_IO_URING)
@@ -187,7 +189,7 @@ class WriteTracker:
         if call.arguments[2] & PROT_WRITE:
             self._leave_alone(link, status, _MAPPED)
         else:
-            self._has_mappings = True
+            self._mappers.add(call.process())
 
     def _use_mappings(self, call: Call) -> None:
         """Handle a mapping that was read-only: msync syncs its file, and mprotect makes it writable."""

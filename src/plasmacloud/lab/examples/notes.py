@@ -41,7 +41,9 @@ class Notes:
         while True:
             time.sleep(0.2)
             with self._turn:
+                self._database.execute("BEGIN")  # one sync for all of them
                 self._database.executemany("INSERT OR REPLACE INTO notes VALUES (?, ?)", self._unwritten.items())
+                self._database.execute("COMMIT")
                 self._unwritten.clear()
 
 

@@ -1,8 +1,11 @@
 """A power cut: all processes of the nodes are killed at once, and the writes that they had not synced are lost."""
 
+import os
 import signal
+import time
 from collections.abc import Sequence
 
+from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.disks.power_cuts import describe
 from plasmacloud.lab.faults.process import EndProcess
 from plasmacloud.lab.rig import Rig
@@ -13,6 +16,20 @@ class PowerCut(EndProcess):
 
     def __init__(self, nodes: Sequence[str]) -> None:
         super().__init__("power-loss", signal.SIGKILL, nodes)
+
+    def send(self, processes: Sequence[ManagedProcess]) -> int:
+        """Stop all process groups first: finding and killing the descendants of one node takes too long.
+
+        Otherwise the later nodes would outlive the first one, and could sync what it had sent them.
+        """
+        for process in processes:
+            if process.running:
+                os.killpg(process.pid, signal.SIGSTOP)  # Each node leads a process group of its own.
+        stopped_ns = time.monotonic_ns()
+        for process in processes:
+            if process.running:
+                process.signal(signal.SIGKILL)
+        return stopped_ns
 
     async def after_end(self, rig: Rig) -> list[str]:
         proofs = []

@@ -9,7 +9,7 @@ import signal
 import time
 from collections.abc import Sequence
 
-from plasmacloud.base.process import ProcessError
+from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.rig import Rig
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, ProcessEnded
@@ -36,13 +36,12 @@ class EndProcess(Fault):
         rig.watcher.forget(*self.nodes)
         at_ns = time.monotonic_ns()
         try:
-            for process in processes.values():
-                process.signal(self._signum)
+            last_ns = self.send(list(processes.values()))
         except ProcessError as error:
             rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=self.nodes)
             rig.record(FaultProof, fault=self.name, landed=False, evidence=str(error))
             return at_ns
-        spread_us = (time.monotonic_ns() - at_ns) / 1e3
+        spread_us = (last_ns - at_ns) / 1e3
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=self.nodes)
         proofs = await asyncio.gather(*(self._ended(rig, name) for name in self.nodes))
         evidence = "; ".join(text for _, text in proofs)
@@ -51,6 +50,12 @@ class EndProcess(Fault):
         evidence = "; ".join([evidence, *await self.after_end(rig)])
         rig.record(FaultProof, fault=self.name, landed=all(ok for ok, _ in proofs), evidence=evidence)
         return at_ns
+
+    def send(self, processes: Sequence[ManagedProcess]) -> int:
+        """Signal the processes, and return the time at which the last of them was hit. Raises `ProcessError`."""
+        for process in processes:
+            process.signal(self._signum)
+        return time.monotonic_ns()
 
     async def after_end(self, rig: Rig) -> list[str]:
         """Complete the fault once all processes have ended, and return what that adds to the proof."""
