@@ -193,7 +193,11 @@ timeout = "5s"
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("setting", "sections"), [("python = 'client.py:Client'", f"[load]\nrate = {RATE}"), ("", BY_COMMAND)], ids=["class", "command"])
+@pytest.mark.parametrize(
+    ("setting", "sections"),
+    [("python = 'client.py:Client'", f"[load]\nrate = {RATE}"), ("", BY_COMMAND)],
+    ids=["class", "command"],
+)
 def test_a_class_or_a_command_writes_and_reads(setting: str, sections: str, tmp_path: Path) -> None:
     (tmp_path / "client.py").write_text(CLIENT)
     file, out = describe(tmp_path, "notes.main()", setting), tmp_path / "evidence"

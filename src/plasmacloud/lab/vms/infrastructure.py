@@ -12,7 +12,7 @@ from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.facts import Situation
 from plasmacloud.lab.vms.host_faults import HostFault, cut_power, restore_power
 from plasmacloud.lab.vms.rig import VmRig
-from plasmacloud.lab.vms.store_records import CopiesSeen, ExportSeen
+from plasmacloud.lab.vms.store_records import CopiesSeen
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _IN_SYNC_S: Final = 60.0
@@ -97,9 +97,7 @@ class RestartControlPlane(HostFault):
 
 def serving(rig: VmRig, vm: str) -> str:
     """The machine that serves the disk of a VM."""
-    export = rig.store.newest("exports", vm, ExportSeen)
-    address = export.address.rpartition(":")[0] if export is not None else ""
-    return next((each for each in rig.hosts.storages if rig.machines.address(each) == address), names.STORAGE)
+    return rig.serving(vm) or names.STORAGE
 
 
 async def all_in_sync(rig: VmRig) -> None:

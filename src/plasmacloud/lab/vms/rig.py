@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 from plasmacloud.client import Client
 from plasmacloud.client.errors import ClientError
@@ -15,7 +16,7 @@ from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.facts import Processes, Situation, VmBefore
 from plasmacloud.lab.vms.guest_load import GuestLoad
 from plasmacloud.lab.vms.hosts import Hosts
-from plasmacloud.lab.vms.store_records import CopiesSeen, HostAlive, OwnerSeen, ServerSeen, StoreWatch
+from plasmacloud.lab.vms.store_records import CopiesSeen, ExportSeen, HostAlive, OwnerSeen, ServerSeen, StoreWatch
 from plasmacloud.lab.vms.ticks import Ticks
 from plasmacloud.lab.watcher import WaitedTooLong
 from plasmacloud.lab.wire import AttemptFailed, NodeApi
@@ -46,7 +47,7 @@ class VmRig(ObservedLoad):
         self.vms = names.vm_names(int(plan.options["vms"]))
         self.client = Client(hosts.endpoints)
         self.store = StoreWatch(self.client, self.directory / names.RECORDS)
-        self.workload: GuestLoad = Ticks(self.vms, hosts.disks, self.host_of, recorder)
+        self.workload: GuestLoad = Ticks(self.vms, hosts.disks, self.host_of, self._served_from, recorder)
         self._members = {host: NodeApi("127.0.0.1", port) for host, port in hosts.ports.items()}
         self._tasks: list[asyncio.Task[None]] = []
         self._told_ended: set[int] = set()
@@ -108,6 +109,16 @@ class VmRig(ObservedLoad):
         """The host that has a VM; empty when none has."""
         owner = self.owner(vm)
         return owner.host if owner is not None else ""
+
+    def serving(self, vm: str) -> str | None:
+        """Return the machine that serves the disk of a VM, or None if the store names none."""
+        export = self.store.newest("exports", vm, ExportSeen)
+        address = export.address.rpartition(":")[0] if export is not None else ""
+        return next((each for each in self.hosts.storages if self.machines.address(each) == address), None)
+
+    def _served_from(self, vm: str) -> Path | None:
+        host = self.serving(vm)
+        return None if host is None else self.hosts.disks[self.hosts.storages.index(host)]
 
     def replicas(self, vm: str) -> list[str]:
         """Return the hosts whose storage servers are up and have an in-sync replica of a VM's disk, primary first."""

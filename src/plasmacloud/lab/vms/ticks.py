@@ -18,21 +18,32 @@ _TRIES = 50
 class Ticks(GuestLoad):
     """Reads the state of every VM's disk each 20 ms. ``host_of`` says who has a VM.
 
-    ``disks``: where the servers of the pool keep them. Of several copies the newest counts.
+    ``disks``: where the servers of the pool keep them. Of several copies the newest counts. ``served_from`` returns
+    the one of these directories that holds the primary replica of a VM's disk, if that is known.
     """
 
     unit = "tick"
 
     def __init__(
-        self, vms: tuple[str, ...], disks: Sequence[Path], host_of: Callable[[str], str], recorder: Recorder
+        self,
+        vms: tuple[str, ...],
+        disks: Sequence[Path],
+        host_of: Callable[[str], str],
+        served_from: Callable[[str], Path | None],
+        recorder: Recorder,
     ) -> None:
         super().__init__(vms, recorder)
         self._disks = disks
         self._host_of = host_of
+        self._served_from = served_from
 
     def disk_of(self, vm: str) -> Path | None:
-        """The disk of a VM, or its newest copy; None when there is none yet."""
-        return max(self._copies_of(vm), key=lambda path: _age(_state(path)), default=None)
+        """Return the primary replica of a VM's disk, or else its newest copy, or None if there is none yet.
+
+        A replica that is being resynchronised can have the newest tick and still lack earlier ones.
+        """
+        primary = self._served_from(vm)
+        return max(self._copies_of(vm), key=lambda path: (path.parent == primary, _age(_state(path))), default=None)
 
     def _copies_of(self, vm: str) -> list[Path]:
         return [path for disks in self._disks for path in sorted(disks.glob(f"{vm}-*.raw"))[:1]]
