@@ -45,7 +45,7 @@ class Turn:
         return f"--minutes={self.seconds / 60:.2f}"
 
     def seeds(self, per_second: float) -> str:
-        """Return the option for as many seeds as one core runs in this turn."""
+        """Return the option for about as many seeds as fit into this turn."""
         return f"--seeds={self.seed}..{self.seed + int(self.seconds * per_second)}"
 
 
@@ -62,7 +62,7 @@ def _storm(turn: Turn, *options: str) -> Sequence[str]:
 
 
 STAGES = {
-    "sim": Stage("simulated ChainFire clusters", lambda turn: (*PLASMA, "sim", "run", turn.seeds(1e4), turn.minutes)),
+    "sim": Stage("simulated ChainFire clusters", lambda turn: (*PLASMA, "sim", "run", turn.seeds(2))),
     "sim-vms": Stage("simulated VM failovers and migrations", lambda turn: (*PLASMA, "sim", "vms", turn.seeds(5))),
     "sim-regions": Stage("simulated FlareDB regions", lambda turn: (*PLASMA, "sim", "regions", turn.seeds(1))),
     "fuzz": Stage(

@@ -300,13 +300,16 @@ def test_a_port_that_is_taken_is_named_with_who_has_it(tmp_path: Path) -> None:
 
 
 UNPLEASANT = """
-import os, pathlib, signal, subprocess, sys, threading
+import os, pathlib, signal, subprocess, sys, threading, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 subprocess.Popen(["sleep", "1000", *sys.argv[1:]][:2])
 pathlib.Path("core").write_text("x")
 pathlib.Path("../elsewhere").write_text("x")
+for _ in range(600): print("<b>noise</b>" * 5000)  # 36 MB, which is more than the lab keeps
 def shout():
-    while True: print("<b>noise</b>" * 5000)
+    while True:
+        print("<b>noise</b>" * 5000)
+        time.sleep(0.01)  # without a pause, this thread starves those that answer requests
 threading.Thread(target=shout, daemon=True).start()
 notes.main()
 """
