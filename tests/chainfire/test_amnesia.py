@@ -53,6 +53,7 @@ def nobody_was_refused(cluster: Cluster) -> None:
 # Amnesiacs
 
 
+@pytest.mark.extended
 def test_an_emptied_directory_under_the_old_name_is_refused(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     write(cluster)
@@ -81,6 +82,7 @@ def test_a_directory_without_its_log_is_refused(cluster: Cluster) -> None:
     assert_refused(cluster, node, "was replaced")
 
 
+@pytest.mark.extended
 def test_an_old_copy_of_the_whole_directory_is_refused_however_often_it_is_started(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -102,6 +104,7 @@ def test_an_old_copy_of_the_whole_directory_is_refused_however_often_it_is_start
     assert cluster.wait_converged()[b"k49"][0] == b"v49", "with the newest copy it is the member it was"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["lost", "damaged"])
 def test_what_one_member_forgot_about_the_others_others_remember(cluster: Cluster, how: str) -> None:
     """And the replicated state does."""
@@ -140,6 +143,7 @@ def test_the_refusal_outlasts_a_restart_of_everybody(cluster: Cluster) -> None:
 # The healthy
 
 
+@pytest.mark.extended
 def test_two_members_restarted_at_the_same_time_are_welcome(cluster: Cluster) -> None:
     for _ in range(3):
         pair = random.Random(1).sample(cluster.nodes, 2)
@@ -149,6 +153,7 @@ def test_two_members_restarted_at_the_same_time_are_welcome(cluster: Cluster) ->
     nobody_was_refused(cluster)
 
 
+@pytest.mark.extended
 def test_all_members_restarted_at_the_same_time_are_welcome(cluster: Cluster) -> None:
     for _ in range(3):
         write(cluster, count=5)
@@ -158,6 +163,7 @@ def test_all_members_restarted_at_the_same_time_are_welcome(cluster: Cluster) ->
     nobody_was_refused(cluster)
 
 
+@pytest.mark.extended
 def test_a_member_is_welcome_after_lives_that_the_others_did_not_see(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     rest = others(cluster, node)
@@ -172,6 +178,7 @@ def test_a_member_is_welcome_after_lives_that_the_others_did_not_see(cluster: Cl
     nobody_was_refused(cluster)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_storm_of_restarts_refuses_nobody(cluster: Cluster) -> None:
     """Some are killed before they can say a word, some while they greet the others."""

@@ -260,6 +260,7 @@ def _used_bytes(segment: Path) -> int:
     return len(segment.read_bytes().rstrip(b"\0"))
 
 
+@pytest.mark.extended
 def test_a_flipped_bit_in_the_log_is_refused_with_advice_and_the_others_go_on(cluster: Cluster) -> None:
     write_some(cluster)
     node = cluster.followers()[0]
@@ -283,6 +284,7 @@ def test_a_flipped_bit_in_the_log_is_refused_with_advice_and_the_others_go_on(cl
     assert_serves(cluster, *others)
 
 
+@pytest.mark.extended
 def test_a_torn_last_write_is_cut_and_the_member_catches_up(cluster: Cluster) -> None:
     """What a power loss leaves of a write that was never acknowledged: some of its sectors."""
     write_some(cluster)
@@ -302,6 +304,7 @@ def test_a_torn_last_write_is_cut_and_the_member_catches_up(cluster: Cluster) ->
     assert all(held[b"k%d" % n][0] == b"v%d" % n for n in range(200))
 
 
+@pytest.mark.extended
 def test_a_member_whose_disk_lost_what_it_had_acknowledged_stops_and_says_so(cluster: Cluster) -> None:
     write_some(cluster)
     node = cluster.followers()[0]
@@ -317,6 +320,7 @@ def test_a_member_whose_disk_lost_what_it_had_acknowledged_stops_and_says_so(clu
     assert_serves(cluster, *[other for other in cluster.nodes if other is not node])
 
 
+@pytest.mark.extended
 def test_a_truncated_log_file_is_refused(cluster: Cluster) -> None:
     write_some(cluster)
     node = cluster.followers()[0]
@@ -329,6 +333,7 @@ def test_a_truncated_log_file_is_refused(cluster: Cluster) -> None:
     assert_serves(cluster, *[other for other in cluster.nodes if other is not node])
 
 
+@pytest.mark.extended
 def test_a_log_older_than_the_state_is_refused(cluster: Cluster) -> None:
     """The log directory of an earlier day under the state of today."""
     node = cluster.followers()[0]
@@ -355,6 +360,7 @@ def _can_mount_unprivileged() -> bool:
     return probe.returncode == 0
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not _can_mount_unprivileged(), reason="needs a mount in a user namespace, for a small disk")
 def test_a_full_disk_is_told_and_the_others_go_on(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
@@ -381,6 +387,7 @@ def test_a_full_disk_is_told_and_the_others_go_on(tmp_path: Path) -> None:
         cluster.stop()
 
 
+@pytest.mark.extended
 def test_a_member_that_comes_back_at_another_address_is_found(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     assert cluster.terminate(node) == 0

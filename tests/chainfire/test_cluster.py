@@ -96,6 +96,7 @@ def test_a_leader_that_is_told_to_stop_hands_over_and_exits_with_zero(cluster: C
     assert not writers.unknown, "a planned stop leaves no client in doubt"
 
 
+@pytest.mark.extended
 def test_a_killed_follower_does_not_disturb_and_catches_up(cluster: Cluster) -> None:
     with load(cluster) as writers:
         leader = cluster.leader()
@@ -181,6 +182,7 @@ def test_a_write_to_a_follower_is_forwarded_and_executed_once(cluster: Cluster) 
     assert [held[b"f%d" % n][1] for n in range(200)] == [1] * 200
 
 
+@pytest.mark.extended
 def test_a_restart_replays_only_what_came_after_the_last_checkpoint(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     with SyncClient(cluster.endpoints, timeout=10.0) as client:

@@ -24,6 +24,7 @@ def past_ids(store: MvccStore) -> int:
     return sum(len(ids) for ids in store.index.history.values()) // 12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("a_turn", [1, 700, 3000])
 def test_overwriting_the_same_keys_for_ever_keeps_a_bounded_past(a_turn: int) -> None:
     """However many writes come in one turn of the loop: for those a fixed slice was too small."""

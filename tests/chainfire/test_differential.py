@@ -74,6 +74,7 @@ class RestlessMember:
                 self._saving = False
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 def test_random_requests_are_answered_as_etcd_answers_them(etcd: GrpcExecutor, seed: int) -> None:
     member = RestlessMember(seed)

@@ -252,6 +252,7 @@ def test_grpcio_many_calls_at_once_through_every_member(calm_cluster: Cluster) -
     assert len(set(revisions)) == 600, "every write has a revision of its own"
 
 
+@pytest.mark.extended
 def test_a_large_range_is_answered_while_the_cluster_goes_on(calm_cluster: Cluster) -> None:
     options = [("grpc.max_receive_message_length", -1)]
     with grpc.insecure_channel(calm_cluster.leader().client, options=options) as channel:
@@ -268,6 +269,7 @@ def test_a_large_range_is_answered_while_the_cluster_goes_on(calm_cluster: Clust
     assert sum(node.log.count("became leader") for node in calm_cluster.nodes) == elections
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_random_requests_are_answered_as_etcd_answers_them(cluster: Cluster, tmp_path: Path, through: str) -> None:
     """The whole way: HTTP/2, forwarding, the log, three members; every answer compared with a real etcd's."""

@@ -65,6 +65,7 @@ def restore(cluster: Cluster, file: Path) -> None:
         subprocess.run(command, check=True, capture_output=True, timeout=60)
 
 
+@pytest.mark.extended
 def test_revisions_versions_leases_and_the_past_are_those_of_etcd(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd, SyncClient(etcd.address, timeout=20) as client:
         cut = write(client)

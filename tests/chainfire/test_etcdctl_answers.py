@@ -6,6 +6,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
+import pytest
 from chainfire_cluster import running_cluster
 from etcd_server import running_etcd
 
@@ -134,6 +135,7 @@ def plain(text: str) -> str:
     return text
 
 
+@pytest.mark.extended
 def test_both_answer_alike(tmp_path: Path) -> None:
     program = etcd_binary().with_name("etcdctl")
     with running_etcd(tmp_path) as etcd, running_cluster(tmp_path, 1) as cluster:

@@ -77,6 +77,7 @@ def write_until_refused(client: SyncClient) -> tuple[list[str], RequestRefused]:
     raise AssertionError("200 MB found room on a disk that is full")
 
 
+@pytest.mark.extended
 def test_on_full_disks_writes_are_refused_and_go_on_by_themselves(cluster: Cluster) -> None:
     for node in cluster.nodes:
         fill(node)
@@ -123,6 +124,7 @@ def _is_taken(client: SyncClient) -> bool:
     return True
 
 
+@pytest.mark.extended
 def test_one_full_disk_holds_nobody_up_and_does_not_lead(cluster: Cluster) -> None:
     leader = cluster.leader()
     fill(leader)

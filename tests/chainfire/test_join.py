@@ -228,6 +228,7 @@ def test_an_empty_directory_does_not_take_the_place_of_a_member(growing: Growing
     assert "member remove" in second.log
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [1, 3, 4])
 def test_machines_that_expect_each_other_found_one_cluster(growing: Growing, count: int) -> None:
     nodes = [growing.node(f"n{n + 1}") for n in range(count)]

@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+import pytest
 from chainfire_cluster import SERVE, Cluster, Node, wait_until
 from test_cluster import load
 
@@ -19,6 +20,7 @@ def fill(cluster: Cluster) -> None:
             client.txn(Txn().then(*(put(b"big/%08d" % n, os.urandom(200)) for n in range(first, first + PER_TXN))))
 
 
+@pytest.mark.extended
 def test_a_member_joins_a_large_cluster_by_snapshot_under_load(cluster: Cluster, tmp_path: Path) -> None:
     fill(cluster)
     client_port, peer_port = free_ports(2)

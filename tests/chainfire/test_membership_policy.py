@@ -404,6 +404,7 @@ def view_at(moment: Moment) -> MembershipView:
     )
 
 
+@pytest.mark.extended
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.tuples(moments, st.integers(1, 30)), min_size=1, max_size=12), st.data())
 def test_no_decision_is_ever_dangerous(script: list[tuple[Moment, int]], data: st.DataObject) -> None:

@@ -51,6 +51,7 @@ def restart_altered(cluster: Cluster, node: Node) -> None:
     cluster.start(node)
 
 
+@pytest.mark.extended
 def test_who_holds_other_data_is_named_and_rebuilt_with_the_printed_command(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3, _OFTEN) as cluster, SyncClient(cluster.endpoints, timeout=20.0) as client:
         fill(cluster)
@@ -83,6 +84,7 @@ def test_who_holds_other_data_is_named_and_rebuilt_with_the_printed_command(tmp_
         assert cluster.leader().name in {"n1", "n2", "n3"}
 
 
+@pytest.mark.extended
 def test_of_two_that_differ_an_operator_says_whose_data_is_wrong(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 2, _OFTEN) as cluster, SyncClient(cluster.endpoints, timeout=20.0) as client:
         fill(cluster)

@@ -333,6 +333,7 @@ def starting(tmp_path: Path) -> Iterator[Starting]:
         yield made
 
 
+@pytest.mark.extended
 def test_a_member_joins_over_tls_and_is_known_by_its_name(starting: Starting, tmp_path: Path) -> None:
     pki = make_pki(tmp_path / "pki")
     secured = ("--tls", str(pki), "--client-auth")

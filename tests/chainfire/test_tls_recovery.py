@@ -78,6 +78,7 @@ def voters(client: SyncClient) -> list[str]:
     return sorted(member.name for member in client.cluster_view().members if member.role == "voter")
 
 
+@pytest.mark.extended
 def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(cluster: Cluster, pki: Path, tmp_path: Path) -> None:
     with SyncClient(cluster.endpoints, timeout=DEADLINE_S, tls=cluster.tls) as client:
         for key, value in KEYS.items():
@@ -126,6 +127,7 @@ def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(cluster: Clus
         assert [kv.value for kv in client.get("key/7").kvs] == [b"value 7"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("same_name", [True, False])
 def test_a_member_whose_disk_is_lost_is_replaced_over_tls(
     cluster: Cluster, pki: Path, tmp_path: Path, same_name: bool

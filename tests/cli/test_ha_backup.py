@@ -169,6 +169,7 @@ def test_every_changed_byte_is_noticed() -> None:
             decode(changed)
 
 
+@pytest.mark.extended
 def test_a_scheduled_backup_is_restored_into_a_database_of_its_own(other: Rig, kv: Plasma, tmp_path: Path) -> None:
     async def prepare() -> None:
         connection = await other.postgres.connect()

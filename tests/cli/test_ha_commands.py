@@ -36,6 +36,7 @@ def servers(*nodes: ElectionServer) -> list[str]:
     return [word for node in nodes for word in ("--server", node.url)]
 
 
+@pytest.mark.extended
 def test_status_of_all_nodes(plasma: Plasma, pair: tuple[ElectionServer, ElectionServer]) -> None:
     leader, follower = pair
     result = plasma("ha", "status", *servers(leader, follower))

@@ -177,6 +177,7 @@ def free_port_base() -> int:
     pytest.fail("no free ports")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_plasma_up_with_tls_makes_its_own_certificates(plasma: Plasma, tmp_path: Path) -> None:
     data = tmp_path / "data"

@@ -254,6 +254,7 @@ def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient)
     assert process.returncode == 0, err
 
 
+@pytest.mark.extended
 def test_changes_that_etcd_has_forgotten_are_found_all_the_same(etcd: SyncClient, chainfire: SyncClient) -> None:
     fill(etcd)
     process = followed(etcd, chainfire)

@@ -94,6 +94,7 @@ async def story(load: Load) -> None:
         await asyncio.gather(*writers)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Etcd, ChainFire], ids=["etcd", "chainfire"])
 @pytest.mark.parametrize("retry", [NO_RETRY, None], ids=["one-attempt", "retries"])

@@ -8,6 +8,8 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from plasmacloud.base.process import ManagedProcess, free_ports
 
 PLASMA = (sys.executable, "-m", "plasmacloud")
@@ -30,6 +32,7 @@ def wait_for(log: Path, words: str, process: ManagedProcess) -> str:
     raise AssertionError(f"no {words!r} in\n{log.read_text()}")
 
 
+@pytest.mark.extended
 def test_a_cloud_begins_with_a_backup(tmp_path: Path) -> None:
     folder, old = tmp_path / "backups", tmp_path / "old"
     client, peer = (f"127.0.0.1:{port}" for port in free_ports(2))

@@ -64,6 +64,7 @@ def dying() -> Story:
     return story
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 @pytest.mark.parametrize("width", [1440, 390])
 @pytest.mark.parametrize("make", [calm, dying])

@@ -72,6 +72,7 @@ async def all_granted(client: Client, prefix: str, count: int) -> None:
     assert {key: version for key, version in versions.items() if version != 1} == {}, "granted more than once"
 
 
+@pytest.mark.extended
 def test_every_wish_is_granted_once_whoever_is_killed_or_frozen(cluster: Store, controllers: Controllers) -> None:
     """The leader is frozen in the middle of its work, the next one killed; the frozen one comes back and has lost."""
     prefix = controllers.prefix

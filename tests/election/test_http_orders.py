@@ -155,6 +155,7 @@ def test_there_and_back_at_once_makes_no_third_leader_and_no_gap(tmp_path: Path)
         assert rows == [(1, first.node), (2, second.node), (3, first.node)]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_failover_with_a_replica_far_behind(tmp_path: Path) -> None:
     order = {"operator": "ann", "reason": "drill"}

@@ -243,6 +243,7 @@ def test_health_metrics_and_the_openapi_document(rig: Rig) -> None:
     assert "service" not in json.dumps(document["paths"]["/v1/ha/status"]["get"].get("parameters", []))
 
 
+@pytest.mark.extended
 def test_what_ends_a_server_before_it_serves(rig: Rig, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     first = rig.server("n1", election=new_name())

@@ -126,6 +126,7 @@ def order(strategy: str, **more: object) -> bytes:
 RECOVER = "/v1/ha/split-brain/recover"
 
 
+@pytest.mark.extended
 def test_a_row_that_names_another_holder_is_found_and_repaired(rig: Rig) -> None:
     leader, follower = rig.pair()
     election = leader.status()["election"]
@@ -150,6 +151,7 @@ def test_a_row_that_names_another_holder_is_found_and_repaired(rig: Rig) -> None
     assert rows[-1] == ("split-brain promote-leader", "done")
 
 
+@pytest.mark.extended
 def test_elections_are_held_off_until_released(rig: Rig) -> None:
     leader, follower = rig.pair()
     election = leader.status()["election"]
@@ -170,6 +172,7 @@ def test_elections_are_held_off_until_released(rig: Rig) -> None:
     eventually("one leads", lambda: follower.leads or third.leads)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_two_databases_that_take_writes(rig: Rig) -> None:
     """A standby is promoted while the old primary lives on: a server on each side leads, and one of them is fenced."""

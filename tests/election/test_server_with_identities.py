@@ -68,6 +68,7 @@ def site(shared: Site) -> Iterator[Site]:
     shared.rig.stop_servers()
 
 
+@pytest.mark.extended
 def test_what_each_role_may_do(site: Site) -> None:
     server = site.server("n1", new_name())
     eventually("it leads", lambda: server.leads)

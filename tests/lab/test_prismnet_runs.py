@@ -34,11 +34,15 @@ def test_a_host_without_management_has_to_forward_all_the_same():
     assert expect(1, Cut("data", "in", "gateway"), "h1", "h1", 7) == cut
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("name", "trials"), [("prismnet-ovn-leader", 5), ("prismnet-partition", 2), ("prismnet-migration", 1)]
+    ("name", "trials"),
+    [
+        ("prismnet-ovn-leader", 5),
+        pytest.param("prismnet-partition", 2, marks=pytest.mark.extended),
+        pytest.param("prismnet-migration", 1, marks=pytest.mark.extended),
+    ],
 )
 def test_a_run_passes_and_its_evidence_says_the_same(tmp_path, name, trials):
     if problem := SUITES[name].missing():

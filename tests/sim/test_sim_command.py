@@ -46,6 +46,7 @@ def test_one_seed_prints_its_trace_hash() -> None:
     assert first.output == again.output
 
 
+@pytest.mark.extended
 def test_a_range_of_seeds_has_one_hash_whatever_the_number_of_processes() -> None:
     one, two = sim("--seeds", "4..6", "--jobs", "1"), sim("--seeds", "4..6", "--jobs", "2")
     assert one.exit_code == two.exit_code == 0
@@ -63,6 +64,7 @@ def test_a_failure_names_the_rule_the_seed_and_how_to_see_it_again(tmp_path: Pat
     assert f"plasma sim run --case {path}" in result.output
 
 
+@pytest.mark.extended
 def test_a_failure_is_made_smaller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = hopeless(tmp_path / "case.json")
     monkeypatch.chdir(tmp_path)

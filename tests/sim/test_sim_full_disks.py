@@ -16,6 +16,7 @@ RESUME = "writes go on when there is space"
 MAX_SEEDS = 6
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [FaultKind.FULL_DISKS, FaultKind.QUOTA])
 def test_writes_are_refused_for_want_of_space_and_go_on(kind: FaultKind) -> None:
     counts: Counter[str] = Counter()

@@ -42,6 +42,7 @@ def on_slow_disks(member_class: type[RunningMember], seed: int) -> str:
     return Simulation(options, member_class=member_class).run().rule
 
 
+@pytest.mark.extended
 def test_segments_that_go_before_their_mark_is_durable_are_found() -> None:
     rule = "a segment goes behind a durable mark"
     assert on_slow_disks(RunningMember, 1) == "", "it is the mutant that is found"
@@ -64,6 +65,7 @@ def with_snapshots_for_deposed_leaders(seed: int) -> str:
     return Simulation(Options(seed=seed, tuning=SHORT, mean_gap_s=gaps, workload=workload)).run().rule
 
 
+@pytest.mark.extended
 def test_a_snapshot_that_leaves_a_log_which_contradicts_it_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     assert with_snapshots_for_deposed_leaders(1) == "", "it is the mutant that is found"
     monkeypatch.setattr(install, "Wal", KeepsWhatContradicts)

@@ -158,6 +158,7 @@ def test_a_mutant_is_found(name: str) -> None:
     assert find_with_seeds(lambda seed: finds(name, seed), seeds), f"not found with {MAX_SEEDS} seeds"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("decay", [False, True])
 @pytest.mark.parametrize("seed", CONTROLS)
 def test_without_a_mutant_seeds_pass(seed: int, decay: bool) -> None:

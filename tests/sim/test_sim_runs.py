@@ -47,6 +47,7 @@ def replay(*seeds: int, hash_seed: str) -> list[str]:
     return result.stdout.splitlines()
 
 
+@pytest.mark.extended
 def test_a_seed_is_a_run_in_any_process_under_any_hash_seed() -> None:
     seeds = (3, 7, 11)
     first = replay(*seeds, hash_seed="1")

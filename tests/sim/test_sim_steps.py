@@ -79,6 +79,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_rule_finds_who_breaks_it(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS), f"not found with {MAX_SEEDS} seeds"

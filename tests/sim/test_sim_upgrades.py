@@ -27,6 +27,7 @@ def upgraded(seed: int, *more: FaultKind) -> SimulationOutcome:
     return Simulation(options).run()
 
 
+@pytest.mark.extended
 def test_a_cluster_is_upgraded_and_has_leases_then() -> None:
     counts: Counter[str] = Counter()
     for seed in range(1, 4):

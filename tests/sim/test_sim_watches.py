@@ -31,6 +31,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_rule_finds_who_breaks_it(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS), f"not found with {MAX_SEEDS} seeds"
@@ -45,6 +46,7 @@ def test_watchers_hear_much_whatever_happens_to_members() -> None:
     assert outcome.counts["watches begun"] > 10
 
 
+@pytest.mark.extended
 def test_compactions_and_snapshots_are_among_what_happens() -> None:
     counts: dict[str, int] = {}
     for seed in range(1, 12):

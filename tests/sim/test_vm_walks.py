@@ -15,6 +15,7 @@ def test_all_promises_hold_and_a_seed_is_the_same_run_again():
     assert [*walks(7)] == [*walks(7)] != [*walks(8)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_is_found(mutant):
     done = CliRunner().invoke(cli, ["sim", "vms", "--seeds", f"{FIRST_SEED.get(mutant, 1)}..20000", "--mutant", mutant])

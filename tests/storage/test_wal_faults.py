@@ -267,6 +267,7 @@ def test_removing_old_segments_survives_a_power_loss_at_every_operation() -> Non
 # --- altered bytes ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", ["killed", "closed", "killed and opened"])
 def test_a_flipped_bit_anywhere_is_refused_or_without_effect(ending: str) -> None:
     """Only inside the last write before a kill may it look like a torn write and be cut."""

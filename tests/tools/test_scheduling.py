@@ -26,6 +26,7 @@ def test_workers_get_separate_ports_and_a_replacement_stays_in_the_range() -> No
     assert [port_range("2000-2999", worker, 2) for worker in range(3)] == ["2000-2499", "2500-2999", "2000-2499"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_every_test_runs_once_and_only_computing_tests_have_a_low_priority(tmp_path: Path) -> None:
     (tmp_path / "tests/sim").mkdir(parents=True)

@@ -164,6 +164,7 @@ class Requests:
         return "AuthEnable", rpc_pb2.AuthEnableRequest()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_every_answer_about_users_is_etcds(tmp_path: Path) -> None:
     seen: Counter[str] = Counter()

@@ -104,6 +104,7 @@ def test_without_the_store_a_vm_is_paused_and_goes_on_where_it_was(world: World)
     assert log.ring[-1].counter > ticks
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("store", [(ChainFire, 3)], indirect=True)
 def test_a_frozen_leader_of_the_store_pauses_nobody(world: World) -> None:
     world.launch()

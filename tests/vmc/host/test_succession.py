@@ -39,6 +39,7 @@ def wait_for_the_next_program(world: World) -> int:
     return pid
 
 
+@pytest.mark.extended
 def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None:
     pid, life = begin(world), world.incarnation()
     eventually("it has taken over", lambda: TAKEN_OVER in world.host.log.read_text())
