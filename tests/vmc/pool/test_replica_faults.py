@@ -3,12 +3,14 @@
 import asyncio
 import contextlib
 import filecmp
+import functools
 
 import pytest
 from nbd_client import SECTOR, Failed, Gone, Guest, NbdClient
 from pool_rig import Pool, serving, wait_for
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.lab.disks.orders import Do
 from plasmacloud.lab.disks.small_disk import SmallDisk, small_disks_problem
 from plasmacloud.lab.disks.syncs import SupervisedSyncs, syncs_problem
@@ -147,3 +149,40 @@ def test_a_full_secondary_leaves_the_in_sync_set_before_a_write_is_acknowledged_
 
     with contextlib.closing(SmallDisk("secondary", tmp_path / "second" / "pool", tmp_path)) as disk:
         asyncio.run(main(disk))
+
+
+@pytest.mark.extended
+def test_losing_the_secondary_at_any_step_of_a_full_resync_does_not_end_the_primarys_daemon(store, tmp_path):
+    async def write_on(primary: Pool, first_sector: int) -> None:
+        async with Guest(primary.address, EXPORT) as guest:
+            for number in range(1_000_000):
+                await guest.write(first_sector + number % 1000 * 8, b"write %d" % number)
+                await asyncio.sleep(0.002)
+
+    def start(pool: Pool) -> None:
+        pool.process.start()
+
+    async def main() -> None:
+        async with replicated(store, tmp_path, start, start) as (primary, secondary):
+
+            async def resyncs_exceed(count: int) -> bool:
+                return primary.log().count("copying a disk") > count
+
+            writers = [asyncio.create_task(write_on(primary, sector)) for sector in range(4096, 4100)]
+            try:
+                for delay_s in (0.0, 0.01, 0.03, 0.1, 0.0):
+                    resyncs = primary.log().count("copying a disk")
+                    secondary.process.kill()
+                    secondary.disk("web").unlink()
+                    secondary.process.start()
+                    await wait_for(functools.partial(resyncs_exceed, resyncs), primary.log)
+                    await asyncio.sleep(delay_s)
+                await primary.copies("web", lambda copies: copies.in_sync)
+                assert not any(writer.done() for writer in writers)
+            finally:
+                await cancel_all(*writers)
+            async with NbdClient(primary.address, EXPORT) as guest:
+                await guest.flush()
+            assert "daemon has ended" not in primary.log()
+
+    asyncio.run(main())

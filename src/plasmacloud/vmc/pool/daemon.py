@@ -68,6 +68,7 @@ class StorageDaemon:
         self._monitor: QMPClient | None = None
         self._leaving: asyncio.Future[None] | None = None
         self.nodes: dict[str, str] = {}  # by disk: the node that has its file open
+        self.filters: dict[str, str] = {}  # by node: the filter that a mirror job may have put above it
         self._count = 0
         self._closing: dict[str, asyncio.Event] = {}  # by identifier: set when the export is gone
         self._noticing: asyncio.Task[None] | None = None
@@ -146,7 +147,7 @@ class StorageDaemon:
         os.close(watcher)
         assert self._process is not None
         self._process.wait(1.0)
-        for over in (self.exports, self.incoming, self.nodes):
+        for over in (self.exports, self.incoming, self.nodes, self.filters):
             over.clear()
         for gone in self._closing.values():
             gone.set()
@@ -185,13 +186,21 @@ class StorageDaemon:
         node = await self.node(disk, path)
         identifier = f"{node}.{ending}"
         table.setdefault(disk, {})[number] = identifier
-        arguments = {"type": "nbd", "id": identifier, "node-name": node, "name": name, "writable": True}
+        arguments = {"type": "nbd", "id": identifier, "name": name, "writable": True}
         arguments |= {"description": about, "writethrough": write_through}
         try:
-            await self.execute("block-export-add", arguments)
+            await self._add_export(node, arguments)
         except Refused:
             table.get(disk, {}).pop(number, None)
             raise
+
+    async def _add_export(self, node: str, arguments: Mapping[str, object]) -> None:
+        """An export below a mirror job's filter would bypass the job. The filter exists only while the job runs."""
+        if node in self.filters:
+            with contextlib.suppress(Refused):
+                await self.execute("block-export-add", {**arguments, "node-name": self.filters[node]})
+                return
+        await self.execute("block-export-add", {**arguments, "node-name": node})
 
     async def node(self, disk: str, path: Path) -> str:
         """The node that has the disk's file open. Raises `DaemonError`."""

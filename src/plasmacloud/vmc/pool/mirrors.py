@@ -130,7 +130,10 @@ class Mirrors:
     async def attach(
         self, disk: str, path: Path, *, epoch: int, peer: str, address: str, export: str, changes: bool = False
     ) -> None:
-        """Start a resync of the whole disk, or only of the recorded ``changes``. Raises `DaemonError`."""
+        """Start a resync of the whole disk, or only of the recorded ``changes``. Raises `DaemonError`.
+
+        No export of the disk may be opened until this returns, because it could miss the mirror job.
+        """
         assert disk not in self._mirrors
         size_bytes = (await asyncio.to_thread(path.stat)).st_size
         server, secure = parse_server(address)
@@ -148,22 +151,21 @@ class Mirrors:
         mirror = self._mirrors[disk] = Mirror(disk, epoch, peer, graph)
         if not changes:
             self.forget_changes(disk)
-        mirror.tasks.append(asyncio.create_task(self._resync(mirror, path, address, export, changes=changes)))
+        try:
+            await graph.begin_resync(changes_only=changes)
+        except DaemonError:
+            mirror.state = MirrorState.BROKEN
+            raise
+        mirror.tasks.append(asyncio.create_task(self._finish_resync(mirror, path, address, export, changes=changes)))
 
-    async def _resync(self, mirror: Mirror, path: Path, address: str, export: str, *, changes: bool) -> None:
-        """Bring the secondary up to date.
-
-        Each change of the graph flushes the disk, and the daemon takes no command meanwhile. So the bulk of the data is
-        synced from here first.
-        """
+    async def _finish_resync(self, mirror: Mirror, path: Path, address: str, export: str, *, changes: bool) -> None:
+        """Wait until the secondary is up to date, and make the mirror ready."""
         graph = mirror.graph
         try:
-            await asyncio.to_thread(sync_file, path)
-            async with mirror.graph_lock:
-                await graph.begin_resync(changes_only=changes)
-            await _until(mirror, graph.changes_job, "concluded")
+            if changes:
+                await _until(mirror, graph.changes_job, "concluded")
             await _until(mirror, graph.mirror_job, "ready")
-            await asyncio.to_thread(sync_file, path)
+            await asyncio.to_thread(sync_file, path)  # else the daemon would, and take no command meanwhile
             async with mirror.graph_lock:
                 if mirror.state is MirrorState.BROKEN:
                     return

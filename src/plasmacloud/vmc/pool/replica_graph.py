@@ -1,9 +1,9 @@
 """The QEMU block graph that connects one disk to its secondary replica.
 
-Guests' exports always sit on the disk's top node. What lies below that node changes while they stay connected::
+The graph below a guest's export changes while the guest stays connected::
 
     one replica    disk -> image
-    resync         disk -> mirror job -> source -> image        the job copies to the secondary
+    resync         mirror job -> disk -> image                  the job copies to the secondary
     in sync        disk -> quorum -> local -> image
                                   -> remote -> guard -> far     NBD connection to the secondary
 
@@ -21,13 +21,14 @@ from typing import Any, Final
 from plasmacloud.vmc.pool.daemon import DaemonError, Refused, StorageDaemon, raw_node
 
 _BITMAP: Final = "changes"
-_RECONNECT_S: Final = 4_000_000
+_RECONNECT_S: Final = 1
 _SETTLE_S: Final = 0.05
 _SECTORS_UP_TO_BYTES: Final = 64 << 30
 """These three work around a QEMU defect: a mirror job that ends early frees its bitmap while guest writes still use it
 (`mirror_run`). Only writes that wait for the secondary end in time. So the job of a full resync waits for a lost
-secondary until it is cancelled, writes get a moment to come that far, and the granules are so small that no write waits
-for its neighbour. Larger disks have granules of 4 KiB, because QEMU needs two bits of memory for each."""
+secondary for long enough to be cancelled first, writes get a moment to come that far, and the granules are so small
+that no write waits for its neighbour. A longer wait could block a change of the graph until the daemon is killed.
+Larger disks have granules of 4 KiB, because QEMU needs two bits of memory for each."""
 _END_S: Final = 2.0
 _POLL_S: Final = 0.005
 _NO_BLOCK_STATUS: Final = ({"event": "none", "iotype": "block-status", "errno": 95},)
@@ -58,29 +59,25 @@ class ReplicaGraph:
         self._nodes: list[str] = []  # in the order of their creation
         self._connections: list[str] = []
         self._jobs: list[str] = []
-        self._below_top = self._image
+        self._has_quorum = False
 
     async def begin_resync(self, *, changes_only: bool) -> None:
-        """Start one job that mirrors new writes, and another that copies the blocks which the bitmap has recorded.
-
-        In a full resync the mirror job also copies the whole disk. The bitmap then covers only the moment between the
-        start of that job, which QEMU allows only on a node without a parent, and the guests' move onto it.
-        """
+        """Start to mirror new writes, and to copy either the whole disk or the blocks that the bitmap has recorded."""
         if not changes_only:
             await self._reset_bitmap()
-        source = await self._add("source", raw_node("", self._image))
         mirror = {
-            "device": source,
+            "device": self._node,
             "filter-node-name": f"{self.name}.filter",
             "sync": "none" if changes_only else "full",
             "granularity": 512 if self._size_bytes <= _SECTORS_UP_TO_BYTES else 4096,
             "copy-mode": "write-blocking",
         }
+        self._daemon.filters[self._node] = f"{self.name}.filter"
         # With two jobs that wait for a lost secondary, QEMU hangs when they are cancelled.
         await self._start(self.mirror_job, "blockdev-mirror", mirror, 0 if changes_only else _RECONNECT_S)
-        await self._route(f"{self.name}.filter")
-        changes = {"device": self._image, "sync": "incremental", "bitmap": _BITMAP}
-        await self._start(self.changes_job, "blockdev-backup", changes, 0)
+        if changes_only:
+            changes = {"device": self._image, "sync": "incremental", "bitmap": _BITMAP}
+            await self._start(self.changes_job, "blockdev-backup", changes, 0)
 
     async def switch_to_quorum(self) -> None:
         """Replace the mirror job, which must be ready, by the quorum node. No write misses both.
@@ -94,13 +91,14 @@ class ReplicaGraph:
         remote = await self._add("remote", {"driver": "blkdebug", "image": guard, "inject-error": _NO_BLOCK_STATUS})
         await self._add("local", raw_node("", await self._add_placeholder("empty")))
         quorum = await self._add("quorum", {"driver": "quorum", "children": [self.local, remote], **_votes(2)})
-        await self._route(quorum, raw_node(self.local, self._image))
+        await self._reopen(raw_node(self._node, quorum), raw_node(self.local, self._image))
+        self._has_quorum = True
         await self._daemon.execute("block-job-cancel", {"device": self.mirror_job})
 
     async def end_resync(self) -> None:
         """Remove the jobs, which must have concluded, and their nodes."""
         await self._dismiss_jobs()
-        await self._delete([node for node in self._nodes if node.endswith((".source", ".target"))])
+        await self._delete([node for node in self._nodes if node.endswith(".target")])
 
     async def disconnect(self) -> None:
         """Break the connections to the secondary. This also frees a QEMU that is waiting for it."""
@@ -110,9 +108,8 @@ class ReplicaGraph:
 
     async def cancel_jobs(self) -> None:
         """End the jobs of an unfinished resync. Call `disconnect` first."""
-        if not self._jobs:
-            return
-        await asyncio.sleep(_SETTLE_S)
+        if self._jobs:
+            await asyncio.sleep(_SETTLE_S)
         for job in self._jobs:
             with contextlib.suppress(Refused):  # the broken connection has already ended it
                 await self._daemon.execute("block-job-cancel", {"device": job, "force": True})
@@ -126,10 +123,7 @@ class ReplicaGraph:
 
     async def bypass(self) -> None:
         """Send the guests' requests to the local image alone. Raises `Refused` if that image cannot be flushed."""
-        if self._below_top == self._image:
-            return
-        if self._below_top != f"{self.name}.quorum":
-            await self._route(self._image)
+        if not self._has_quorum:
             return
         # Reopening flushes the old graph. With a second child, the guard completes that flush without the secondary.
         spare = await self._add_placeholder("spare")
@@ -137,7 +131,7 @@ class ReplicaGraph:
             await self._daemon.execute("x-blockdev-change", {"parent": f"{self.name}.guard", "node": spare})
         except Refused as error:
             raise DaemonError(f"the secondary replica cannot be removed: {error}") from error
-        await self._route(self._image, raw_node(self.local, f"{self.name}.empty"))
+        await self._reopen(raw_node(self._node, self._image), raw_node(self.local, f"{self.name}.empty"))
 
     async def remove(self) -> None:
         """Delete all nodes, after `bypass` or after the disk's top node was deleted."""
@@ -165,6 +159,7 @@ class ReplicaGraph:
         self._jobs.append(job)
 
     async def _dismiss_jobs(self) -> None:
+        self._daemon.filters.pop(self._node, None)
         while self._jobs:
             await self._daemon.execute("job-dismiss", {"id": self._jobs.pop()})
 
@@ -189,10 +184,8 @@ class ReplicaGraph:
             if node in self._connections:
                 self._connections.remove(node)
 
-    async def _route(self, below_top: str, *more: Mapping[str, object]) -> None:
-        """Put a node below the disk's top node, and reopen ``more`` nodes in the same atomic step."""
-        await self._daemon.execute("blockdev-reopen", {"options": [raw_node(self._node, below_top), *more]})
-        self._below_top = below_top
+    async def _reopen(self, *nodes: Mapping[str, object]) -> None:
+        await self._daemon.execute("blockdev-reopen", {"options": nodes})
 
 
 def _votes(threshold: int) -> dict[str, object]:
