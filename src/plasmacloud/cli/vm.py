@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
+from click.core import ParameterSource
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
@@ -95,7 +96,12 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.argument("name")
 @click.option("--cpus", type=click.IntRange(1, 1024), default=1, show_default=True, help="Virtual processors.")
 @click.option(
-    "--memory", type=Size(), metavar="SIZE", help="Memory; if not given, 64MiB (128MiB for the built-in linux)."
+    "--memory",
+    type=Size(),
+    default="64MiB",
+    show_default=True,
+    metavar="SIZE",
+    help="Memory. The default is raised to 128MiB for the built-in image linux.",
 )
 @click.option("--disk", type=Size(), default="0", metavar="SIZE", help="Size of its disk; if not given, the image's.")
 @click.option("--pool", default="default", show_default=True, help="Where its disk lies.")
@@ -121,7 +127,7 @@ def launch(
     image: str,
     name: str,
     cpus: int,
-    memory: int | None,
+    memory: int,
     disk: int,
     pool: str,
     stopped: bool,
@@ -139,10 +145,11 @@ def launch(
 
     Says what happens, and returns when the VM runs. A VM that cannot run yet keeps trying, also after --within.
     """
-    if memory is not None and memory < _MIB:
+    if memory < _MIB:
         raise click.UsageError("a VM has at least 1MiB of memory")
     from plasmacloud.vmc.cloud_init import read_seed
 
+    memory_given = click.get_current_context().get_parameter_source("memory") is not ParameterSource.DEFAULT
     seed = None if cloud_init is None else read_seed(cloud_init)
 
     async def order(client: "Client") -> "VmSpec":
@@ -154,7 +161,7 @@ def launch(
             image,
             name,
             cpus=cpus,
-            memory_mib=None if memory is None else -(-memory // _MIB),
+            memory_mib=-(-memory // _MIB) if memory_given else None,
             disk_bytes=disk,
             pool=pool,
             running=not stopped,

@@ -54,11 +54,11 @@ class Packages:
         except ConfigError:  # The lists are missing, or name versions that the mirror no longer has.
             self._progress("fetching Debian's package lists")
             self._options += ["-o", f"Dir::State::Lists={self._work / 'lists'}"]
-            update = run(["apt-get", *self._options, "update", "-qq"], timeout_s=_DOWNLOAD_S, check=False)
+            update = self._apt("apt-get", "update", "-qq", check=False)
             try:
                 self._download(names)
             except ConfigError as error:
-                if failed := re.search(r"Failed to fetch .*", update.stdout):
+                if failed := re.search(r"(Failed to fetch|GPG error|(?<=E: )).+", update):
                     raise ConfigError(f"apt-get update failed: {failed[0]}") from error
                 raise
 
@@ -69,13 +69,19 @@ class Packages:
                 run(["dpkg-deb", "-x", archive, target], timeout_s=_DOWNLOAD_S)
 
     def _download(self, names: Sequence[str]) -> None:
-        listing = run(["apt-cache", *self._options, "depends", "--recurse", "--important", *names]).stdout
+        listing = self._apt("apt-cache", "depends", "--recurse", "--important", *names)
         self._dependencies = parse_dependencies(listing)
         if missing := [name for name in names if name not in self._dependencies]:
             raise ConfigError(f"the apt sources of this machine do not offer {', '.join(missing)}")
         wanted = sorted(self._with_libraries(names))
         self._progress(f"downloading {len(wanted)} Debian packages (about 40 MB)")
-        run(["apt-get", *self._options, "download", "-qq", *wanted], cwd=self._work / "archives", timeout_s=_DOWNLOAD_S)
+        self._apt("apt-get", "download", "-qq", *wanted)
+
+    def _apt(self, program: str, *arguments: str, check: bool = True) -> str:
+        """Temporary files go to the scratch directory too, which is known to be writable and is removed afterwards."""
+        argv = [program, *self._options, *arguments]
+        environment = {"TMPDIR": str(self._work)}
+        return run(argv, cwd=self._work / "archives", env=environment, timeout_s=_DOWNLOAD_S, check=check).stdout
 
     def _with_libraries(self, names: Iterable[str]) -> set[str]:
         found: set[str] = set()
