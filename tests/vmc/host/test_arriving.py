@@ -53,6 +53,8 @@ def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -
         )
         world.client.put(records.VMS + world.vm, records.encode_record(spec))
         world.client.put(records.EXPORTS + world.vm, records.encode_record(before))
+        report = records.Report(uuid=world.uuid, generation=1, host="h0", state=records.RunState.RUNNING)
+        world.client.put(records.REPORTS + world.vm, records.encode_record(report))
         world.client.put(records.OWNERS + world.vm, records.encode_record(moving))
         arrival = eventually("the host waits for it", lambda: world.read(records.ARRIVALS + world.vm, Arrival))
         assert not arrival.problem
