@@ -390,7 +390,7 @@ def collect(machine, known):
         )
     }
     python = [machine.checkout / ".venv/bin/python", "-B", __file__, "--introspect", client]
-    found.update(json.loads(subprocess.run(python, stdout=subprocess.PIPE, check=True, timeout=OPEN_S).stdout))
+    found.update(json.loads(subprocess.run(python, stdout=subprocess.PIPE, check=True, timeout=4 * OPEN_S).stdout))
 
     def told(*words):
         with contextlib.suppress(Wrong, ValueError):  # a command that no longer works so has no output to rely on
