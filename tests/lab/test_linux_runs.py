@@ -17,15 +17,17 @@ LAB = [sys.executable, "-m", "plasmacloud", "lab"]
 NO_FLUSH_ON_THE_SECONDARY = """
 import sys
 if "pool" in sys.orig_argv:
+    from plasmacloud.vmc.pool import server
     from plasmacloud.vmc.pool.replica_graph import ReplicaGraph
-    add = ReplicaGraph._add
-    async def without_flush(self, role, options):
-        return await add(self, role, {**options, "cache": {"no-flush": True}} if role == "far" else options)
-    ReplicaGraph._add = without_flush
-    from plasmacloud.vmc.pool.copy import Copy
-    async def never(self):
-        pass
-    Copy.flush = never
+
+    async def add_without_flushes(self, role, options, add=ReplicaGraph._add):
+        if role == "guard":  # its flushes stop before the secondary, and a second child reports success
+            lossy = {"driver": "blkdebug", "image": self.far, "inject-error": [{"event": "none", "iotype": "flush"}]}
+            options = {**options, "children": [lossy, {"driver": "null-co", "size": self._size_bytes}]}
+        return await add(self, role, options)
+
+    ReplicaGraph._add = add_without_flushes
+    server._FLUSH_S = 3600.0  # or a periodic sync just before the power cut could hide the defect
 """
 
 
