@@ -203,7 +203,7 @@ class IamRig(ObservedLoad):
     async def signing_key(self) -> str:
         """The name of the one that a new token is signed with."""
         login = Login(self.administrator.servers, "person-1", _PASSWORD)
-        await login.renew(timeout=_ASK_S)
+        await login.renew(timeout=_LOGIN_S)
         head = login.token.partition(".")[0]
         return str(msgspec.json.decode(urlsafe_b64decode(head + "=" * (-len(head) % 4)))["kid"])
 
