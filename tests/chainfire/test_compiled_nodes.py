@@ -56,6 +56,8 @@ TESTS = (
     "tests/rpc/test_read_scheduler.py",
     "tests/rpc/test_web_turns.py",
 )
+LONG_FUZZING = "tests/rpc/test_rpc_fuzz_corpus.py::test_a_run_finds_nothing[long"
+"""Compiled code cannot be traced, so coverage cannot guide these runs. The short runs remain."""
 PARTS = 4
 RUN = """
 import sys
@@ -64,7 +66,7 @@ assert use_compiled("1")
 import pytest
 from plasmacloud.raft import raft
 assert not raft.__file__.endswith(".py")
-sys.exit(pytest.main(["-x", "--timeout=120", "-m", "not extended", *sys.argv[1:]]))
+sys.exit(pytest.main(["-x", "--timeout=120", *sys.argv[1:]]))
 """
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -98,7 +100,7 @@ def compiled() -> None:
 @pytest.mark.usefixtures("compiled")
 @pytest.mark.parametrize("part", range(PARTS))
 def test_compiled_modules_pass_the_tests_of_their_sources(part: int) -> None:
-    done = run("-c", RUN, *TESTS[part::PARTS])
+    done = run("-c", RUN, f"--deselect={LONG_FUZZING}", *TESTS[part::PARTS])
     assert done.returncode == 0, done.stdout[-4000:]
     assert " failed" not in done.stdout
 
