@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 from vm_handmade import BACK_MS, END_MS, FAULT_MS, MS, Story, check
 
-from plasmacloud.guests.linux import DiskReport, TransactionRange
+from plasmacloud.guests.linux import Boot, DiskReport, TransactionRange
 from plasmacloud.lab.judge import judge_directory
 from plasmacloud.lab.suites import headlines
-from plasmacloud.lab.vms.linux.observations import INSPECTIONS, Inspection
+from plasmacloud.lab.vms.linux.observations import BOOTS, INSPECTIONS, BootSeen, Inspection
 from plasmacloud.lab.vms.linux.suites import VmPowerCut
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.events import UnsyncedDropped
@@ -57,6 +57,18 @@ def test_a_transaction_that_the_next_boot_wrote_again_was_lost(tmp_path):
     assert (result.verdict, result.lost) == (Verdict.FAIL, 2)
     assert check(result, "rpo").findings[0] == "trial 1: vm1's replica on h3 lacks transaction 35 of boot 1"
     assert "2 ACKNOWLEDGED TRANSACTIONS LOST" in first_line(result)
+
+
+def test_a_loss_is_seen_even_if_the_guest_forgot_its_first_boot_and_wrote_the_same_rows_again(tmp_path):
+    story = power_cut()
+    story.ticks = [(ms, vm, number - 36 * (boot - 1), boot) for ms, vm, number, boot in story.ticks]
+    judge(story, tmp_path, replace(SOUND, transactions=(TransactionRange(1, 100, 1),)))
+    boots = [BootSeen(0, "vm1", 1, Boot(1, 0, 0)), BootSeen(1, "vm1", 2, Boot(1, 0, 0))]
+    (tmp_path / "x" / BOOTS).write_bytes(encode_lines(boots))
+    result = judge_directory(tmp_path / "x")
+    assert [each.name for each in result.checks if each.verdict is Verdict.FAIL] == ["rpo"]
+    assert result.lost == 36
+    assert check(result, "rpo").findings[0] == "trial 1: vm1's boot 2 did not find transaction 1 of boot 1"
 
 
 @pytest.mark.parametrize(

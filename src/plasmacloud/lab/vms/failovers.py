@@ -72,9 +72,11 @@ def load(case: Case, directory: Path) -> Evidence:
     """Raises `UnreadableEvidence`."""
     disks, consoles = {}, {}
     ticks: dict[str, list[Op]] = {}
-    for tick in sorted([*case.record.history, *_lines(directory / names.OTHER_TICKS, Op)], key=lambda op: op.return_ns):
+    for tick in sorted(
+        [*case.record.history, *read_optional_lines(directory / names.OTHER_TICKS, Op)], key=lambda op: op.return_ns
+    ):
         ticks.setdefault(tick.key.partition(" ")[0], []).append(tick)
-    situations = _lines(directory / names.SITUATIONS, Situation)
+    situations = read_optional_lines(directory / names.SITUATIONS, Situation)
     for now in situations:
         for vm, before in now.vms.items():
             disk = directory / names.disk_file(now.trial, vm)
@@ -85,18 +87,19 @@ def load(case: Case, directory: Path) -> Evidence:
                 consoles[now.trial, vm] = printed_ticks(console.read_bytes())
     return Evidence(
         ticks,
-        _lines(directory / names.RECORDS, Change),
+        read_optional_lines(directory / names.RECORDS, Change),
         situations,
-        _lines(directory / names.PROCESSES, Processes),
-        _lines(directory / names.OLD_COPIES, OldCopy),
-        _lines(directory / names.AGENTS, AgentBack),
-        _lines(directory / names.STORE_BACK, StoreBack),
+        read_optional_lines(directory / names.PROCESSES, Processes),
+        read_optional_lines(directory / names.OLD_COPIES, OldCopy),
+        read_optional_lines(directory / names.AGENTS, AgentBack),
+        read_optional_lines(directory / names.STORE_BACK, StoreBack),
         disks,
         consoles,
     )
 
 
-def _lines(path: Path, kind: type[T]) -> list[T]:
+def read_optional_lines(path: Path, kind: type[T]) -> list[T]:
+    """Read a file of facts that a scenario writes only if it has any. Raises `UnreadableEvidence`."""
     return read_lines(path, kind) if path.exists() else []
 
 

@@ -5,36 +5,50 @@ from collections.abc import Callable, Sequence
 from plasmacloud.guests.linux import Commit
 from plasmacloud.lab.checks import Case, bad_if
 from plasmacloud.lab.vms.failovers import Evidence, boot_of
-from plasmacloud.lab.vms.linux.observations import Inspection
+from plasmacloud.lab.vms.linux.observations import Inspection, Observations
 from plasmacloud.verify.checks import Check, Verdict, shorten
 
 
-def lost_transactions(evidence: Evidence, inspections: Sequence[Inspection]) -> dict[tuple[str, Commit], Inspection]:
-    """Return each acknowledged transaction that a replica lacked, by VM, with the first inspection that missed it."""
-    lost: dict[tuple[str, Commit], Inspection] = {}
-    for inspection in inspections:
-        for op in evidence.ticks.get(inspection.vm, ()):
-            commit = Commit(op.revision, boot_of(op))
-            if op.return_ns <= inspection.at_ns and not inspection.report.contains(commit):
-                lost.setdefault((inspection.vm, commit), inspection)
+def lost_transactions(evidence: Evidence, seen: Observations) -> list[str]:
+    """Describe each acknowledged transaction that a later boot did not find, or that a replica lacked."""
+    lost = []
+    for vm, commits in evidence.ticks.items():
+        boots = [boot for boot in seen.boots if boot.vm == vm]
+        numbers = {boot.ordinal: boot.reported.number for boot in boots}
+        inspections = [inspection for inspection in seen.inspections if inspection.vm == vm]
+        for op in commits:
+            ordinal = boot_of(op)
+            stored = Commit(op.revision, numbers.get(ordinal, ordinal))
+            witnesses = [
+                f"trial {boot.trial}: {vm}'s boot {boot.ordinal} did not find"
+                for boot in boots
+                if boot.ordinal > ordinal and boot.reported.last_commit < op.revision
+            ]
+            witnesses += [
+                f"{each} lacks"
+                for each in inspections
+                if op.return_ns <= each.at_ns and not each.report.contains(stored)
+            ]
+            lost += [f"{witness} transaction {op.revision} of boot {ordinal}" for witness in witnesses[:1]]
     return lost
 
 
-def count_checked(evidence: Evidence, inspections: Sequence[Inspection]) -> int:
-    """Return how many acknowledged transactions were looked for on a replica."""
-    last_ns = {inspection.vm: inspection.at_ns for inspection in inspections}
-    return sum(op.return_ns <= at_ns for vm, at_ns in last_ns.items() for op in evidence.ticks.get(vm, ()))
+def count_checked(evidence: Evidence, seen: Observations) -> int:
+    """Return how many acknowledged transactions were looked for, by a later boot or on a replica."""
+    last_ns = {inspection.vm: inspection.at_ns for inspection in seen.inspections}
+    last_boot = {boot.vm: boot.ordinal for boot in seen.boots}
+    return sum(
+        op.return_ns <= last_ns.get(vm, 0) or boot_of(op) < last_boot.get(vm, 0)
+        for vm, commits in evidence.ticks.items()
+        for op in commits
+    )
 
 
-def check_transactions(case: Case, evidence: Evidence, inspections: Sequence[Inspection]) -> Check:
+def check_transactions(case: Case, evidence: Evidence, seen: Observations) -> Check:
     """Every acknowledged transaction is on every in-sync replica, as the boot that acknowledged it wrote it."""
-    lost = lost_transactions(evidence, inspections)
-    problems = [
-        f"{inspection} lacks transaction {commit.number} of boot {commit.boot}"
-        for (_, commit), inspection in lost.items()
-    ]
-    measured = f"{len(lost)} of {count_checked(evidence, inspections)} acknowledged transactions lost"
-    return _check(case, inspections, "rpo", problems, measured, "0 lost")
+    lost = lost_transactions(evidence, seen)
+    measured = f"{len(lost)} of {count_checked(evidence, seen)} acknowledged transactions lost"
+    return _check(case, seen.inspections, "rpo", lost, measured, "0 lost")
 
 
 def check_database(case: Case, inspections: Sequence[Inspection]) -> Check:

@@ -2,13 +2,15 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from plasmacloud.guests.linux import Commit, parse_console
+from plasmacloud.guests.linux import Boot, Commit, parse_console
 from plasmacloud.lab.recorder import Recorder
 from plasmacloud.lab.vms import names
 from plasmacloud.lab.vms.guest_load import POLL_S, Counted, GuestLoad
+from plasmacloud.lab.vms.linux.observations import BOOTS, BootSeen
+from plasmacloud.verify.files import encode_lines
 
 
 class Commits(GuestLoad):
@@ -23,19 +25,32 @@ class Commits(GuestLoad):
         super().__init__(vms, recorder)
         self._console_of = console_of
         self._positions: dict[Path, int] = {}
+        self._boots: dict[str, list[BootSeen]] = {vm: [] for vm in vms}
 
     async def _read(self) -> None:
         before_ns = time.monotonic_ns()
         while True:
             now_ns = time.monotonic_ns()
             for vm in self.newest:
-                found = [(commit, host) for host in names.HOSTS for commit in self._new_commits(host, vm)]
-                for commit, host in sorted(found, key=lambda each: (each[0].boot, each[0].number)):
-                    self._saw(vm, host, Counted(commit.number, commit.boot, now_ns), before_ns)
+                for boot, number, host in sorted(self._new_commits(vm)):
+                    self._saw(vm, host, Counted(number, boot, now_ns), before_ns)
             before_ns = now_ns
             await asyncio.sleep(POLL_S)
 
-    def _new_commits(self, host: str, vm: str) -> list[Commit]:
+    def _new_commits(self, vm: str) -> Iterator[tuple[int, int, str]]:
+        """Yield the boot's ordinal, the transaction's number and the host of each new commit. Record each new boot."""
+        boots = self._boots[vm]
+        for host in names.HOSTS:
+            for record in self._new_records(host, vm):
+                if isinstance(record, Boot):
+                    boots.append(BootSeen(self.trial, vm, len(boots) + 1, record))
+                    with (self._recorder.directory / BOOTS).open("ab") as file:
+                        file.write(encode_lines(boots[-1:]))
+                else:
+                    ordinals = (boot.ordinal for boot in reversed(boots) if boot.reported.number == record.boot)
+                    yield next(ordinals, record.boot), record.number, host
+
+    def _new_records(self, host: str, vm: str) -> list[Boot | Commit]:
         path = self._console_of(host, vm)
         if path is None:
             return []
@@ -45,4 +60,4 @@ class Commits(GuestLoad):
             data = log.read()
         lines = data[: data.rfind(b"\n") + 1]
         self._positions[path] = position + len(lines)
-        return [record for record in parse_console(lines) if isinstance(record, Commit)]
+        return parse_console(lines)

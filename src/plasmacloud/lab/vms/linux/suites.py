@@ -20,7 +20,7 @@ from plasmacloud.lab.vms.host_faults import HostFault
 from plasmacloud.lab.vms.linux import checks
 from plasmacloud.lab.vms.linux.faults import PrimaryPowerCut, ReplicatedMigration, TotalPowerCut
 from plasmacloud.lab.vms.linux.headline import headline
-from plasmacloud.lab.vms.linux.observations import load_inspections
+from plasmacloud.lab.vms.linux.observations import load_observations
 from plasmacloud.lab.vms.linux.recovery import Times, check_times, paused_by_migration, until_running
 from plasmacloud.lab.vms.linux.rig import LinuxRig
 from plasmacloud.lab.vms.moving_suites import check_live_fence, check_moved
@@ -108,11 +108,11 @@ class VmPowerCut(VmHostDeath):
         evidence = self.load(case, directory)
         found = failovers(case, evidence)
         if _is_linux(case.plan):
-            inspections = load_inspections(directory)
+            seen = load_observations(directory)
             data = [
-                checks.check_transactions(case, evidence, inspections),
-                checks.check_database(case, inspections),
-                checks.check_file_system(case, inspections),
+                checks.check_transactions(case, evidence, seen),
+                checks.check_database(case, seen.inspections),
+                checks.check_file_system(case, seen.inspections),
                 checks.check_one_guest(evidence),
             ]
         else:
@@ -139,9 +139,9 @@ class VmPowerCut(VmHostDeath):
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         if not _is_linux(case.plan):
             return super().counts(case, directory)
-        evidence, inspections = self.load(case, directory), load_inspections(directory)
-        checked = checks.count_checked(evidence, inspections)
-        lost = len(checks.lost_transactions(evidence, inspections))
+        evidence, seen = self.load(case, directory), load_observations(directory)
+        checked = checks.count_checked(evidence, seen)
+        lost = len(checks.lost_transactions(evidence, seen))
         return WriteCounts(acknowledged=checked, refused=0, unknown=0, lost=lost, read_back=checked - lost)
 
     def headline(self, judgement: "Judgement") -> str:
