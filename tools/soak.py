@@ -62,9 +62,9 @@ def _storm(turn: Turn, *options: str) -> Sequence[str]:
 
 
 STAGES = {
-    "sim": Stage("simulated ChainFire clusters", lambda turn: (*PLASMA, "sim", "run", turn.seeds(2))),
-    "sim-vms": Stage("simulated VM failovers and migrations", lambda turn: (*PLASMA, "sim", "vms", turn.seeds(5))),
-    "sim-regions": Stage("simulated FlareDB regions", lambda turn: (*PLASMA, "sim", "regions", turn.seeds(1))),
+    "sim": Stage("simulated ChainFire clusters", lambda turn: (*PLASMA, "sim", "run", turn.seeds(1))),
+    "sim-vms": Stage("simulated VM failovers and migrations", lambda turn: (*PLASMA, "sim", "vms", turn.seeds(50))),
+    "sim-regions": Stage("simulated FlareDB regions", lambda turn: (*PLASMA, "sim", "regions", turn.seeds(3))),
     "fuzz": Stage(
         "coverage-guided fuzzing of the wire protocols",
         lambda turn: (sys.executable, "tests/rpc/fuzz_run.py", f"--seconds={turn.seconds:.0f}", f"--seed={turn.seed}"),
