@@ -149,6 +149,7 @@ def test_a_member_that_stops_in_the_middle_of_a_delete_has_all_of_it_after_the_s
     run(main)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_large_delete_under_load_needs_no_election(cluster: Cluster) -> None:
     """On a busy machine it takes longer than a member lets a write wait. How long is not this test's matter."""
