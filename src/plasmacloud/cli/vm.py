@@ -101,7 +101,7 @@ def _waits(command: Callable[..., Any]) -> Callable[..., Any]:
     default="64MiB",
     show_default=True,
     metavar="SIZE",
-    help="Memory. The default is raised to 128MiB for the built-in image linux.",
+    help="Memory. The default is 1GiB for an image file above 64MiB, and 128MiB for the built-in image linux.",
 )
 @click.option("--disk", type=Size(), default="0", metavar="SIZE", help="Size of its disk; if not given, the image's.")
 @click.option("--pool", default="default", show_default=True, help="Where its disk lies.")

@@ -144,14 +144,14 @@ async def launch(
 ) -> VmSpec:
     """Create a VM. The arguments are those of `WantedVm`. Raises `VmError`.
 
-    Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if its image is known to need more. Without
+    Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if the pool says so for its image. Without
     ``hardware`` it gets the newest hardware version that all hosts support.
     """
     card = stored(network)
     check_name(name)
-    min_memory_mib = await _check_image(client, image, pool)
+    min_memory_mib, default_memory_mib = await _check_image(client, image, pool)
     if memory_mib is None:
-        memory_mib = max(DEFAULT_MEMORY_MIB, min_memory_mib)
+        memory_mib = max(DEFAULT_MEMORY_MIB, min_memory_mib, default_memory_mib)
     elif memory_mib < min_memory_mib:
         raise VmError(
             f"the image {image!r} does not boot with {memory_mib}MiB of memory",
@@ -411,8 +411,8 @@ async def _read_specs(client: "Client") -> list[VmSpec]:
     return [spec for spec in found if spec is not None]
 
 
-async def _check_image(client: "Client", image: str, pool: str) -> int:
-    """Refuse a missing or unbootable image. Return the MiB of memory that it needs, or 0 if that is unknown."""
+async def _check_image(client: "Client", image: str, pool: str) -> tuple[int, int]:
+    """Refuse a missing or unbootable image. Return its minimum and default MiB of memory, each 0 if unknown."""
     pools = {key.removeprefix(records.POOLS): kv for key, kv in (await _read(client, records.POOLS)).items()}
     if pool not in pools:
         hint = f"there are: {', '.join(sorted(pools))}" if pools else "`plasma pool serve` runs one"
@@ -423,7 +423,9 @@ async def _check_image(client: "Client", image: str, pool: str) -> int:
     if record is not None and image in record.unbootable:
         problem, _, hint = record.unbootable[image].partition("; ")
         raise UnbootableImage(problem, hint=hint or None)
-    return record.min_memory_mib.get(image, 0) if record is not None else 0
+    if record is None:
+        return 0, 0
+    return record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0)
 
 
 def _taken(name: str, there: VmSpec | None) -> NameTaken:

@@ -167,6 +167,7 @@ class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
     images: tuple[str, ...] = ()
     unbootable: dict[str, str] = {}  # by image: why it cannot boot, and what to do
     min_memory_mib: dict[str, int] = {}  # by image, where it is known that a guest does not boot with less
+    default_memory_mib: dict[str, int] = {}  # by image, where a VM should get more than usual unless its user decides
     tls: bool = False  # it speaks TLS there
 
 

@@ -210,7 +210,11 @@ def test_a_new_vm_gets_the_newest_hardware_that_all_live_hosts_support_and_keeps
 def test_a_launch_heeds_what_the_pool_knows_about_the_image(vm_store: Store) -> None:
     async def work(client: Client) -> None:
         pool = PoolRecord(
-            name="default", address="a:1", min_memory_mib={"linux": 128}, unbootable={"uefi": "needs UEFI; use another"}
+            name="default",
+            address="a:1",
+            min_memory_mib={"linux": 128},
+            default_memory_mib={"debian": 1024},
+            unbootable={"uefi": "needs UEFI; use another"},
         )
         await client.put(records.POOLS + "default", encode_record(pool))
         with pytest.raises(catalogue.UnbootableImage, match="needs UEFI") as raised:
@@ -220,5 +224,7 @@ def test_a_launch_heeds_what_the_pool_knows_about_the_image(vm_store: Store) -> 
             await catalogue.launch(client, "linux", "a", memory_mib=64)
         assert (await catalogue.launch(client, "linux", "a")).memory_mib == 128
         assert (await catalogue.launch(client, "ticker", "b")).memory_mib == 64
+        assert (await catalogue.launch(client, "debian", "c")).memory_mib == 1024
+        assert (await catalogue.launch(client, "debian", "d", memory_mib=256)).memory_mib == 256
 
     on(vm_store, work)

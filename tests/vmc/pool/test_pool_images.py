@@ -13,7 +13,7 @@ from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.guests import linux, ticker
 from plasmacloud.vmc.pool import linux_image
 from plasmacloud.vmc.pool.disks import Disks, Notes
-from plasmacloud.vmc.pool.images import ImageError, list_images, make_disk, minimum_memory
+from plasmacloud.vmc.pool.images import ImageError, default_memory, list_images, make_disk, minimum_memory
 from plasmacloud.vmc.programs import Qemu, find_qemu
 
 
@@ -229,3 +229,10 @@ def test_without_qemu_img_only_the_built_in_image_is_there(qemu, files):
     with pytest.raises(ImageError, match="apt-get install qemu-utils"):
         make(without, files, "debian")
     assert make(without, files, "ticker")[0].exists()
+
+
+def test_an_image_of_a_whole_system_gets_more_memory_by_default(tmp_path):
+    for name, size_bytes in (("debian.qcow2", 300 << 20), ("tiny.raw", 1 << 20)):
+        with (tmp_path / name).open("wb") as file:
+            file.truncate(size_bytes)
+    assert default_memory(tmp_path) == {"debian": 1024, "linux": linux.MEMORY_MIB}

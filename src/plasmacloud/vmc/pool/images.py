@@ -6,6 +6,7 @@ precedence over the built-in image, because users could import one before that n
 """
 
 import asyncio
+import contextlib
 import os
 import re
 from collections.abc import Callable
@@ -29,6 +30,8 @@ BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (calle
 
 _PROGRESS = re.compile(rb"\((\d+)\.\d+/100%\)")
 _LOOK_S: Final = 0.2
+_SYSTEM_IMAGE_BYTES = 64 << 20
+_SYSTEM_MEMORY_MIB = 1024
 _INSPECT_S: Final = 30.0
 
 Progress = Callable[[str], None]
@@ -55,6 +58,16 @@ def minimum_memory(directory: Path) -> dict[str, int]:
         return {linux.IMAGE: linux.MEMORY_MIB} if is_built_in(directory, linux.IMAGE) else {}
     except OSError:
         return {}
+
+
+def default_memory(directory: Path) -> dict[str, int]:
+    """Return the MiB of memory to give a VM by default, for the images that are large enough to hold a whole system."""
+    found = minimum_memory(directory)
+    for name in list_images(directory):
+        with contextlib.suppress(OSError):  # it has just been deleted
+            if any(file.stat().st_size > _SYSTEM_IMAGE_BYTES for file in files_of(directory, name)[:1]):
+                found[name] = _SYSTEM_MEMORY_MIB
+    return found
 
 
 def find_image(directory: Path, name: str) -> Image:

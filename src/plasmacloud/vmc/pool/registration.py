@@ -13,7 +13,7 @@ from plasmacloud.client import Client, ClientError, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.pool.disks import Disks
-from plasmacloud.vmc.pool.images import list_images, minimum_memory
+from plasmacloud.vmc.pool.images import default_memory, list_images, minimum_memory
 from plasmacloud.vmc.pool.trouble import Trouble
 from plasmacloud.vmc.pool.unbootable_images import UnbootableImages
 from plasmacloud.vmc.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
@@ -116,6 +116,7 @@ class Registration:
             images=list_images(self._disks.images),
             unbootable=self._unbootable,
             min_memory_mib=minimum_memory(self._disks.images),
+            default_memory_mib=default_memory(self._disks.images),
             tls=self._tls,
         )
 
