@@ -94,7 +94,7 @@ def test_a_crashed_disk_has_every_acknowledged_transaction_and_is_not_modified(c
 
 
 def test_the_next_boot_continues_after_the_highest_number_and_shuts_down_cleanly(crashed, tmp_path):
-    """Without the legacy virtio interface, this boot also exercises the boot sector's fallback to the BIOS."""
+    """This boot also shows that the guest does not need the legacy virtio interface."""
     (found,) = inspect_disk(crashed.disk).transactions
     second = boot(find_qemu(), crashed.disk, tmp_path, shut_down=True, device_options=",disable-legacy=on")
     assert parse_console(second.console)[0] == Boot(2, found.last, 1)

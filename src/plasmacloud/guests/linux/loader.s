@@ -1,8 +1,7 @@
 # The boot sector of the Linux guests: copies three parts of the disk into memory and starts the kernel.
 #
-# A general boot loader reads through the BIOS, which takes hundreds of round trips to the storage server and polls
-# during each of them. This one reads everything with a single request to the first virtio disk, and uses the BIOS only
-# if there is no such disk with the legacy interface. The builder (boot_area.py) has filled in the kernel's setup header.
+# A general boot loader makes many small BIOS reads, each a round trip to the storage server. This one reads in the largest
+# chunks that SeaBIOS allows. The builder (boot_area.py) has filled in the kernel's setup header.
 #
 #   as --32 -o loader.o loader.s && ld -m elf_i386 -Ttext 0x7c00 --oformat binary -o loader.bin loader.o
 
@@ -15,15 +14,6 @@
         .set CHUNK_SECTORS, 128         # 64 KiB, the most that SeaBIOS reads or moves in one call.
         .set FIRST_SECTOR, 2048         # The parts follow each other from here on.
 
-        .set QUEUE_SIZE, 256
-        .set QUEUE, 0x8000              # A virtqueue of this size in the legacy layout: the descriptors come first.
-        .set AVAILABLE, QUEUE + 0x1000
-        .set USED, QUEUE + 0x2000
-        .set REQUEST, QUEUE + 0x2c00
-        .set STATUS, REQUEST + 16
-        .set CHAINED, 1                 # Flags of a descriptor.
-        .set WRITABLE, 2
-
 _start: cli
         cld
         xor %ax, %ax
@@ -34,67 +24,6 @@ _start: cli
         sti
         mov %dl, drive
 
-        mov $0xb102, %ax                # Find the PCI device.
-        mov $0x1001, %cx
-        mov $0x1af4, %dx
-        xor %si, %si
-        int $0x1a
-        jc use_bios
-        mov $0xb109, %ax                # Read its first base address: the I/O ports, with bit 0 set.
-        mov $0x10, %di
-        int $0x1a
-        mov %cx, %bp
-        dec %bp
-        lea 12(%bp), %dx                # Queue size.
-        in %dx, %ax
-        cmp $QUEUE_SIZE, %ax
-        jne use_bios
-
-        mov $QUEUE, %di
-        mov $0x1800, %cx
-        xor %ax, %ax
-        rep stosw
-        movw $FIRST_SECTOR, REQUEST + 8
-        mov $QUEUE, %di
-        movw $REQUEST, (%di)
-        movb $16, 8(%di)
-        movb $CHAINED, 12(%di)
-        mov $parts, %si
-next_descriptor:
-        inc %cx
-        mov %cx, 14(%di)
-        add $16, %di
-        movb $CHAINED | WRITABLE, 12(%di)
-        lodsl
-        mov %eax, (%di)
-        lodsw
-        mov %ax, 10(%di)                # The upper half of the length counts chunks.
-        test %ax, %ax
-        jnz next_descriptor
-        movw $STATUS, (%di)
-        incb 8(%di)
-        movb $WRITABLE, 12(%di)
-        movl $0x10001, AVAILABLE        # No interrupt, and one request, which begins with descriptor 0.
-
-        lea 18(%bp), %dx                # Device status: reset.
-        out %al, %dx
-        lea 8(%bp), %dx                 # Queue address, in pages.
-        mov $QUEUE >> 12, %al
-        out %eax, %dx
-        lea 18(%bp), %dx                # Device status: the driver is ready.
-        mov $7, %al
-        out %al, %dx
-        lea 16(%bp), %dx                # Notify queue 0.
-        xor %ax, %ax
-        out %ax, %dx
-wait:   hlt                             # Until the next timer tick.
-        cmp %ax, USED + 2
-        je wait
-        cmp %al, STATUS
-        je start_kernel
-        jmp failed
-
-use_bios:
         mov $parts, %bp
 next_part:
         mov (%bp), %edi                 # The address of the part.

@@ -36,7 +36,7 @@ _SKIPPED_INITCALLS: Final = (
 _KERNEL_ARGUMENTS: Final = (
     "console=ttyS0,115200",
     "quiet",
-    "edd=off",  # The BIOS cannot reach the disk any more once the boot sector has used it directly.
+    "edd=off",  # The kernel need not ask the BIOS about disks.
     # A busy or paused host must not look like broken hardware to the guest.
     "no_timer_check",
     "tsc=reliable",
