@@ -36,7 +36,8 @@ def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
     if mutant not in _OF_POOLS:
         yield _of_ownership(random.Random(seed), _OF_CONTROLLERS.get(mutant))
     if mutant not in _OF_CONTROLLERS:
-        yield _of_replication(random.Random(seed), _OF_POOLS.get(mutant, next_step))
+        for forwards_flushes in (False, True):  # the primaries of release 0.2.0, and today's
+            yield _of_replication(random.Random(seed), _OF_POOLS.get(mutant, next_step), forwards_flushes)
 
 
 class _Scheduler:
@@ -80,8 +81,9 @@ def _of_ownership(rng: random.Random, mutant: Callable[[], Reconciler] | None) -
     return Walk([*scheduler.steps, end], ownership.Calm(deciding, dead).ends_in(world))
 
 
-def _of_replication(rng: random.Random, decide: replication.Decide) -> Walk:
-    world = replication.first_world(faults=rng.randint(2, 8), moves=1, drains=rng.choice((0, 2)))
+def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flushes: bool) -> Walk:
+    faults, drains = rng.randint(2, 8), rng.choice((0, 2))
+    world = replication.first_world(faults=faults, moves=1, drains=drains, forwards_flushes=forwards_flushes)
     scheduler = _Scheduler(rng)
     for _ in range(_CALM_STEPS):
         before, world = world, scheduler.choose(world, replication.successors(world, decide))
