@@ -1,5 +1,6 @@
 """Options, tiers and settings for all tests. CONTRIBUTING.md describes the tiers."""
 
+import ctypes
 import os
 import signal
 from collections.abc import Iterator
@@ -13,6 +14,8 @@ from plasmacloud.base.compiled import VARIABLE
 from quick_tests import RULE, QuickTests
 from scheduling import computes
 
+_LIBC = ctypes.CDLL(None)
+_PR_SET_CHILD_SUBREAPER = 36
 _failed: dict[str, None] = {}  # ids, in the order of their failures
 
 
@@ -22,6 +25,13 @@ def _log_as_before() -> Iterator[None]:
     before = logging._log.least, logging._log.take
     yield
     logging._log.least, logging._log.take = before
+
+
+@pytest.fixture(autouse=True)
+def _adopt_no_orphans() -> Iterator[None]:
+    """Undo `adopt_orphans`, or the orphans of later tests would stay as zombies of this process and seem to live on."""
+    yield
+    _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -17,6 +17,7 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.cli.up_election import PLAN_FILE, ElectionPlan, ElectionSide, load_election_plan
 from plasmacloud.cli.up_plan import check_port, check_ports, new_plan, save_plan
 from plasmacloud.postgres import find_usable
+from reachable_directories import open_to_other_users
 
 
 @pytest.fixture(autouse=True)
@@ -94,8 +95,7 @@ def test_the_election_survives_kills_and_goes_on_in_the_next_run(plasma: Plasma,
     data.mkdir()
     (data / "postgres.new").mkdir()  # what a run that was killed while it made the database left
     (data / "postgres.new" / "half").touch()
-    for parent in (data, *data.parents[:3]):
-        parent.chmod(0o755)  # as root, the server may run as somebody else
+    open_to_other_users(data)
     argv = [sys.executable, "-m", "plasmacloud", "up", "--election", "--data-dir", str(data), "-o", "json"]
     plan = new_plan(_free_base())
     save_plan(plan, data)

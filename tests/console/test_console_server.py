@@ -1,5 +1,6 @@
 """`plasma console serve` as people use it: a page that stays open while a host dies, signing in, the wall."""
 
+import contextlib
 import json
 import signal
 import subprocess
@@ -18,7 +19,7 @@ from plasmacloud.base.logging import kept_events
 from plasmacloud.cli.main import cli
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))
-from headless_chromium import Chromium, chromium, find_chromium
+from headless_chromium import Chromium, Navigated, chromium, find_chromium
 
 WITHIN_S = 60.0
 HEADLINE = "document.querySelector('#verdict h1')?.textContent"
@@ -41,9 +42,14 @@ def browser(tmp_path: Path) -> Iterator[Chromium]:
 
 
 def wait(browser: Chromium, expression: str) -> Any:
-    """Until the page says so; its value."""
+    """Wait until an expression is true, on this page or on the one that a click is loading. Return its value."""
+
+    def evaluate() -> Any:
+        with contextlib.suppress(Navigated):
+            return browser.evaluate(expression)
+
     deadline_s = time.monotonic() + WITHIN_S
-    while not (found := browser.evaluate(expression)):
+    while not (found := evaluate()):
         if time.monotonic() > deadline_s:
             text = browser.evaluate("document.body?.innerText")
             raise AssertionError(f"not within {WITHIN_S} s: {expression}\n{text}")

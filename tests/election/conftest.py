@@ -8,13 +8,13 @@ from contest import new_server
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.postgres import PostgresServer
+from reachable_directories import open_to_other_users
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServer]:
     directory = tmp_path_factory.mktemp("postgres")
-    for parent in (directory, *directory.parents[:2]):
-        parent.chmod(0o755)  # as root, the server runs as somebody else
+    open_to_other_users(directory)
     try:
         server = new_server(directory)
     except PlasmaError as error:

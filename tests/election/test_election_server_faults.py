@@ -11,14 +11,14 @@ from contest import contend, contest, new_election, new_server, run, until, url_
 from plasmacloud.election.leadership import Epoch, Role
 from plasmacloud.election.timers import Timers
 from plasmacloud.postgres import PostgresServer, StopMode, copy_from, promote, rewind_to
+from reachable_directories import open_to_other_users
 
 RARE = Timers(keepalive=40.0, demote_after=60.0, session_timeout=90.0)
 
 
 @asynccontextmanager
 async def _own_server(directory: Path, **settings: str) -> AsyncIterator[PostgresServer]:
-    for parent in (directory, *directory.parents[:3]):
-        parent.chmod(0o755)
+    open_to_other_users(directory)
     server = new_server(directory, **settings)
     try:
         await server.create()

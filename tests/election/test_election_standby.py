@@ -14,6 +14,7 @@ from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.timers import Timers
 from plasmacloud.postgres import PostgresServer, StopMode, copy_from, promote, require_synchronous, rewind_to
 from plasmacloud.postgres.sessions import SESSION_FAILURES
+from reachable_directories import open_to_other_users
 
 SHORT = Timers(epoch_timeout=0.5)
 
@@ -21,8 +22,7 @@ SHORT = Timers(epoch_timeout=0.5)
 @asynccontextmanager
 async def _replicated(directory: Path) -> AsyncIterator[tuple[PostgresServer, PostgresServer]]:
     """A primary whose commits wait for its standby."""
-    for parent in (directory, *directory.parents[:3]):
-        parent.chmod(0o755)
+    open_to_other_users(directory)
     primary, standby = new_server(directory), new_server(directory, "standby")
     try:
         await primary.create()

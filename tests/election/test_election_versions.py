@@ -20,6 +20,7 @@ from plasmacloud.postgres import Binaries, PostgresServer, StopMode, find_binari
 from plasmacloud.postgres.binaries import BROUGHT, DEBIAN
 from plasmacloud.postgres.privileges import confinement
 from plasmacloud.postgres.sessions import SESSION_FAILURES
+from reachable_directories import open_to_other_users
 
 ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
@@ -46,8 +47,7 @@ def binaries(request: pytest.FixtureRequest) -> Binaries:
 @pytest.fixture(scope="module")
 def rig(binaries: Binaries, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
     directory = tmp_path_factory.mktemp(f"version-{binaries.major}")
-    for parent in (directory, *directory.parents[:2]):
-        parent.chmod(0o755)  # as root, the server runs as somebody else
+    open_to_other_users(directory)
     with running_rig(directory, binaries=binaries) as rig:
         yield rig
 

@@ -15,6 +15,7 @@ from plasmacloud.election.postgres_connect import RELIED_ON
 from plasmacloud.election.postgres_connect import connect as open_session
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.postgres import PostgresServer
+from reachable_directories import open_to_other_users
 
 INHERITED = {
     "synchronous_commit": "off",
@@ -83,8 +84,7 @@ def test_an_election_goes_on_as_ever(server: PostgresServer) -> None:
 
 def test_an_epoch_that_was_given_out_is_there_after_a_crash(tmp_path: Path) -> None:
     """Without waiting for the disk, the last commits are lost, and the next leader gets the same epoch."""
-    for parent in (tmp_path, *tmp_path.parents[:3]):
-        parent.chmod(0o755)
+    open_to_other_users(tmp_path)
 
     async def main() -> None:
         election = new_election()

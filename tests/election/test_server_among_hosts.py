@@ -9,6 +9,7 @@ from contest import new_server, run
 from plasmacloud.election.errors import ElectionUnavailable
 from plasmacloud.election.server.database import Database
 from plasmacloud.postgres import PostgresServer, copy_from
+from reachable_directories import open_to_other_users
 
 
 async def in_recovery(url: str) -> bool:
@@ -24,8 +25,7 @@ async def in_recovery(url: str) -> bool:
 
 
 def test_sessions_go_to_the_primary_wherever_it_stands_in_the_url(server: PostgresServer, tmp_path: Path) -> None:
-    for parent in (tmp_path, *tmp_path.parents[:3]):
-        parent.chmod(0o755)
+    open_to_other_users(tmp_path)
     standby = new_server(tmp_path, "second")
 
     async def main() -> None:

@@ -37,6 +37,10 @@ def find_chromium() -> str | None:
     return shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
 
+class Navigated(AssertionError):
+    """The browser went to another page while it was carrying out a command."""
+
+
 class Chromium:
     """One page of one browser. Every answer is waited for with a deadline."""
 
@@ -60,6 +64,8 @@ class Chromium:
         os.write(self._to, json.dumps(message).encode() + b"\0")
         number = self._number
         answer = self._until(lambda found: found.get("id") == number)
+        if "navigated" in answer.get("error", {}).get("message", ""):
+            raise Navigated(method)
         assert "error" not in answer, f"{method}: {answer['error']}"
         return answer["result"]
 
