@@ -18,7 +18,7 @@ from scheduling import UNKNOWN, Cost, choose, computes, module_of, read_costs, w
 
 _PORTS = "19100-32699"  # the kernel takes the ports of outgoing connections from 32768 upwards
 _MOST_WORKERS = 20
-_WORKERS_PER_BACKGROUND_WORKER = 5
+_WORKERS_PER_BACKGROUND_WORKER = 4
 _BACKGROUND_NICENESS = 10  # a tenth of a normal share; at 19, a saturated machine starves a test beyond its timeout
 _BACKGROUND_TIMEOUT_S = 3600
 _CORES = len(os.sched_getaffinity(0))
@@ -147,7 +147,7 @@ def worker_count(config: pytest.Config) -> int:
     """Return the number of workers for ``-n auto``. Short runs get fewer, because each has to collect the tests."""
     if config.getoption("quick") or config.args_source is pytest.Config.ArgsSource.ARGS:
         return min(_CORES, _MOST_WORKERS)
-    return min(_CORES * 5 // 2, _MOST_WORKERS)
+    return min(_CORES * 2, _MOST_WORKERS)
 
 
 def port_range(ports: str, worker: int, workers: int) -> str:

@@ -5,7 +5,7 @@ time, because the tests of a module share their servers. The longest module goes
 run are expected to leave too little CPU time for it.
 
 Tests that are marked ``computes`` have no deadlines of their own. They run at a low priority, on the CPU time that
-the others leave: on every fifth worker from the start, and on all workers at the end.
+the others leave: on every fourth worker from the start, and on all workers at the end.
 
 The expected costs are in ``module_costs.json``, which ``./dev test --all --record-costs`` rewrites. They affect only
 the order of the tests, never which tests run.

@@ -83,6 +83,7 @@ def test_deleting_and_compacting_is_all_it_takes(tmp_path: Path) -> None:
         assert "etcd_server_quota_backend_bytes 8.388608e+06" in metrics
         assert 'alarm_type="NOSPACE"' in metrics
 
+        wait_until("the keys have reached the file", lambda: client.status(node.client).db_size > 4 * _MIB)
         client.delete("k", prefix=True)
         assert not is_taken(client), "what was deleted is there until a compaction"
         client.compact(client.get("k").header.revision)

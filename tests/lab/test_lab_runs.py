@@ -188,7 +188,7 @@ def test_the_same_store_passes_where_only_processes_can_be_killed_and_the_report
         "import runpy; from plasmacloud.lab.disks import power_cuts;"
         "power_cuts.syncs_problem = lambda: 'no seccomp'; runpy.run_module('plasmacloud', run_name='__main__')"
     )
-    words = ["lab", "run", "power-loss", "--target", "canary-unsynced", "--trials", "1", "--out", tmp_path / "evidence"]
+    words = ["lab", "run", "power-loss", "--target", "canary-unsynced", "--trials", "3", "--out", tmp_path / "evidence"]
     ran = subprocess.run([sys.executable, "-c", lab, *words], capture_output=True, text=True, timeout=100)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "only processes were killed, and unsynced writes survived: no seccomp" in " ".join(ran.stdout.split())
