@@ -106,7 +106,7 @@ def test_a_server_pings_the_silent_and_drops_the_dead() -> None:
         acknowledged(wire)
         wire.send(request(1, "/test.Echo/Keep", b""))
         now = wire.connection.received_s
-        wire.connection.check(now + 100)
+        wire.connection.check(now + 100.5)  # in floating point, now + 100 - now can be less than 100
         (ping,) = await wire.settle()
         assert (ping.kind, ping.flags) == (PING, 0)
         wire.connection.check(now + 104)

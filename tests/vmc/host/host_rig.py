@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import msgspec
 import pytest
-from qemu.qmp import QMPClient
+from qemu.qmp import ConnectError, QMPClient
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -258,8 +258,14 @@ class World:
         monitor = self.host.data_dir / "vms" / f"{run_stem(self.vm, self.uuid, self.generation)}.qmp"
 
         async def listen() -> None:
-            client = QMPClient("test")
-            await client.connect(str(monitor))
+            for attempts_left in (2, 1, 0):
+                client = QMPClient("test")
+                try:
+                    await client.connect(str(monitor))
+                    break
+                except ConnectError:  # the library takes an event during the negotiation for a wrong reply
+                    if not attempts_left:
+                        raise
             try:
                 with client.listener(name) as events:
                     async with asyncio.timeout(DEADLINE_S):
