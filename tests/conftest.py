@@ -14,6 +14,10 @@ from plasmacloud.base.compiled import VARIABLE
 from quick_tests import RULE, QuickTests
 from scheduling import computes
 
+# With its fork support, grpcio restarts its threads in every child that a test starts. They abort the child when it
+# closes the inherited descriptors before exec. No test uses grpcio in a forked child.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+
 _LIBC = ctypes.CDLL(None)
 _PR_SET_CHILD_SUBREAPER = 36
 _failed: dict[str, None] = {}  # ids, in the order of their failures

@@ -122,6 +122,7 @@ def test_with_a_token(rig: Rig, plasma: Plasma, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(TOKEN)
     server = rig.server("n1", "--token-file", str(file), election="with-token")
+    server.wait_ready()
     eventually("it leads", lambda: server.leads)
     without = plasma("ha", "failover", "trigger", *servers(server), *ORDER)
     assert without.exit_code == 3

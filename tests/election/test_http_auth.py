@@ -123,6 +123,7 @@ def test_a_certificate_that_is_replaced_is_served_without_a_restart(rig: Rig, tm
 
 def test_pages_of_other_origins_change_nothing(rig: Rig) -> None:
     server = rig.server("n1", election=new_name())
+    server.wait_ready()
     eventually("it leads", lambda: server.leads)
     refused = server.post("/v1/ha/failover", ORDER, origin="http://evil.example")
     assert refused.status == 403

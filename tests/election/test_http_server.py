@@ -325,6 +325,7 @@ def test_a_commit_that_nobody_confirms_is_an_unknown_outcome(rig: Rig) -> None:
 def test_a_write_to_a_database_that_is_gone_was_certainly_not_executed(tmp_path: Path) -> None:
     with running_rig(tmp_path) as rig:
         leader = rig.server("n1", "--demote-after", "20s", "--session-timeout", "30s", election=new_name())
+        leader.wait_ready()
         eventually("it leads", lambda: leader.leads)
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').status == 200
         asyncio.run(rig.postgres.kill())

@@ -194,6 +194,7 @@ def test_two_databases_that_take_writes(rig: Rig) -> None:
         eventually("n1 leads", lambda: old.leads)
         hosts = asyncio.run(both())
         new = rig.server("n2", "--peer", old.url, election=election, backend=standby.url())
+        new.wait_ready()
         eventually("n2 leads on the other side", lambda: new.leads)
         observer = rig.server("n3", "--peer", old.url, "--peer", new.url, election=election, backend=hosts)
         eventually("n3 answers", observer.status)

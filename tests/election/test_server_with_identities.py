@@ -131,6 +131,7 @@ def test_orders_are_taken_without_the_store(site: Site) -> None:
         assert server.post("/v1/ha/failover", ORDER, **operator).json()["type"].endswith(":no-contender")
         assert server.post("/v1/ha/failover", ORDER, **viewer).status == 403
         later = site.rig.server("n1", "--iam", "--endpoints", ",".join(site.store.endpoints), election=new_name())
+        later.wait_ready()
         eventually("one that starts now leads, too", lambda: later.leads)
         assert later.post("/v1/ha/failover", ORDER, **operator).json()["type"].endswith(":identities-stale")
     finally:
