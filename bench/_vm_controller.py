@@ -7,7 +7,7 @@ import signal
 import sys
 
 from plasmacloud.client import Client
-from plasmacloud.vmc.controller_task import run_controller
+from plasmacloud.vmc.controller.task import run_controller
 
 PROFILE_LINES = 30
 

@@ -7,8 +7,8 @@ from types import TracebackType
 from typing import Final, Self
 
 from plasmacloud.client import Client, Txn, put
-from plasmacloud.vmc import records
-from plasmacloud.vmc.records import (
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import (
     Export,
     HostLease,
     HostRecord,

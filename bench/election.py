@@ -21,9 +21,9 @@ import msgspec
 from bench._election_served import served_series
 from bench.harness import BenchError, busy_machine, percentile, tail
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.network import Network, both, choose, make_network
-from plasmacloud.lab.network.base import LOOPBACK
-from plasmacloud.lab.network.namespaces import SUBNET
+from plasmacloud.lab.sandbox.network import Network, both, choose, make_network
+from plasmacloud.lab.sandbox.network.base import LOOPBACK
+from plasmacloud.lab.sandbox.network.namespaces import SUBNET
 from plasmacloud.postgres import PostgresServer, StopMode, find_binaries
 
 FAULTS = ("TERM", "KILL", "STOP", "PARTITION", "RESTART")

@@ -24,8 +24,8 @@ import msgspec
 from plasmacloud.base.compiled import VARIABLE, find_binaries
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.targets.etcd_program import INSTALL_HINT, find_etcd
-from plasmacloud.rpc.channel import Channel
+from plasmacloud.lab.targets.etcd.program import INSTALL_HINT, find_etcd
+from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import RpcError
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.harness import HOST, BenchError, Cluster, busy_machine, percentile, running
-from plasmacloud.rpc.channel import Channel, ClientStream
+from plasmacloud.rpc.client.channel import Channel, ClientStream
 from plasmacloud.rpc.proto import rpc_pb2
 
 WATCH, PUT = "/etcdserverpb.Watch/Watch", "/etcdserverpb.KV/Put"

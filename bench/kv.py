@@ -44,7 +44,7 @@ from bench.harness import (
 )
 from plasmacloud.base.compiled import will_compiled_be_used
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.rpc.channel import Channel
+from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.proto import rpc_pb2
 
 PUT, RANGE, TXN = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"

@@ -39,7 +39,7 @@ from bench.harness import (
 )
 from bench.kv import OPERATIONS, RANGE, TXN, Operation, drive_requests, revision
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.rpc.channel import Channel
+from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import RpcError
 

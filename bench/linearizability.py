@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.verify.foreign_histories import read_history
+from plasmacloud.verify.history_import import read_history
 from plasmacloud.verify.linearizability import check
 from plasmacloud.verify.models import (
     ILLEGAL,

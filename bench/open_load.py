@@ -11,8 +11,8 @@ from collections import Counter, deque
 
 from bench.harness import HOST
 from bench.kv import TXN
-from plasmacloud.rpc.client_call import ClientUnary
-from plasmacloud.rpc.client_connection import ClientConnection
+from plasmacloud.rpc.client.call import ClientUnary
+from plasmacloud.rpc.client.connection import ClientConnection
 from plasmacloud.rpc.h2.headers import encode_fields
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode

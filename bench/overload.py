@@ -39,7 +39,7 @@ from bench.harness import HOST, BenchError, Cluster, Memory, busy_machine, call,
 from bench.kv import TXN
 from bench.open_load import TIMEOUT_S, OpenLoad, transaction
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.rpc.channel import Channel
+from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import RpcError
 

@@ -27,8 +27,8 @@ def serve_ours() -> None:
     import uvloop
 
     from plasmacloud.rpc.proto import rpc_pb2
-    from plasmacloud.rpc.server import Server
-    from plasmacloud.rpc.service import ServiceTable, UnaryCall
+    from plasmacloud.rpc.server.server import Server
+    from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
 
     store: dict[bytes, bytes] = {}
 
@@ -122,7 +122,7 @@ def drive_h2load(port: int, in_flight: int, seconds: float) -> tuple[int, float]
 
 
 def drive_channel(port: int, in_flight: int, seconds: float) -> tuple[int, float]:
-    from plasmacloud.rpc.channel import Channel
+    from plasmacloud.rpc.client.channel import Channel
 
     body = put_body()
 

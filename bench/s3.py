@@ -31,10 +31,10 @@ from bench._services import Servers, in_flight, print_table
 from bench.harness import HOST, BenchError, percentile
 from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client, Txn, ops
+from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
+from plasmacloud.common.s3_protocol.client import S3Client
+from plasmacloud.common.s3_protocol.signing import UNSIGNED
 from plasmacloud.lightningstor.records import head_key
-from plasmacloud.s3.accounts import S3Account, S3Path
-from plasmacloud.s3.client import S3Client
-from plasmacloud.s3.signing import UNSIGNED
 
 SIZES = {"4 KiB": (4 << 10, 3000, 64), "256 KiB": (256 << 10, 400, 16), "8 MiB": (8 << 20, 20, 4)}
 """Bytes, requests in a round, and how many at a time."""

@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import median
 
 from bench.harness import HOST, BenchError, Cluster, busy_machine, process_cpu_s, running
-from plasmacloud.lab.targets.etcd_program import INSTALL_HINT, find_etcd
+from plasmacloud.lab.targets.etcd.program import INSTALL_HINT, find_etcd
 
 _DEADLINE_S = 30.0
 _PAUSE_S = 0.002

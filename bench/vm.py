@@ -22,9 +22,9 @@ from bench._vm_plane import Plane
 from bench.harness import HOST, SYSTEMS, BenchError, busy_machine, process_cpu_s, running, tail
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
-from plasmacloud.lab.evidence import REPORT_JSON
-from plasmacloud.lab.judgement import Judgement
-from plasmacloud.lab.vms.failovers import PARTS
+from plasmacloud.lab.engine.evidence import REPORT_JSON
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.targets.vmc.failovers import PARTS
 
 LARGE: Final = 100
 """VMs of a host that dies."""

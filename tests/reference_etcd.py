@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from plasmacloud.lab.targets.etcd_program import INSTALL_HINT, find_etcd
+from plasmacloud.lab.targets.etcd.program import INSTALL_HINT, find_etcd
 
 
 def etcd_binary() -> Path:

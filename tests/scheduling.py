@@ -22,9 +22,9 @@ _COMPUTING = (
     "tests/raft/",
     "tests/verify/",
     "tests/rpc/test_rpc_fuzz_corpus.py",
-    "tests/chainfire/test_discovery.py",
-    "tests/chainfire/test_membership_policy.py",
-    "tests/chainfire/test_proposals.py",
+    "tests/chainfire/membership/test_discovery.py",
+    "tests/chainfire/membership/test_membership_policy.py",
+    "tests/chainfire/replica/test_proposals.py",
     "tests/storage/test_install.py",
     "tests/storage/test_wal_faults.py",
 )

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.lab.iam.suite import IamFailover
-from plasmacloud.lab.iam.table import render_states
-from plasmacloud.lab.judgement import DegradedState
+from plasmacloud.lab.engine.result import DegradedState
+from plasmacloud.lab.targets.iam.scenarios import IamFailover
+from plasmacloud.lab.targets.iam.table import render_states
 from plasmacloud.verify.checks import Verdict
 
 DOCS = Path(__file__).parents[1] / "docs"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from plasmacloud.base.alarm import Alarm, AlarmFactory, KernelAlarm, LoopAlarm, best_alarm
+from plasmacloud.base.precise_timer import Alarm, AlarmFactory, KernelAlarm, LoopAlarm, best_alarm
 
 DEADLINE_S = 20.0
 Run = Callable[[Coroutine[Any, Any, None]], None]

@@ -2,7 +2,7 @@
 
 import random
 
-from plasmacloud.base.aligned_memory import MOST_SLABS, SLAB_BYTES, AlignedMemory, is_aligned
+from plasmacloud.base.memory.aligned import MOST_SLABS, SLAB_BYTES, AlignedMemory, is_aligned
 
 
 def test_a_view_and_its_slices_keep_their_bytes():

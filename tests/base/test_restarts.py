@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.base.restarts import BACKOFF_MAX_S, STEADY_S, Ending, Restarts, describe_ending
+from plasmacloud.base.restart_policy import BACKOFF_MAX_S, STEADY_S, Ending, Restarts, describe_ending
 
 
 def test_restarts_wait_longer_each_time_until_a_run_was_steady() -> None:

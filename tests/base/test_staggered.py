@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from plasmacloud.base.staggered import AllFailed, first_of
+from plasmacloud.base.staggered_race import AllFailed, first_of
 
 DEADLINE_S = 30.0
 Attempt = Callable[[], Awaitable[str]]

@@ -27,8 +27,8 @@ from plasmacloud.chainfire.state.member_commands import MEMBERSHIP_KINDS, Comman
 from plasmacloud.chainfire.state.members import Publication, found_cluster
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.raft.state import ProgressStatus, StateRole, Status
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 TERM = 2

@@ -1,15 +1,15 @@
 """One survivor of a lost majority goes on alone, and snapshots become new clusters; cut short anywhere."""
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
 from survivor import SEGMENT_BYTES, THREE, keys, make_survivor, start
+from tree_disk import Stopped, TreeDisk, copy_tree
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.chainfire.datadir import open_data_dir
-from plasmacloud.chainfire.mvcc.refusals import RpcRefusal
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.recovery import (
     Findings,
     RecoveryPlan,
@@ -31,9 +31,6 @@ from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import DirectoryInUse, WrongIdentity
 from plasmacloud.storage.wal_format import Identity
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "storage"))
-from tree_disk import Stopped, TreeDisk, copy_tree
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ from dict_store import new_machine
 
 from plasmacloud.chainfire.services.watch import WatchService
 from plasmacloud.rpc.proto.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable
 
 T = TypeVar("T")
 DEADLINE_S = 20.0

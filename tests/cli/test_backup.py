@@ -7,11 +7,11 @@ from pathlib import Path
 import msgspec
 from cli_runner import Plasma
 
-from plasmacloud.backup.folder import Folder
-from plasmacloud.backup.places import FolderPlace
-from plasmacloud.backup.subjects import StoreSubject
-from plasmacloud.backup.taking import prove
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.operations.backup.creation import prove
+from plasmacloud.operations.backup.destinations import FolderPlace
+from plasmacloud.operations.backup.folder import Folder
+from plasmacloud.operations.backup.sources import StoreSubject
 
 
 def test_a_backup_is_proven_and_can_begin_a_store(kv: Plasma, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.cli.check_history import check_history
+from plasmacloud.cli.lab.check_history import check_history
 from plasmacloud.verify.files import encode_lines
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.registers import Kind, RegisterOp

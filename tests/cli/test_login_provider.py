@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from plasmacloud.cli import login_provider
-from plasmacloud.cli.ha_client import Refused, Unanswered
-from plasmacloud.cli.login_provider import NotLoggedIn, Secrets, check_answer, log_in_by_device, read_answer
+from plasmacloud.cli.ha.client import Refused, Unanswered
+from plasmacloud.cli.iam import login_provider
+from plasmacloud.cli.iam.login_provider import NotLoggedIn, Secrets, check_answer, log_in_by_device, read_answer
 
 ISSUER = "https://login.example"
 PAGE = {"issuer": ISSUER, "issuer_in_response": True}

@@ -11,11 +11,11 @@ from queue import Queue
 import pytest
 from cli_runner import Plasma, Store
 
-from plasmacloud.api.http_client import parse_url
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import Client
-from plasmacloud.console import notices
-from plasmacloud.console.telling import TOLD, Webhook, tell
+from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.operations.notifications import rules
+from plasmacloud.operations.notifications.notifier import TOLD, Webhook, tell
 
 WAIT_S = 20.0
 
@@ -90,7 +90,7 @@ def test_a_test_says_whether_it_was_taken(plasma: Plasma, hook: Hook) -> None:
 def test_what_lasts_arrives_once_although_the_hook_was_away(
     cluster: Store, hook: Hook, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notices, "LASTS_S", 0.1)
+    monkeypatch.setattr(rules, "LASTS_S", 0.1)
     hook.refuses = 1
 
     async def life() -> set[str]:

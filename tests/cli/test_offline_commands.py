@@ -3,11 +3,11 @@
 import json
 import shlex
 import socket
-import sys
 from pathlib import Path
 
 import pytest
 from cli_runner import Plasma
+from survivor import SEGMENT_BYTES, make_survivor
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.chainfire.recovery import read_owner
@@ -16,9 +16,6 @@ from plasmacloud.storage.log_copy import create_log
 from plasmacloud.storage.snapshot import write_snapshot
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal import Wal
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "chainfire"))
-from survivor import SEGMENT_BYTES, make_survivor
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plasmacloud.cli.output import emit, plain, printable, readable, table
+from plasmacloud.cli.common.output import emit, plain, printable, readable, table
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ class Terminal(io.StringIO):
 def shown_on_terminal(monkeypatch: pytest.MonkeyPatch, columns: int, show: Callable[[], None]) -> str:
     screen = Terminal()
     monkeypatch.setenv("COLUMNS", str(columns))
-    monkeypatch.setattr("plasmacloud.cli.errors._color", False)
+    monkeypatch.setattr("plasmacloud.cli.common.errors._color", False)
     with contextlib.redirect_stdout(screen):
         show()
     return screen.getvalue()

@@ -166,7 +166,7 @@ def test_reading_a_key_loads_what_it_needs_and_little_else() -> None:
 
 
 def test_a_member_loads_at_its_start_only_what_every_member_needs() -> None:
-    loaded = imported("import plasmacloud.cli.serve, plasmacloud.chainfire.server")
+    loaded = imported("import plasmacloud.cli.chainfire.serve, plasmacloud.chainfire.server")
     assert "plasmacloud.chainfire.replica.replica" in loaded
     assert not loaded & {"rich", "yaml", "h11", "litestar", "prometheus_client", "plasmacloud.client.client", "tomllib"}
 

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 
-from plasmacloud.cli.vm_forwarding import lead
+from plasmacloud.cli.vm.port_forwarder import lead
 
 
 def test_it_ends_while_somebody_is_connected():

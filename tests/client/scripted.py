@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.rpc.proto import rpc_pb2
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable, UnaryCall
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"

@@ -8,8 +8,8 @@ from enum import Enum
 import msgspec
 
 from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable, StreamCall, UnaryCall
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable, StreamCall, UnaryCall
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 

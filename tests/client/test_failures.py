@@ -24,7 +24,7 @@ from plasmacloud.client import (
     get,
     put,
 )
-from plasmacloud.rpc.service import UnaryCall
+from plasmacloud.rpc.server.service import UnaryCall
 from plasmacloud.rpc.status import StatusCode
 
 LONG = 30.0  # a deadline that a passing test never reaches

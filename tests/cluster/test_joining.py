@@ -10,21 +10,21 @@ from pathlib import Path
 import pytest
 from etcd_process import ChainFire
 
-from plasmacloud.api.access import make_access
-from plasmacloud.api.serving import HttpServer, bind
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client
-from plasmacloud.cluster import joining
-from plasmacloud.cluster.admission import PROTOCOL, STORE, JoinRequest, Refused
-from plasmacloud.cluster.gate import call_back
-from plasmacloud.cluster.join_token import JoinToken, decode_token
-from plasmacloud.cluster.joining import Newcomer, ask_to_join
+from plasmacloud.cluster.join import client as joining
+from plasmacloud.cluster.join.admission import PROTOCOL, STORE, JoinRequest, Refused
+from plasmacloud.cluster.join.client import Newcomer, ask_to_join
+from plasmacloud.cluster.join.server import call_back
+from plasmacloud.cluster.join.token import JoinToken, decode_token
+from plasmacloud.cluster.join.token_store import make_token
 from plasmacloud.cluster.machine_api import make_app
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine, keep_certificate, keep_registered
-from plasmacloud.cluster.tokens import make_token
+from plasmacloud.common.http_api.access import make_access
+from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 GATE, NEW = "127.0.0.1", "127.0.0.1"

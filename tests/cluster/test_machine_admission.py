@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cluster.admission import ALL_ROLES, PROTOCOL, STORE, USUAL_ROLES, JoinRequest, Refused, decide
-from plasmacloud.cluster.join_token import JoinToken, decode_token, encode_token, name_of, new_secret
+from plasmacloud.cluster.join.admission import ALL_ROLES, PROTOCOL, STORE, USUAL_ROLES, JoinRequest, Refused, decide
+from plasmacloud.cluster.join.token import JoinToken, decode_token, encode_token, name_of, new_secret
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
 
 NOW_S = 1_000_000.0

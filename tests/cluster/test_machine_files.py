@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.cluster_start import check_machine
-from plasmacloud.cli.server_roles import read_server
-from plasmacloud.cluster.founding import found, settle
+from plasmacloud.cli.cluster.roles import read_server
+from plasmacloud.cli.cluster.startup import check_machine
+from plasmacloud.cluster.bootstrap import found, settle
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.machine_metrics import merge
-from plasmacloud.cluster.machine_state import MachineState, RoleReport
-from plasmacloud.cluster.supervision import RoleState
+from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleReport
+from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.systemd import unit_text
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import plasmacloud
 from plasmacloud.base.address import Address
 from plasmacloud.cluster.monitoring import ALERTS, dashboard, queries, rules, scraping
-from plasmacloud.vmc.host_status import HOST_STATES
-from plasmacloud.vmc.state import VM_STATES
+from plasmacloud.vmc.service.host_status import HOST_STATES
+from plasmacloud.vmc.service.vm_state import VM_STATES
 
 METRIC = re.compile(r"\b((?:plasma|etcd)_[a-z0-9_]+)")
 PARTS = ("_total", "_bucket", "_sum", "_count")

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cluster.log_files import keep_small
-from plasmacloud.cluster.role_process import RoleProcess
+from plasmacloud.cluster.supervisor.log_files import keep_small
+from plasmacloud.cluster.supervisor.role_process import RoleProcess
 
 SLEEPS = (sys.executable, "-I", "-S", "-c", "import time; print('hello', flush=True); time.sleep(60)")
 SECRET = {"PLASMA_SECRET": "hush"}

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.server import EXAMPLE
-from plasmacloud.cli.server_roles import KINDS, read_server
+from plasmacloud.cli.cluster.roles import KINDS, read_server
+from plasmacloud.cli.cluster.server import EXAMPLE
 from plasmacloud.cluster.machine_config import MachineConfig
 
 

@@ -1,7 +1,7 @@
 """When roles start, start again and stop, told as a story with times."""
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.cluster.supervision import PATIENCE_S, REFUSED_S, Kill, RoleState, Start, Stop, Supervision
+from plasmacloud.cluster.supervisor.policy import PATIENCE_S, REFUSED_S, Kill, RoleState, Start, Stop, Supervision
 
 
 def three(*ready: str, now: float = 0.0) -> Supervision:

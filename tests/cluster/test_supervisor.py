@@ -14,11 +14,11 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cluster.holds import TRIAL, hold
-from plasmacloud.cluster.machine_state import FILE, MachineState, read_state, running_supervisor
-from plasmacloud.cluster.releases import Release, accept
-from plasmacloud.cluster.supervision import RoleState
-from plasmacloud.cluster.supervisor import Role, Supervisor
+from plasmacloud.cluster.supervisor.machine_state import FILE, MachineState, read_state, running_supervisor
+from plasmacloud.cluster.supervisor.policy import RoleState
+from plasmacloud.cluster.supervisor.releases import Release, accept
+from plasmacloud.cluster.supervisor.supervisor import Role, Supervisor
+from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
 
 WITHIN_S = 30.0
 

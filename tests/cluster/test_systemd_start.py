@@ -13,8 +13,8 @@ from click.testing import CliRunner
 
 from plasmacloud.cli.main import cli
 from plasmacloud.cluster import systemd
-from plasmacloud.cluster.join_token import decode_token
-from plasmacloud.cluster.machine_state import running_supervisor
+from plasmacloud.cluster.join.token import decode_token
+from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 
 ADDRESS = "127.61.0.1"
 
@@ -42,7 +42,7 @@ def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Syste
     monkeypatch.setattr(systemd, "DIRECTORY", tmp_path)
     monkeypatch.setattr(systemd, "control", made)
     monkeypatch.setattr(systemd, "check_systemd", lambda: None)
-    monkeypatch.setattr("plasmacloud.cli.cluster_start.check_systemd", lambda: None)
+    monkeypatch.setattr("plasmacloud.cli.cluster.startup.check_systemd", lambda: None)
     yield made
     if made.server is not None:
         made.server.send_signal(signal.SIGTERM)

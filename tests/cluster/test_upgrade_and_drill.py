@@ -8,9 +8,9 @@ import pytest
 from three_machines import NAMES
 
 from plasmacloud.base.errors import ConfigError, ExitCode
-from plasmacloud.cluster.machine_state import read_state
-from plasmacloud.cluster.releases import Release
-from plasmacloud.maintenance.installation import check_release, install
+from plasmacloud.cluster.supervisor.machine_state import read_state
+from plasmacloud.cluster.supervisor.releases import Release
+from plasmacloud.operations.maintenance.installation import check_release, install
 
 pytestmark = pytest.mark.extended
 

@@ -20,9 +20,9 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.cluster.machine_state import read_state
-from plasmacloud.lab.network.machines import Machines, machines_problem
-from plasmacloud.vmc.programs import find_qemu
+from plasmacloud.cluster.supervisor.machine_state import read_state
+from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.vmc.qemu_programs import find_qemu
 
 NAMES = ("h1", "h2", "h3")
 PLASMA = (sys.executable, "-m", "plasmacloud")

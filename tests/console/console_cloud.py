@@ -5,8 +5,6 @@ import time
 from pathlib import Path
 
 from click.testing import CliRunner
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "vmc" / "controller"))
 from running_plane import ChainFire, RunningPlane
 
 from plasmacloud.base.process import ManagedProcess, free_ports

@@ -4,10 +4,10 @@ from pathlib import Path
 
 from stories import Story
 
-from plasmacloud.console.overview import look
 from plasmacloud.console.web.layout import ASSETS, VERSION, Viewer, document
+from plasmacloud.console.web.page_context import Happening, Scene
 from plasmacloud.console.web.pages import draw
-from plasmacloud.console.web.scene import Happening, Scene
+from plasmacloud.operations.health.overview import look
 
 
 def page_file(directory: Path, story: Story, path: str = "/", *happenings: Happening) -> Path:

@@ -1,17 +1,12 @@
 """Situations to judge: what happens to a cluster in memory, seen through the console's eyes."""
 
-import sys
-from pathlib import Path
-
 import msgspec
-
-from plasmacloud.console.overview import Overview, look
-from plasmacloud.console.snapshot import Member, Snapshot, SnapshotReader, StoreHealth
-from plasmacloud.vmc import records
-from plasmacloud.vmc.records import Copies, DiskServer
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "vmc" / "controller"))
 from vm_cluster import Cluster
+
+from plasmacloud.operations.health.overview import Overview, look
+from plasmacloud.operations.health.snapshot import Member, Snapshot, SnapshotReader, StoreHealth
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import Copies, DiskServer
 
 __all__ = ["Cluster", "Story", "store"]
 

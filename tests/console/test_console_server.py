@@ -4,7 +4,6 @@ import contextlib
 import json
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,13 +12,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 from console_cloud import Cloud
+from headless_chromium import Chromium, Navigated, chromium, find_chromium
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.logging import kept_events
 from plasmacloud.cli.main import cli
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))
-from headless_chromium import Chromium, Navigated, chromium, find_chromium
 
 WITHIN_S = 60.0
 HEADLINE = "document.querySelector('#verdict h1')?.textContent"

@@ -10,13 +10,13 @@ from shown_pages import page_file
 from stories import Story, store
 
 from plasmacloud.cluster.records import DRILLS, DrilledVm, DrillRecord
-from plasmacloud.console.overview import look
-from plasmacloud.console.verdict import Level
+from plasmacloud.common.network_model.records import TOPOLOGY
+from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.console.web.layout import Viewer, document
+from plasmacloud.console.web.page_context import Happening, Scene
 from plasmacloud.console.web.pages import draw
-from plasmacloud.console.web.scene import Happening, Scene
-from plasmacloud.networks.records import TOPOLOGY
-from plasmacloud.networks.topology import Network, Topology
+from plasmacloud.operations.health.overview import look
+from plasmacloud.operations.health.verdict import Level
 
 HOSTILE = "</script><img src=x onerror=\"document.title='owned'\">\x1b[2J"
 

@@ -1,15 +1,12 @@
 """The pages as eyes and hands find them: nothing wider than a telephone, enough contrast, all within reach of keys."""
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from headless_chromium import Chromium, chromium, find_chromium
 from shown_pages import page_file
 from stories import Story, store
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))
-from headless_chromium import Chromium, chromium, find_chromium
 
 pytestmark = [
     pytest.mark.slow,

@@ -8,9 +8,9 @@ import pytest
 from stories import Story
 from websockets.asyncio.server import ServerConnection, serve
 
-from plasmacloud.api.problems import Problem
+from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.console.server.serial import Consoles, PlainText
-from plasmacloud.vmc import records
+from plasmacloud.vmc.model import records
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,5 @@
 """The clusters of the client's tests serve here, too."""
 
-import sys
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "client"))
-
 from cluster_fixtures import cluster, member_faults
 
 __all__ = ["cluster", "member_faults"]

@@ -11,8 +11,8 @@ from typing import Any
 
 from contest import DEADLINE_S, new_server
 
-from plasmacloud.api.http_client import Answer, HttpFailed, fetch, parse_url
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.common.http_api.http_client import Answer, HttpFailed, fetch, parse_url
 from plasmacloud.postgres import Binaries, PostgresServer
 
 _elections = itertools.count(1)

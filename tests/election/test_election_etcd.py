@@ -17,9 +17,9 @@ from plasmacloud.election.errors import NoLeases
 from plasmacloud.election.etcd_keys import fence
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.timers import Timers
-from plasmacloud.lab.targets.etcd_program import find_etcd
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.lab.targets.etcd.program import find_etcd
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable
 
 
 def _wait_until_it_answers(endpoint: str) -> None:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.sparse_files import copy_sparse
+from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.guests import linux
 from plasmacloud.guests.linux import Boot, Commit, cache, parse_console
 from plasmacloud.guests.linux.builder import DISK_FILE

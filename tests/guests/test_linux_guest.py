@@ -9,12 +9,12 @@ import pytest
 from qemu.qmp import QMPClient
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.base.sparse_files import copy_sparse
 from plasmacloud.guests import linux
 from plasmacloud.guests.linux import Boot, Commit, TransactionRange, inspect_disk, parse_console
 from plasmacloud.guests.linux.recipes import DATA_OFFSET
-from plasmacloud.vmc.programs import Qemu, find_qemu
+from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -10,7 +10,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import ticker
 from plasmacloud.guests.ticker import Tick, find_flaws, read_disk, read_log
-from plasmacloud.vmc.programs import find_qemu
+from plasmacloud.vmc.qemu_programs import find_qemu
 
 
 class Guest:

@@ -9,12 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from click.testing import CliRunner, Result
+from etcd_process import ChainFire, Etcd, Store
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.cli.main import cli
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "client"))
-from etcd_process import ChainFire, Etcd, Store
 
 __all__ = ["ChainFire", "Etcd", "IamServer", "Store", "User", "until"]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import msgspec
 from iam_server import IamServer, Store, User, until
 
-from plasmacloud.api.http_client import client_tls, fetch, parse_url
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.common.http_api.http_client import client_tls, fetch, parse_url
 
 PASSWORD = "correct horse"
 

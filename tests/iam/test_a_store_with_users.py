@@ -8,8 +8,8 @@ import pytest
 from iam_server import ChainFire, Etcd, Store, User
 
 from plasmacloud.client import Client, RequestRefused
-from plasmacloud.identity import records
-from plasmacloud.identity.verifier import open_verifier
+from plasmacloud.common.authorization import records
+from plasmacloud.common.authorization.verifier import open_verifier
 
 PASSWORD = "correct horse"
 

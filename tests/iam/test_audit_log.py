@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from iam_server import ChainFire, IamServer, User, until
 
-from plasmacloud.audit import entries
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient
+from plasmacloud.common.audit import entries
 
 PASSWORD = "correct horse"
 

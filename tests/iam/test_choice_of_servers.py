@@ -7,11 +7,11 @@ import json
 
 import pytest
 
-from plasmacloud.api.circuit_breaker import OPEN_S, CircuitBreaker
-from plasmacloud.api.http_client import parse_url
-from plasmacloud.api.problems import Problem
-from plasmacloud.cli.ha_client import Refused
-from plasmacloud.cli.iam_session import ask
+from plasmacloud.cli.common.iam_session import ask
+from plasmacloud.cli.ha.client import Refused
+from plasmacloud.common.http_api.circuit_breaker import OPEN_S, CircuitBreaker
+from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.console.server.sign_in import IdentityService
 
 FROZEN = None

@@ -1,22 +1,18 @@
 """Whom a provider's words log in, and what is written before. No name takes over what another person has."""
 
-import sys
-from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "identity"))
 from realm import NOW_S, Installation
 
+from plasmacloud.common.authorization import records
+from plasmacloud.common.authorization.records import EVERYWHERE, Provider, ProviderSecret, Role
 from plasmacloud.iam import plans
 from plasmacloud.iam.changes import check_administrators
 from plasmacloud.iam.openid.users import plan_login, read_external_user
 from plasmacloud.iam.plans import IamError
 from plasmacloud.iam.sessions import LoginRefused
-from plasmacloud.identity import records
-from plasmacloud.identity.records import EVERYWHERE, Provider, ProviderSecret, Role
 
 CORP = Provider(name="corp", issuer="https://login.example", client_id="plasma", make_users=True)
 CAROL = {"sub": "u1", "preferred_username": "Carol"}

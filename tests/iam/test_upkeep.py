@@ -1,6 +1,6 @@
 """What identity servers do unasked."""
 
-from plasmacloud.iam.upkeep import EVERY_S, is_due
+from plasmacloud.iam.housekeeping import EVERY_S, is_due
 
 
 def test_one_of_them_says_that_they_are_there() -> None:

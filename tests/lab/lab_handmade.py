@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from plasmacloud.lab.plan import ScenarioPlan, Traits
-from plasmacloud.lab.recorder import Record, Recorder
-from plasmacloud.lab.scenarios import find_scenario
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.recorder import Record, Recorder
+from plasmacloud.lab.registry.scenarios import find_scenario
 from plasmacloud.verify.events import (
     AnyEvent,
     CaughtUp,

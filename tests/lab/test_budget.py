@@ -4,8 +4,8 @@ import pytest
 from lab_handmade import plan
 
 from plasmacloud.lab.budget import COSTS, fit, too_slow
-from plasmacloud.lab.plan import ScenarioPlan
-from plasmacloud.lab.scenarios import SCENARIOS
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.registry.scenarios import SCENARIOS
 
 PLANS = [plan(name, "shop", 20) for name in ("follower-kill", "leader-kill", "power-loss", "restart-storm")]
 

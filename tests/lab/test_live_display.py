@@ -6,9 +6,9 @@ import pytest
 from lab_handmade import plan
 from rich.console import Console
 
-from plasmacloud.lab import live
-from plasmacloud.lab.observed_load import Progress
-from plasmacloud.lab.plan import ScenarioPlan
+from plasmacloud.lab import live_display
+from plasmacloud.lab.engine.base_rig import Progress
+from plasmacloud.lab.engine.plan import ScenarioPlan
 
 
 class Load:
@@ -24,9 +24,9 @@ class Rig:
 
 def test_a_long_scenario_gives_a_sign_of_life_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     moments, a_plan = [0.0], plan(trials=20)
-    monkeypatch.setattr(live.time, "monotonic", lambda: moments[-1])
+    monkeypatch.setattr(live_display.time, "monotonic", lambda: moments[-1])
     written = io.StringIO()
-    display = live.PlainDisplay(Console(file=written, width=200))
+    display = live_display.PlainDisplay(Console(file=written, width=200))
     display.open([a_plan])
     display.begin(a_plan)
     for now in (10.0, 59.0, 61.0, 62.0, 119.0, 122.0):

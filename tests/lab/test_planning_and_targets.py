@@ -8,24 +8,27 @@ from click.testing import CliRunner
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.lab import PRESET_NAMES, lab
+from plasmacloud.cli.lab.commands import PRESET_NAMES, lab
 from plasmacloud.cli.main import cli
-from plasmacloud.lab.canary.store import Store
-from plasmacloud.lab.election.val13.suite import Val13
-from plasmacloud.lab.plan import DEMO, FULL, PRESETS, QUICK, RESILIENCE
-from plasmacloud.lab.planning import make_plans
-from plasmacloud.lab.run_request import RunRequest
+from plasmacloud.lab.engine import target as targets_base
+from plasmacloud.lab.engine.plan import DEMO, FULL, PRESETS, QUICK, RESILIENCE
+from plasmacloud.lab.engine.run_request import RunRequest
+from plasmacloud.lab.engine.target import NodeSpec
+from plasmacloud.lab.planner import make_plans
+from plasmacloud.lab.registry.scenarios import SCENARIOS
+from plasmacloud.lab.registry.suites import SUITES
+from plasmacloud.lab.registry.targets import TARGETS, find_target
 from plasmacloud.lab.runner import prepare_directory
-from plasmacloud.lab.scenarios import SCENARIOS, possible
-from plasmacloud.lab.storm.planned import schedule_of
-from plasmacloud.lab.storm.schedule import Kind
-from plasmacloud.lab.suites import SUITES
-from plasmacloud.lab.targets import TARGETS, etcd, find_target, released
-from plasmacloud.lab.targets import base as targets_base
-from plasmacloud.lab.targets.base import NodeSpec
-from plasmacloud.lab.vms import suite as vms
-from plasmacloud.lab.vms.linux import suites as linux_suites
-from plasmacloud.lab.vms.suite import VmHostDeath
+from plasmacloud.lab.scenarios import requirements as possible
+from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of
+from plasmacloud.lab.scenarios.storm.schedule import Kind
+from plasmacloud.lab.targets.canary.store import Store
+from plasmacloud.lab.targets.chainfire import previous_release
+from plasmacloud.lab.targets.election.val13.scenarios import Val13
+from plasmacloud.lab.targets.etcd import target as etcd
+from plasmacloud.lab.targets.vmc import scenarios as vms
+from plasmacloud.lab.targets.vmc.linux import scenarios as linux_suites
+from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath
 
 
 def request(**changes: object) -> RunRequest:
@@ -96,7 +99,7 @@ def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
     asked = {"scenarios": ("rolling-upgrade",), "targets": ("chainfire",)}
     with pytest.raises(ConfigError, match="cannot run on canary: the lab knows of no earlier release"):
         planned(scenarios=("rolling-upgrade",))
-    monkeypatch.setattr(released, "_COMMIT", "0" * 40)
+    monkeypatch.setattr(previous_release, "_COMMIT", "0" * 40)
     found, (remark,) = planned(targets=("chainfire",))
     assert not found
     assert "rolling-upgrade is not run: the history of plasmacloud" in remark
@@ -108,7 +111,7 @@ def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
     (tmp_path / "src/plasmacloud").mkdir(parents=True)
     (tmp_path / "src/plasmacloud/__main__.py").touch()
     assert planned(**asked, released=tmp_path) == (["rolling-upgrade"], [])
-    assert f"PYTHONPATH={tmp_path}/src" in released.released_command(tmp_path, tmp_path / "unused")
+    assert f"PYTHONPATH={tmp_path}/src" in previous_release.released_command(tmp_path, tmp_path / "unused")
 
 
 def test_trials_apply_to_scenarios_that_repeat_and_a_quick_run_says_that_it_is_short() -> None:

@@ -2,12 +2,12 @@
 
 import msgspec
 
-from plasmacloud.lab.checks import Case
-from plasmacloud.lab.election.val13 import names
-from plasmacloud.lab.election.val13.names import NODE1, NODE2
-from plasmacloud.lab.election.val13.suite import Val13
-from plasmacloud.lab.plan import ScenarioPlan, Traits
-from plasmacloud.lab.recorder import Record
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.recorder import Record
+from plasmacloud.lab.targets.election.val13 import names
+from plasmacloud.lab.targets.election.val13.names import NODE1, NODE2
+from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.verify.events import (
     AnyEvent,
     CaughtUp,

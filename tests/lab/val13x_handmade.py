@@ -4,9 +4,12 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.lab.checks import Case
-from plasmacloud.lab.election.val13x import names
-from plasmacloud.lab.election.val13x.facts import (
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.recorder import Record
+from plasmacloud.lab.targets.election.val13x import names
+from plasmacloud.lab.targets.election.val13x.names import NODE1, NODE2
+from plasmacloud.lab.targets.election.val13x.observations import (
     AnyFact,
     AuditRow,
     Begun,
@@ -22,10 +25,7 @@ from plasmacloud.lab.election.val13x.facts import (
     Told,
     append_fact,
 )
-from plasmacloud.lab.election.val13x.names import NODE1, NODE2
-from plasmacloud.lab.election.val13x.suite import Val13x
-from plasmacloud.lab.plan import ScenarioPlan, Traits
-from plasmacloud.lab.recorder import Record
+from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.verify.events import (
     AnyEvent,
     CaughtUp,

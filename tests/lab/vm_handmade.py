@@ -11,14 +11,14 @@ from typing import Any
 import msgspec
 
 from plasmacloud.guests.ticker import DISK_BYTES, MAGIC, RING_SECTOR, RING_SECTORS, SECTOR_BYTES, STATE_SECTOR, Tick
-from plasmacloud.lab.judge import judge_directory
-from plasmacloud.lab.judgement import Judgement
-from plasmacloud.lab.plan import ScenarioPlan, Traits
-from plasmacloud.lab.recorder import Recorder
-from plasmacloud.lab.vms import names
-from plasmacloud.lab.vms.facts import GuestProcess, OldCopy, Processes, Situation, VmBefore
-from plasmacloud.lab.vms.store_records import PREFIX, Change
-from plasmacloud.lab.vms.suite import VmHostDeath, VmHostFreeze
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.evaluation import judge_directory
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.observations import GuestProcess, OldCopy, Processes, Situation, VmBefore
+from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath, VmHostFreeze
+from plasmacloud.lab.targets.vmc.store_records import PREFIX, Change
 from plasmacloud.verify.checks import Check
 from plasmacloud.verify.events import (
     CaughtUp,

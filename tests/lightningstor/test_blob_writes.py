@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from plasmacloud.base.aligned_memory import AlignedMemory
 from plasmacloud.base.errors import StorageError
+from plasmacloud.base.memory.aligned import AlignedMemory
 from plasmacloud.client import KeyValue
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data import stripe_writer

@@ -12,7 +12,7 @@ import uvloop
 
 from plasmacloud.lightningstor.http import body, exchange, server
 from plasmacloud.lightningstor.http.exchange import Response
-from plasmacloud.lightningstor.http.heads import HeadError, encode_head, parse_head
+from plasmacloud.lightningstor.http.message_head import HeadError, encode_head, parse_head
 
 GET = b"GET /last HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 MIB = 1 << 20

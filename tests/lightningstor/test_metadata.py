@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.client import Client, RequestRefused
+from plasmacloud.common.s3_protocol.documents import escape, parse
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.listings import _contents
 from plasmacloud.lightningstor.errors import S3Error
@@ -17,7 +18,6 @@ from plasmacloud.lightningstor.metadata.listing import walk
 from plasmacloud.lightningstor.metadata.object_change import HeadState
 from plasmacloud.lightningstor.records import Blob, Version
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.s3.documents import escape, parse
 
 
 class Counting(Client):

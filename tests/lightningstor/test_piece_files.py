@@ -9,7 +9,7 @@ import sqlite3
 
 import pytest
 
-from plasmacloud.base.aligned_memory import SLAB_BYTES, AlignedMemory, padded
+from plasmacloud.base.memory.aligned import SLAB_BYTES, AlignedMemory, padded
 from plasmacloud.lightningstor.data import packs, piece_files
 from plasmacloud.lightningstor.data.direct_io import write_direct
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, PieceFiles

@@ -19,6 +19,7 @@ from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import StorageError
 from plasmacloud.client import Client, OutcomeUnknown
+from plasmacloud.common.s3_protocol.signing import Signer, canonical_path, canonical_query
 from plasmacloud.lightningstor.data.local_disk import LocalDisk
 from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.repair_plan import plan_repair, spread
@@ -26,7 +27,6 @@ from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import Blob, ObjectDisk, Version
 from plasmacloud.rpc.bulk import BulkChannel, BulkFailed
-from plasmacloud.s3.signing import Signer, canonical_path, canonical_query
 from served_cluster import eventually, http
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.postgres import find_binaries
-from plasmacloud.vmc.programs import find_qemu
+from plasmacloud.vmc.qemu_programs import find_qemu
 
 HERE = Path(__file__).resolve().parent
 ARCHIVES = sorted(str(file.parent.relative_to(HERE / "data")) for file in HERE.glob("data/*/*/expected.json"))

@@ -13,7 +13,7 @@ from rpc_harness import headers, message, request, request_block
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.headers import encode_fields
 from plasmacloud.rpc.proto import rpc_pb2
-from plasmacloud.rpc.request import RESPONSE_BLOCK, trailers_block
+from plasmacloud.rpc.server.request import RESPONSE_BLOCK, trailers_block
 from plasmacloud.rpc.status import StatusCode
 
 ONE_READ = b"\xff"

@@ -16,20 +16,20 @@ from rpc_harness import EchoService, FakeTransport, Wire, split_frames
 
 from plasmacloud.chainfire.services.validate import RpcRefusal, check_write, validate_range, validate_txn
 from plasmacloud.chainfire.state.member_commands import CommandKind
-from plasmacloud.rpc.channel import Channel
-from plasmacloud.rpc.client_connection import ClientConnection
+from plasmacloud.rpc.client.channel import Channel
+from plasmacloud.rpc.client.connection import ClientConnection
 from plasmacloud.rpc.deadlines import DeadlineWheel
+from plasmacloud.rpc.gateway.json_messages import BadJson, parse_message
 from plasmacloud.rpc.grpc_framing import MessageAssembler, decode_metadata, parse_timeout, percent_decode
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.errors import ConnectionFault, ErrorCode
 from plasmacloud.rpc.h2.headers import HeaderDecoder, encode_fields
-from plasmacloud.rpc.http1_connection import Http1Connection
-from plasmacloud.rpc.json_messages import BadJson, parse_message
 from plasmacloud.rpc.limits import CLIENT_LIMITS, ChannelOptions, Limits
 from plasmacloud.rpc.proto import rpc_pb2
-from plasmacloud.rpc.read_scheduler import ReadScheduler
-from plasmacloud.rpc.request import Malformed, parse_request
-from plasmacloud.rpc.server import Server
+from plasmacloud.rpc.server.http1_connection import Http1Connection
+from plasmacloud.rpc.server.read_scheduler import ReadScheduler
+from plasmacloud.rpc.server.request import Malformed, parse_request
+from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.status import RpcError
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable
 

@@ -17,10 +17,10 @@ from plasmacloud.rpc.h2.errors import ErrorCode
 from plasmacloud.rpc.h2.frames import DATA, END_STREAM, GOAWAY, HEADERS
 from plasmacloud.rpc.h2.headers import encode_fields
 from plasmacloud.rpc.limits import Limits
-from plasmacloud.rpc.read_scheduler import ReadScheduler
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.server_connection import ServerConnection
-from plasmacloud.rpc.service import ServiceTable, StreamCall, UnaryCall
+from plasmacloud.rpc.server.connection import ServerConnection
+from plasmacloud.rpc.server.read_scheduler import ReadScheduler
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable, StreamCall, UnaryCall
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 

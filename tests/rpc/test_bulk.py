@@ -10,7 +10,7 @@ import uvloop
 
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
-from plasmacloud.base.aligned_memory import AlignedMemory, is_aligned
+from plasmacloud.base.memory.aligned import AlignedMemory, is_aligned
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
 from plasmacloud.rpc.bulk import BulkChannel, serve_bulk
 

@@ -8,12 +8,12 @@ import grpc
 import pytest
 from rpc_harness import EchoService, Wire, data_of, headers, on_wire, run, serving, status
 
-from plasmacloud.rpc.channel import Channel
+from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.grpc_framing import PREFIX, answer_encoding
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.frames import HEADERS
 from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
-from plasmacloud.rpc.service import ServiceTable, UnaryCall
+from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.rpc.status_details import DETAILS_KEY, detailed_error, find_detail
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rpc_harness import EchoService, Wire, headers, message, request, run, serving, until
 
-from plasmacloud.rpc.channel import Channel
+from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.errors import ConnectionFault, ErrorCode, StreamFault
 from plasmacloud.rpc.h2.flow import ReceiveWindow

@@ -6,13 +6,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from rpc_harness import EchoService, Wire, headers, message, request, split_frames
 
-from plasmacloud.rpc.channel import Channel
-from plasmacloud.rpc.client_connection import ClientConnection
+from plasmacloud.rpc.client.channel import Channel
+from plasmacloud.rpc.client.connection import ClientConnection
 from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.errors import ErrorCode
 from plasmacloud.rpc.limits import CLIENT_LIMITS, ChannelOptions
-from plasmacloud.rpc.request import RESPONSE_BLOCK, trailers_block
+from plasmacloud.rpc.server.request import RESPONSE_BLOCK, trailers_block
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 PATHS = ["Unary", "Keep", "Fail", "Async", "Hang", "Server", "Client", "Bidi", "HangStream", "Missing"]

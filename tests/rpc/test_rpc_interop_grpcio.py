@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 from rpc_harness import EchoService, run, serving, until
 
-from plasmacloud.rpc.channel import Channel
+from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.limits import ChannelOptions
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode
 

@@ -14,8 +14,8 @@ from rpc_harness import EchoService, run, serving
 
 from plasmacloud.rpc.grpc_framing import encode_message
 from plasmacloud.rpc.proto import rpc_pb2
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable, UnaryCall
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable
 
 

@@ -14,10 +14,10 @@ from plasmacloud.base import pki as pki_module
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
-from plasmacloud.rpc.channel import Channel
-from plasmacloud.rpc.health import HealthService, ServingStatus
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.client.channel import Channel
+from plasmacloud.rpc.server.health import HealthService, ServingStatus
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import Execution, RpcError, StatusCode
 
 CHECK = "/grpc.health.v1.Health/Check"

@@ -17,7 +17,7 @@ from plasmacloud.chainfire.mvcc.slices import Work
 from plasmacloud.chainfire.replica.proposer import Proposer
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.replica.session_queue import SessionQueue
-from plasmacloud.chainfire.replica.waiting import ReadWaiter, Waiter
+from plasmacloud.chainfire.replica.waiters import ReadWaiter, Waiter
 from plasmacloud.chainfire.running_member import RunningMember
 from plasmacloud.chainfire.snapshots.flow import Received
 from plasmacloud.chainfire.state.member_commands import CommandKind

@@ -8,7 +8,7 @@ from plasmacloud.chainfire.mvcc.lease_table import LeaseTable
 from plasmacloud.chainfire.mvcc.slices import Work
 from plasmacloud.chainfire.replica.lease_tasks import LeaseTasks
 from plasmacloud.chainfire.replica.replica import Replica
-from plasmacloud.chainfire.replica.waiting import ReadWaiter
+from plasmacloud.chainfire.replica.waiters import ReadWaiter
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import Applied

@@ -8,8 +8,8 @@ from click.testing import CliRunner, Result
 
 from plasmacloud.cli.main import cli
 from plasmacloud.sim.case import Case
-from plasmacloud.sim.network import NetworkOptions
 from plasmacloud.sim.options import FaultKind, Options
+from plasmacloud.sim.runtime.network import NetworkOptions
 from plasmacloud.sim.schedule import draw_schedule
 
 

@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping
 import pytest
 from rule_breakers import breaks, is_found
 
-from plasmacloud.chainfire.replica.state_check import StateCheck
-from plasmacloud.chainfire.replica.state_votes import StateVotes, Word
-from plasmacloud.chainfire.state.noted_state import NotedState, Place
+from plasmacloud.chainfire.replica.corruption_check import StateCheck
+from plasmacloud.chainfire.replica.hash_votes import StateVotes, Word
+from plasmacloud.chainfire.state.hash_command import NotedState, Place
 from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.simulation import Simulation
 

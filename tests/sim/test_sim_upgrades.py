@@ -13,7 +13,7 @@ from plasmacloud.chainfire.state.cluster_version import FIRST, LEASES, NEWEST
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.chainfire.state.state_meta import Applied
-from plasmacloud.sim import holders
+from plasmacloud.sim.clients import lease_holders
 from plasmacloud.sim.options import SMALL, FaultKind, Options, WorkloadOptions
 from plasmacloud.sim.simulation import Simulation, SimulationOutcome
 
@@ -111,6 +111,6 @@ def test_a_version_that_rises_otherwise_is_found(name: str) -> None:
 
 def test_a_command_that_an_older_program_does_not_know_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """As if a member granted leases whatever the version is."""
-    monkeypatch.setattr(holders, "LEASES", LEASES - 1)
+    monkeypatch.setattr(lease_holders, "LEASES", LEASES - 1)
     outcome = upgraded(1)
     assert outcome.rule == "nobody executes what its program does not know"

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from plasmacloud.base.errors import StorageError
-from plasmacloud.storage.pinned import PinLost
+from plasmacloud.storage.pinned_state import PinLost
 from plasmacloud.storage.snapshot import (
     DamagedSnapshot,
     SnapshotInfo,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from plasmacloud.verify.foreign_histories import UnreadableHistory, guess_model, read_history
+from plasmacloud.verify.history_import import UnreadableHistory, guess_model, read_history
 from plasmacloud.verify.linearizability import check
 from plasmacloud.verify.models import (
     ABSENT,

@@ -2,7 +2,7 @@
 
 A server logs to stderr, one event a line, as ``text`` for people or ``json`` for machines. Times are wall-clock UTC
 with microseconds: they are evidence, nothing decides on them. A line that cannot be written is lost, and nothing else
-(`log_lines`).
+(`log_sink`).
 """
 
 import sys
@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, TextIO
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.log_lines import Lines, StreamLines, standard_error
+from plasmacloud.base.log_sink import Lines, StreamLines, standard_error
 
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 FORMATS = ("text", "json")

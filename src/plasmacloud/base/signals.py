@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.logging import Logger
-from plasmacloud.base.out_of_memory import crash_when_out_of_memory
+from plasmacloud.base.memory.out_of_memory import crash_when_out_of_memory
 
 
 def stopping_signals() -> tuple[signal.Signals, ...]:

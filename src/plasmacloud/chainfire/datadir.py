@@ -33,8 +33,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from plasmacloud.base.directories import contents
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.directories import contents
 from plasmacloud.chainfire.state import cluster_version
 from plasmacloud.rpc.peer.wire import MAX_EARLIER
 from plasmacloud.storage.disk import DirectoryLock, Disk, OsDisk

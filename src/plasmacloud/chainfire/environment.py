@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from plasmacloud.base.alarm import AlarmFactory, LoopAlarm, best_alarm
+from plasmacloud.base.precise_timer import AlarmFactory, LoopAlarm, best_alarm
 from plasmacloud.chainfire.security import Security
 from plasmacloud.rpc.peer.interface import TransportFactory
 from plasmacloud.rpc.peer.transport import PeerTransport

@@ -23,8 +23,8 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.base.directories import contents
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.directories import contents
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.chainfire.datadir import data_format, version_of_founders
 from plasmacloud.chainfire.state.cluster_state import ClusterState

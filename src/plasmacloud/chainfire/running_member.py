@@ -27,8 +27,8 @@ from plasmacloud.chainfire.membership.peer_certificates import with_certificates
 from plasmacloud.chainfire.membership.peer_identity import Evidence, Known, PeerRegister
 from plasmacloud.chainfire.replica.checkpoints import Checkpointer
 from plasmacloud.chainfire.replica.compactor import Compactor
+from plasmacloud.chainfire.replica.corruption_check import StateCheck
 from plasmacloud.chainfire.replica.replica import Replica
-from plasmacloud.chainfire.replica.state_check import StateCheck
 from plasmacloud.chainfire.snapshots.flow import Received, SnapshotFlow
 from plasmacloud.chainfire.state import cluster_version
 from plasmacloud.chainfire.state.cluster_state import ClusterState

@@ -9,10 +9,10 @@ import gc
 
 import uvloop
 
-from plasmacloud.base.allocator import keep_large_buffers
 from plasmacloud.base.descriptors import connections_within, raise_descriptor_limit
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.chainfire.bootstrap.discovery_rpc import register_member
 from plasmacloud.chainfire.bootstrap.identity import resolve_identity
@@ -30,11 +30,11 @@ from plasmacloud.chainfire.services.lock import LockService
 from plasmacloud.chainfire.services.validate import MAX_MESSAGE_BYTES
 from plasmacloud.chainfire.services.watch import WatchService
 from plasmacloud.chainfire.services.web import member_web
-from plasmacloud.rpc.health import HealthService, ServingStatus
 from plasmacloud.rpc.limits import Limits
-from plasmacloud.rpc.reflection import ReflectionService
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.health import HealthService, ServingStatus
+from plasmacloud.rpc.server.reflection import ReflectionService
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable
 
 _DRAIN_S = 3.0  # how long requests under way may take when the member stops
 _KEPT_BYTES = 16 << 20  # of freed memory, for the next large answer

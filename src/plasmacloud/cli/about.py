@@ -6,9 +6,9 @@ from importlib import metadata
 
 import click
 
-from plasmacloud.cli.lazy import examples
-from plasmacloud.cli.output import emit
-from plasmacloud.cli.settings import Settings, cluster_command
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
 @click.command(epilog=examples("plasma version", "plasma version -o json"))

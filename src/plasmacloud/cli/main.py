@@ -9,10 +9,10 @@ from typing import Any, NoReturn
 import click
 from click.core import ParameterSource
 
-from plasmacloud.cli import errors
-from plasmacloud.cli.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.own_cluster import own_cluster
-from plasmacloud.cli.settings import make_settings, print_version, root_options
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.local_endpoints import own_cluster
+from plasmacloud.cli.common.settings import make_settings, print_version, root_options
 
 _YOUNG_OBJECTS = 50_000
 """The collector first looks when there are so many: behind the imports, which leave no garbage."""
@@ -57,40 +57,49 @@ class PlasmaGroup(LazyGroup):
 @click.group(
     cls=PlasmaGroup,
     lazy={
-        "up": Lazy("plasmacloud.cli.up:up", "Start a three-node cluster on this machine."),
-        "status": Lazy("plasmacloud.cli.status:status", "Say whether any one machine may die now."),
-        "top": Lazy("plasmacloud.cli.top:top", "Watch hosts, tasks and VMs on one screen."),
-        "doctor": Lazy("plasmacloud.cli.doctor:doctor", "Find what will hurt tomorrow, and its cure."),
-        "notify": Lazy("plasmacloud.cli.notify:notify", "Tell people when something is wrong."),
-        "cluster": Lazy("plasmacloud.cli.cluster:cluster", "Make a cloud of several machines: init, join, leave."),
-        "server": Lazy("plasmacloud.cli.server:server", "Run everything that this machine is there for."),
-        "upgrade": Lazy("plasmacloud.cli.maintenance:upgrade", "Upgrade this machine, with a way back."),
-        "console": Lazy("plasmacloud.cli.console:console", "Serve the console for browsers."),
-        "vm": Lazy("plasmacloud.cli.vm:vm", "Launch virtual machines and look after them."),
-        "host": Lazy(
-            "plasmacloud.cli.host:host", "Run this machine as a host of virtual machines; list and empty hosts."
+        "up": Lazy("plasmacloud.cli.up.commands:up", "Start a three-node cluster on this machine."),
+        "status": Lazy("plasmacloud.cli.status.commands:status", "Say whether any one machine may die now."),
+        "top": Lazy("plasmacloud.cli.status.top:top", "Watch hosts, tasks and VMs on one screen."),
+        "doctor": Lazy("plasmacloud.cli.status.doctor:doctor", "Find what will hurt tomorrow, and its cure."),
+        "notify": Lazy("plasmacloud.cli.status.notify:notify", "Tell people when something is wrong."),
+        "cluster": Lazy(
+            "plasmacloud.cli.cluster.commands:cluster", "Make a cloud of several machines: init, join, leave."
         ),
-        "network": Lazy("plasmacloud.cli.network:network", "Make networks for VMs: routers, groups, balancers."),
-        "s3": Lazy("plasmacloud.cli.s3:s3", "Serve objects with the API of S3: keys, buckets, disks."),
-        "flaredb": Lazy("plasmacloud.cli.flaredb:flaredb", "Keep metrics with the API of Prometheus."),
-        "task": Lazy("plasmacloud.cli.task:task", "List, watch and cancel long work on VMs and hosts."),
-        "pool": Lazy("plasmacloud.cli.pool:pool", "Serve the disks of virtual machines."),
-        "image": Lazy("plasmacloud.cli.image:image", "Bring images of virtual machines into pools."),
-        "backup": Lazy("plasmacloud.cli.backup:backup", "Back up the store, and prove that it can be restored."),
-        "kv": Lazy("plasmacloud.cli.kv:kv", "Read and write keys."),
-        "lock": Lazy("plasmacloud.cli.lock:lock", "Run a command on one machine at a time."),
-        "chainfire": Lazy("plasmacloud.cli.chainfire:chainfire", "Run and look after the key-value store."),
-        "election": Lazy("plasmacloud.cli.election:election", "Run a leader election server."),
-        "ha": Lazy("plasmacloud.cli.ha:ha", "Look after leader election: status, failover, split brain, backup."),
-        "iam": Lazy("plasmacloud.cli.iam:iam", "Say who may do what: users, roles and tokens."),
-        "audit": Lazy("plasmacloud.cli.audit:audit", "Say who has changed what, and who was refused."),
-        "login": Lazy("plasmacloud.cli.login:login", "Log in."),
-        "logout": Lazy("plasmacloud.cli.login:logout", "Log out."),
-        "whoami": Lazy("plasmacloud.cli.login:whoami", "Say who is logged in here."),
-        "token": Lazy("plasmacloud.cli.iam_token:token", "Make and revoke API tokens."),
-        "lab": Lazy("plasmacloud.cli.lab:lab", "Prove high availability: break clusters and measure."),
-        "pki": Lazy("plasmacloud.cli.pki:pki", "Certificates for members and clients."),
-        "sim": Lazy("plasmacloud.cli.sim:sim", "Run simulated clusters and look for broken promises."),
+        "server": Lazy("plasmacloud.cli.cluster.server:server", "Run everything that this machine is there for."),
+        "upgrade": Lazy("plasmacloud.cli.cluster.maintenance:upgrade", "Upgrade this machine, with a way back."),
+        "console": Lazy("plasmacloud.cli.status.console:console", "Serve the console for browsers."),
+        "vm": Lazy("plasmacloud.cli.vm.commands:vm", "Launch virtual machines and look after them."),
+        "host": Lazy(
+            "plasmacloud.cli.host.commands:host",
+            "Run this machine as a host of virtual machines; list and empty hosts.",
+        ),
+        "network": Lazy(
+            "plasmacloud.cli.network.commands:network", "Make networks for VMs: routers, groups, balancers."
+        ),
+        "s3": Lazy("plasmacloud.cli.s3.commands:s3", "Serve objects with the API of S3: keys, buckets, disks."),
+        "flaredb": Lazy("plasmacloud.cli.flaredb.commands:flaredb", "Keep metrics with the API of Prometheus."),
+        "task": Lazy("plasmacloud.cli.vm.task:task", "List, watch and cancel long work on VMs and hosts."),
+        "pool": Lazy("plasmacloud.cli.storage.pool:pool", "Serve the disks of virtual machines."),
+        "image": Lazy("plasmacloud.cli.storage.image:image", "Bring images of virtual machines into pools."),
+        "backup": Lazy(
+            "plasmacloud.cli.backup.commands:backup", "Back up the store, and prove that it can be restored."
+        ),
+        "kv": Lazy("plasmacloud.cli.kv.commands:kv", "Read and write keys."),
+        "lock": Lazy("plasmacloud.cli.kv.lock:lock", "Run a command on one machine at a time."),
+        "chainfire": Lazy("plasmacloud.cli.chainfire.commands:chainfire", "Run and look after the key-value store."),
+        "election": Lazy("plasmacloud.cli.ha.election:election", "Run a leader election server."),
+        "ha": Lazy(
+            "plasmacloud.cli.ha.commands:ha", "Look after leader election: status, failover, split brain, backup."
+        ),
+        "iam": Lazy("plasmacloud.cli.iam.commands:iam", "Say who may do what: users, roles and tokens."),
+        "audit": Lazy("plasmacloud.cli.iam.audit:audit", "Say who has changed what, and who was refused."),
+        "login": Lazy("plasmacloud.cli.iam.login:login", "Log in."),
+        "logout": Lazy("plasmacloud.cli.iam.login:logout", "Log out."),
+        "whoami": Lazy("plasmacloud.cli.iam.login:whoami", "Say who is logged in here."),
+        "token": Lazy("plasmacloud.cli.iam.token:token", "Make and revoke API tokens."),
+        "lab": Lazy("plasmacloud.cli.lab.commands:lab", "Prove high availability: break clusters and measure."),
+        "pki": Lazy("plasmacloud.cli.cluster.pki:pki", "Certificates for members and clients."),
+        "sim": Lazy("plasmacloud.cli.lab.sim:sim", "Run simulated clusters and look for broken promises."),
         "completion": Lazy("plasmacloud.cli.about:completion", "Print a shell completion script."),
         "version": Lazy("plasmacloud.cli.about:version", "Print the version."),
     },

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client.endpoints import Endpoint
-from plasmacloud.rpc.channel import Channel, ClientStream
+from plasmacloud.rpc.client.channel import Channel, ClientStream
 from plasmacloud.rpc.limits import ChannelOptions
 from plasmacloud.rpc.status import Execution, Metadata, RpcError, StatusCode
 

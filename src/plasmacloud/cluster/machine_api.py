@@ -11,10 +11,22 @@ from typing import Any, cast
 from litestar import Request, Response, get, post
 from litestar.types import Scope
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.application import make_application, name_of_handler
-from plasmacloud.api.authentication import PEER_SCOPE_KEY, subject_of
-from plasmacloud.api.problems import (
+from plasmacloud.base.address import is_loopback
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.metrics import CONTENT_TYPE
+from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.client import Client, ClientError
+from plasmacloud.cluster.join.admission import JoinAnswer, JoinRequest, Refused
+from plasmacloud.cluster.join.server import Gate
+from plasmacloud.cluster.machine_metrics import collect
+from plasmacloud.cluster.registration import Machine, keep_certificate, keep_endpoints, keep_registered
+from plasmacloud.cluster.supervisor.machine_state import read_state
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.application import make_application, name_of_handler
+from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, subject_of
+from plasmacloud.common.http_api.cross_origin import refuse_web_pages
+from plasmacloud.common.http_api.problems import (
     CONFLICT,
     NOT_FOUND,
     UNAUTHENTICATED,
@@ -22,20 +34,8 @@ from plasmacloud.api.problems import (
     answer_refusals,
     answer_store_problem,
 )
-from plasmacloud.api.request_ids import IdentifiedRequests
-from plasmacloud.api.serving import HttpServer, bind
-from plasmacloud.api.web_pages import refuse_web_pages
-from plasmacloud.base.address import is_loopback
-from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.logging import get_logger
-from plasmacloud.base.metrics import CONTENT_TYPE
-from plasmacloud.base.signals import stop_on_signals
-from plasmacloud.client import Client, ClientError
-from plasmacloud.cluster.admission import JoinAnswer, JoinRequest, Refused
-from plasmacloud.cluster.gate import Gate
-from plasmacloud.cluster.machine_metrics import collect
-from plasmacloud.cluster.machine_state import read_state
-from plasmacloud.cluster.registration import Machine, keep_certificate, keep_endpoints, keep_registered
+from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 
 _MAX_BODY_BYTES = 64 * 1024
 

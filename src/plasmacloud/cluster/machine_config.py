@@ -23,7 +23,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.text_file import decode_text
+from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import parse_size
 from plasmacloud.cluster.toml_lines import line_numbers

@@ -10,9 +10,9 @@ from prometheus_client.registry import Collector
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.cluster.machine_state import MachineState
-from plasmacloud.cluster.readiness import ask
-from plasmacloud.cluster.supervision import RoleState
+from plasmacloud.cluster.supervisor.machine_state import MachineState
+from plasmacloud.cluster.supervisor.policy import RoleState
+from plasmacloud.cluster.supervisor.readiness import ask
 
 
 class _Once(Collector):

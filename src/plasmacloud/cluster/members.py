@@ -6,7 +6,7 @@ from plasmacloud.base.address import parse_address
 from plasmacloud.client import Client, RangeResult, Txn, get
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import MachineRecord, MachineStatus
-from plasmacloud.cluster.supervision import RoleState
+from plasmacloud.cluster.supervisor.policy import RoleState
 
 
 class ListedMachine(msgspec.Struct, frozen=True, kw_only=True):

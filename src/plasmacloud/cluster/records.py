@@ -15,7 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
-from plasmacloud.cluster.machine_state import RoleReport
+from plasmacloud.cluster.supervisor.machine_state import RoleReport
 
 PREFIX = "/plasmacloud/cluster/v1/"
 MACHINES = PREFIX + "machines/"

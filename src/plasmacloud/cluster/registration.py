@@ -19,10 +19,10 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import Lease
 from plasmacloud.cluster import records
 from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
-from plasmacloud.cluster.gate import Gate, endpoints_of
-from plasmacloud.cluster.machine_state import read_state
-from plasmacloud.cluster.readiness import ask
+from plasmacloud.cluster.join.server import Gate, endpoints_of
 from plasmacloud.cluster.records import MachineStatus
+from plasmacloud.cluster.supervisor.machine_state import read_state
+from plasmacloud.cluster.supervisor.readiness import ask
 
 LEASE_S: Final = 10
 _LOOK_S: Final = 2.0

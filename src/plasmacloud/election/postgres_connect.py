@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
-from plasmacloud.base.staggered import AllFailed, first_of
+from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.election.errors import (
     ElectionError,
     ElectionRefused,

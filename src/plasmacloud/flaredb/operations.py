@@ -6,11 +6,11 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
+from plasmacloud.common.authorization.records import check_name
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable
 from plasmacloud.flaredb.placement import write_tenant
 from plasmacloud.flaredb.records import TENANTS, RegionMap, Tenant
-from plasmacloud.identity.records import check_name
 
 
 async def read_map(client: Client) -> RegionMap:

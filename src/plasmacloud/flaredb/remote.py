@@ -11,9 +11,9 @@ import aiohttp
 import msgspec
 import pyarrow as pa
 
-from plasmacloud.api.token_file import read_token
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.http_api.token_file import read_token
 from plasmacloud.flaredb.errors import BadData, MetricsError, RegionUnavailable
 from plasmacloud.flaredb.formats.protobuf import snap, write_series
 from plasmacloud.flaredb.operations import read_map

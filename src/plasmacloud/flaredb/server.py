@@ -11,40 +11,40 @@ from pathlib import Path
 import msgspec
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.data_server import serve_data
-from plasmacloud.api.http_client import Url
-from plasmacloud.api.listening import bind
-from plasmacloud.api.peer_access import PeerAccess
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.free_space import usable_space
+from plasmacloud.base.files.free_space import usable_space
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import Metrics
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, Leadership, Txn, missing, put
+from plasmacloud.common.authorization.verifier import open_verifier_at_once
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.data_server import serve_data
+from plasmacloud.common.http_api.http_client import Url
+from plasmacloud.common.http_api.listener import bind
+from plasmacloud.common.http_api.peer_access import PeerAccess
 from plasmacloud.control.duties import announce, repeat, take_turns, this_hour, wait_for_store
 from plasmacloud.control.loop import reconcile
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.api.gateway import MetricsGateway
 from plasmacloud.flaredb.api.request import MetricsBackend
 from plasmacloud.flaredb.health import judge_metrics
-from plasmacloud.flaredb.jobs.aging import SampleAging
 from plasmacloud.flaredb.jobs.forwarding import SampleForwarder
-from plasmacloud.flaredb.jobs.merging import merge_regions
+from plasmacloud.flaredb.jobs.region_merge import merge_regions
+from plasmacloud.flaredb.jobs.retention import SampleAging
 from plasmacloud.flaredb.jobs.rule_runner import RuleRunner
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed, scrape
-from plasmacloud.flaredb.node.links import StoreLinks
+from plasmacloud.flaredb.node.peers import StoreLinks
 from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.region_store import RegionStore
+from plasmacloud.flaredb.node.replica_maintenance import ReplicaUpkeep
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
-from plasmacloud.flaredb.node.upkeep import ReplicaUpkeep
 from plasmacloud.flaredb.operations import create_tenant
 from plasmacloud.flaredb.placement import RegionPlacement
 from plasmacloud.flaredb.records import MetricsStore, ReplicaReport, Tenant
-from plasmacloud.identity.verifier import open_verifier_at_once
 from plasmacloud.rpc.bulk import serve_bulk
 
 log = get_logger("flaredb")

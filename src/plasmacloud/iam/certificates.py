@@ -23,7 +23,9 @@ class Holder(NamedTuple):
 
 
 def read_holder(certificate: bytes | None, now_s: float) -> Holder:
-    """``certificate``: as `plasmacloud.api.authentication.client_certificate` has it. Raises `LoginRefused`."""
+    """``certificate``: as `plasmacloud.common.http_api.authentication.client_certificate` has it. Raises
+    `LoginRefused`.
+    """
     if certificate is None:
         hint = "start it with --tls-cert, --tls-key and --client-ca"
         raise LoginRefused("this identity server does not ask for certificates", hint=hint)

@@ -5,11 +5,11 @@ import secrets
 import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
-from plasmacloud.identity import records
-from plasmacloud.identity.decisions import UNDER_POLICIES
-from plasmacloud.identity.directory import Directory
-from plasmacloud.identity.policies import MAX_POLICIES, find_mistake
-from plasmacloud.identity.records import (
+from plasmacloud.common.authorization import records
+from plasmacloud.common.authorization.decisions import UNDER_POLICIES
+from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.authorization.policies import MAX_POLICIES, find_mistake
+from plasmacloud.common.authorization.records import (
     EVERYWHERE,
     GROUP,
     ApiToken,

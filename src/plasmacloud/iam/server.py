@@ -4,22 +4,22 @@ import asyncio
 import secrets
 import time
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.serving import HttpServer, bind
-from plasmacloud.audit.writer import open_audit
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.client import Client
+from plasmacloud.common.audit.writer import open_audit
+from plasmacloud.common.authorization import records
+from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.authorization.records import Realm
+from plasmacloud.common.authorization.verifier import open_verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.app import make_app
 from plasmacloud.iam.changes import change
+from plasmacloud.iam.housekeeping import AUDIT_DAYS, keep_up
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.signing import rotate
-from plasmacloud.iam.upkeep import AUDIT_DAYS, keep_up
-from plasmacloud.identity import records
-from plasmacloud.identity.directory import Directory
-from plasmacloud.identity.records import Realm
-from plasmacloud.identity.verifier import open_verifier
 
 log = get_logger("iam")
 

@@ -11,16 +11,16 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.audit.requests import describe
 from plasmacloud.client import Client, RangeResult, Txn, get, put, value
+from plasmacloud.common.audit.requests import describe
+from plasmacloud.common.authorization import records, secret_tokens
+from plasmacloud.common.authorization.access_tokens import AUDIENCE, LIFETIME_S, Claims, Confirmation, confirm
+from plasmacloud.common.authorization.directory import Directory, read_directory
+from plasmacloud.common.authorization.records import Password, Session, User
+from plasmacloud.common.authorization.secret_tokens import SecretToken, make_token, parse_token
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.plans import IamError
 from plasmacloud.iam.signing import Signer
-from plasmacloud.identity import records, secret_tokens
-from plasmacloud.identity.access_tokens import AUDIENCE, LIFETIME_S, Claims, Confirmation, confirm
-from plasmacloud.identity.directory import Directory, read_directory
-from plasmacloud.identity.records import Password, Session, User
-from plasmacloud.identity.secret_tokens import SecretToken, make_token, parse_token
 
 SESSION_S: Final = 30 * 24 * 3600
 LOST_ANSWER_S: Final = 30.0

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.lab.plan import ScenarioPlan
+from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.scenarios.restart_storm import UP_S, RestartStorm
 
 

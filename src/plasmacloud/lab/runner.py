@@ -16,27 +16,27 @@ from typing import Any
 
 import msgspec
 
-from plasmacloud.base.directories import contents
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.files.directories import contents
 from plasmacloud.base.logging import configure_logging, get_logger
 from plasmacloud.base.signals import stop_on_signals
-from plasmacloud.lab.cluster import Cluster
-from plasmacloud.lab.evidence import LAB_LOG, RUN, command_line, describe_run, write_manifest
-from plasmacloud.lab.judge import judge_directory
-from plasmacloud.lab.judgement import Judgement
-from plasmacloud.lab.live import TICK_S, PlainDisplay
-from plasmacloud.lab.plan import NETWORK, ScenarioPlan
-from plasmacloud.lab.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.cluster import Cluster
+from plasmacloud.lab.engine.evidence import LAB_LOG, RUN, command_line, describe_run, write_manifest
+from plasmacloud.lab.engine.plan import NETWORK, ScenarioPlan
+from plasmacloud.lab.engine.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.suite import AnyRig
+from plasmacloud.lab.evaluation import judge_directory
+from plasmacloud.lab.live_display import TICK_S, PlainDisplay
+from plasmacloud.lab.registry.scenarios import cuts_network, find_scenario
+from plasmacloud.lab.registry.suites import SUITES, write_suite_reports
+from plasmacloud.lab.registry.targets import find_target
 from plasmacloud.lab.report.report import Report, build_report, write_report
-from plasmacloud.lab.rig import Rig
-from plasmacloud.lab.scenarios import cuts_network, find_scenario
-from plasmacloud.lab.service.rig import ServiceRig
-from plasmacloud.lab.service.target import ServiceTarget
-from plasmacloud.lab.service.target_file import described_target
-from plasmacloud.lab.suite import AnyRig
-from plasmacloud.lab.suites import SUITES, write_suite_reports
-from plasmacloud.lab.targets import find_target
-from plasmacloud.lab.watcher import WaitedTooLong
+from plasmacloud.lab.targets.service.rig import ServiceRig
+from plasmacloud.lab.targets.service.target import ServiceTarget
+from plasmacloud.lab.targets.service.target_file import described_target
 from plasmacloud.verify.events import Stopped
 
 DATA = ".data"

@@ -10,7 +10,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.client import Client, Mirror, Txn, exists, missing, put
-from plasmacloud.identity.records import USERS, User, check_name
+from plasmacloud.common.authorization.records import USERS, User, check_name
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.health import describe_healing
 from plasmacloud.lightningstor.layout import DiskLayout

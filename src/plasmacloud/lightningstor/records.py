@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.s3.accounts import S3Account
+from plasmacloud.common.s3_protocol.accounts import S3Account
 
 CLUSTER: Final = "/plasmacloud/s3/v1/"
 """Small and without secrets: servers and consoles have a copy."""

@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.client import KeyValue, Txn, delete, mod_revision, put
+from plasmacloud.common.s3_protocol.accounts import S3Path
+from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.listing import scan_slowly
 from plasmacloud.lightningstor.records import Bucket, RemoteBucket, outbox_key
-from plasmacloud.s3.accounts import S3Path
-from plasmacloud.s3.client import S3Client
 
 _AT_ONCE: Final = 8
 _PAGES_A_TURN: Final = 200

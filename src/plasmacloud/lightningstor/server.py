@@ -10,17 +10,17 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.listening import bind
-from plasmacloud.api.peer_access import PeerAccess
-from plasmacloud.audit.writer import open_audit
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import Metrics
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, Leadership, Txn, missing, put
+from plasmacloud.common.audit.writer import open_audit
+from plasmacloud.common.authorization.verifier import open_verifier_at_once
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.listener import bind
+from plasmacloud.common.http_api.peer_access import PeerAccess
 from plasmacloud.control.duties import agreed_ms, announce, repeat, take_turns, this_hour, wait_for_store
-from plasmacloud.identity.verifier import open_verifier_at_once
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.gateway import S3Gateway, refuse_head
 from plasmacloud.lightningstor.api.request import S3Backend
@@ -32,7 +32,7 @@ from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
 from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.scrubber import Scrubber
 from plasmacloud.lightningstor.expiry import expire
-from plasmacloud.lightningstor.http.gathering import Writers
+from plasmacloud.lightningstor.http.request_batching import Writers
 from plasmacloud.lightningstor.http.server import serve_http
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metrics import collect

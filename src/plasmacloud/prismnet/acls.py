@@ -7,9 +7,9 @@ that has moved, each rule also lets TCP segments pass the other way which cannot
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from plasmacloud.networks.rules import ALL_PORTS, ANYWHERE, Rule, parse_rule
-from plasmacloud.networks.state import NetworkState
-from plasmacloud.networks.topology import SecurityGroup, Topology
+from plasmacloud.common.network_model.rules import ALL_PORTS, ANYWHERE, Rule, parse_rule
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.prismnet.rows import Ref, Rows
 
 _MOVED: Final = "moved"

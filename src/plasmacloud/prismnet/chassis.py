@@ -7,8 +7,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.networks.cards import INTEGRATION_BRIDGE, INTERFACE_PREFIX, derived_mac
-from plasmacloud.networks.interfaces import address_on, has_carrier, interfaces, shield_host, switch_off_offloads
+from plasmacloud.common.network_model.interfaces import (
+    address_on,
+    has_carrier,
+    interfaces,
+    shield_host,
+    switch_off_offloads,
+)
+from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE, INTERFACE_PREFIX, derived_mac
 from plasmacloud.prismnet.config import SCHEMAS, HostConfig, run_tool, tls_flags
 from plasmacloud.prismnet.daemon import Daemon
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, as_map, select

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, Mirror
-from plasmacloud.networks.records import DATABASES, TOPOLOGY
-from plasmacloud.networks.state import WANTED, NetworkState
+from plasmacloud.common.network_model.records import DATABASES, TOPOLOGY
+from plasmacloud.common.network_model.state import WANTED, NetworkState
 from plasmacloud.prismnet.jsonrpc import JsonRpc, NotNow, as_map, select
 from plasmacloud.prismnet.northbound import OPTIONS, wanted_rows
 from plasmacloud.prismnet.raft_status import RaftStatus

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.restarts import describe_ending
-from plasmacloud.networks.records import Piece
+from plasmacloud.base.restart_policy import describe_ending
+from plasmacloud.common.network_model.records import Piece
 from plasmacloud.prismnet.config import environment
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError
 

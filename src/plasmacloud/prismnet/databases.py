@@ -10,7 +10,7 @@ import time
 from typing import Final
 
 from plasmacloud.base.address import parse_address
-from plasmacloud.networks.records import CLIENT_PORTS, DATABASES, Piece, Voter
+from plasmacloud.common.network_model.records import CLIENT_PORTS, DATABASES, Piece, Voter
 from plasmacloud.prismnet.config import HostConfig, tls_flags
 from plasmacloud.prismnet.daemon import Daemon
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, select

@@ -9,12 +9,12 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.durable_file import write_durably
+from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, Txn, mod_revision, put
-from plasmacloud.networks import records
-from plasmacloud.networks.records import DATABASES, RAFT_PORTS, VOTERS, Central, Voter
-from plasmacloud.networks.state import NetworkState, read_state
+from plasmacloud.common.network_model import records
+from plasmacloud.common.network_model.records import DATABASES, RAFT_PORTS, VOTERS, Central, Voter
+from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.prismnet.config import SCHEMAS, HostConfig, run_tool
 from plasmacloud.prismnet.databases import Databases
 from plasmacloud.prismnet.jsonrpc import OvnError, select

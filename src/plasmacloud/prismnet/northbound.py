@@ -4,9 +4,9 @@ import hashlib
 from ipaddress import IPv4Address
 from typing import Any, Final
 
-from plasmacloud.networks.cards import derived_mac
-from plasmacloud.networks.state import NetworkState
-from plasmacloud.networks.topology import LoadBalancer, Network, Router
+from plasmacloud.common.network_model.nics import derived_mac
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import LoadBalancer, Network, Router
 from plasmacloud.prismnet.acls import group_rows
 from plasmacloud.prismnet.rows import Ref, Rows
 

@@ -1,12 +1,12 @@
-"""What OVN's own logical flows do with a packet, by ovn-trace(8): a second opinion on `networks.trace`."""
+"""What OVN's own logical flows do with a packet, by ovn-trace(8): a second opinion on `common.network_model.trace`."""
 
 from pathlib import Path
 from typing import NamedTuple
 
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.networks.cards import derived_mac
-from plasmacloud.networks.state import NetworkState
-from plasmacloud.networks.trace import Packet, member_at
+from plasmacloud.common.network_model.nics import derived_mac
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.trace import Packet, member_at
 from plasmacloud.prismnet.config import run_tool, tls_flags
 
 

@@ -11,8 +11,8 @@ from typing import Final
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.networks.interfaces import address_on, interfaces
-from plasmacloud.networks.validation import HOST_NAME
+from plasmacloud.common.network_model.interfaces import address_on, interfaces
+from plasmacloud.common.network_model.validation import HOST_NAME
 from plasmacloud.prismnet.config import HostConfig, search_path
 
 TUN: Final = Path("/dev/net/tun")

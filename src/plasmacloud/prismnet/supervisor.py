@@ -12,18 +12,18 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, ClientError, Txn, mod_revision, put
+from plasmacloud.common.network_model import records
+from plasmacloud.common.network_model.interfaces import has_carrier, interfaces
+from plasmacloud.common.network_model.nics import VM_INTERFACE_PREFIX
+from plasmacloud.common.network_model.records import Host, HostStatus, Piece
+from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.control.duties import announce, repeat
-from plasmacloud.networks import records
-from plasmacloud.networks.cards import VM_INTERFACE_PREFIX
-from plasmacloud.networks.interfaces import has_carrier, interfaces
-from plasmacloud.networks.records import Host, HostStatus, Piece
-from plasmacloud.networks.state import NetworkState, read_state
 from plasmacloud.prismnet.chassis import Chassis
 from plasmacloud.prismnet.config import HostConfig
 from plasmacloud.prismnet.controller import Controller
 from plasmacloud.prismnet.databases import Databases
 from plasmacloud.prismnet.membership import Membership
-from plasmacloud.prismnet.steering import Steering
+from plasmacloud.prismnet.southbound_selection import Steering
 
 _TURN_S: Final = 0.1
 _SLOW_TURN_S: Final = 0.5

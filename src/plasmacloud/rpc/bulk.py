@@ -17,9 +17,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, cast
 
 from plasmacloud.base.address import Address
-from plasmacloud.base.aligned_memory import AlignedMemory
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.memory.aligned import AlignedMemory
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ClientTls, ServerTls
 

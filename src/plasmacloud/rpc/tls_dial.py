@@ -9,7 +9,7 @@ import asyncio
 import socket
 from functools import partial
 
-from plasmacloud.base.staggered import AllFailed, first_of
+from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.tls_errors import PartingWord, describe_tls_error
 from plasmacloud.rpc.tls_listener import say_goodbye

@@ -32,19 +32,19 @@ from plasmacloud.chainfire.state.member_commands import (
 from plasmacloud.chainfire.state.members import ClusterIdentity, Member, Membership, found_cluster
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.sim.alterations import Alterations
-from plasmacloud.sim.clock import NS_PER_S, World
 from plasmacloud.sim.invariants.execution import check_executed
 from plasmacloud.sim.invariants.leader import LeaderInvariants, watched_members
 from plasmacloud.sim.invariants.observer import Observer
-from plasmacloud.sim.loop import SimLoop
-from plasmacloud.sim.network import Network
 from plasmacloud.sim.node import Machinery, Node
+from plasmacloud.sim.observed_transport import watched_transport
 from plasmacloud.sim.options import FaultKind, Options
-from plasmacloud.sim.trace import Trace
+from plasmacloud.sim.runtime.clock import NS_PER_S, World
+from plasmacloud.sim.runtime.loop import SimLoop
+from plasmacloud.sim.runtime.network import Network
+from plasmacloud.sim.runtime.trace import Trace
+from plasmacloud.sim.state_tampering import Alterations
 from plasmacloud.sim.upgrades import TooOld, Upgrades
 from plasmacloud.sim.violation import Violation
-from plasmacloud.sim.watch import watched_transport
 from plasmacloud.storage.wal_errors import CorruptLog
 
 _PEER_PORT = 2380

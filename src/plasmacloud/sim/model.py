@@ -6,7 +6,7 @@ that is executed twice everywhere. So every committed entry is executed here as 
 the same answers for it. What reads return is looked up here, too.
 
 It takes membership from the members (`observer` has rules for that). Of leases it knows what holds without any time:
-which there are, and what goes with them; who holds them judges when they may end (`holders`).
+which there are, and what goes with them; who holds them judges when they may end (`clients.lease_holders`).
 """
 
 import struct
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import Message
 
-from plasmacloud.chainfire.mvcc.refusals import (
+from plasmacloud.chainfire.mvcc.errors import (
     COMPACTED,
     FUTURE_REVISION,
     KEY_NOT_FOUND,

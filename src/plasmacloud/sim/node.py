@@ -10,13 +10,13 @@ import msgspec
 
 from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.environment import Environment
-from plasmacloud.sim.clock import World
-from plasmacloud.sim.disk import SimDisk
-from plasmacloud.sim.loop import SimLoop
-from plasmacloud.sim.network import Network
-from plasmacloud.sim.process import DiskOptions, SimWorkers, Workshop
-from plasmacloud.sim.store import SimStores
-from plasmacloud.sim.trace import Trace
+from plasmacloud.sim.runtime.clock import World
+from plasmacloud.sim.runtime.disk import SimDisk
+from plasmacloud.sim.runtime.loop import SimLoop
+from plasmacloud.sim.runtime.network import Network
+from plasmacloud.sim.runtime.process import DiskOptions, SimWorkers, Workshop
+from plasmacloud.sim.runtime.store import SimStores
+from plasmacloud.sim.runtime.trace import Trace
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.running_member import RunningMember

@@ -16,8 +16,8 @@ from plasmacloud.chainfire.snapshots.transfer import TransferConfig
 from plasmacloud.chainfire.tuning import Tuning
 from plasmacloud.raft.state import Config as RaftConfig
 from plasmacloud.rpc.peer.options import PeerOptions
-from plasmacloud.sim.network import NetworkOptions
-from plasmacloud.sim.process import DiskOptions
+from plasmacloud.sim.runtime.network import NetworkOptions
+from plasmacloud.sim.runtime.process import DiskOptions
 from plasmacloud.storage.wal import DEFAULT_QUICK_S
 
 
@@ -82,7 +82,8 @@ _SEED_KEYS = {
 class WorkloadOptions(msgspec.Struct, frozen=True, kw_only=True):
     """``clients`` at random members, on so many ``keys``, pausing ``think_s`` on average between two requests.
 
-    ``weights``: of each kind in `workload.REQUESTS`, the rest does not happen. ``value_bytes``: of values, at most.
+    ``weights``: of each kind in `clients.workload.REQUESTS`, the rest does not happen. ``value_bytes``: of values, at
+    most.
     ``together``: keys that are written and deleted in one request. Compactions forget what lies more than
     ``compact_behind`` revisions behind. ``holders``: further clients, which hold leases.
     """

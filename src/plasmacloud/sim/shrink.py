@@ -12,7 +12,7 @@ import msgspec
 from plasmacloud.sim.case import Case
 from plasmacloud.sim.schedule import Fault
 from plasmacloud.sim.simulation import SimulationOutcome
-from plasmacloud.verify.fewest import fewest
+from plasmacloud.verify.delta_debugging import fewest
 
 Run = Callable[[Case], SimulationOutcome]
 

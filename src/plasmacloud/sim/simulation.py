@@ -13,16 +13,16 @@ from collections.abc import Sequence
 import msgspec
 
 from plasmacloud.chainfire.running_member import RunningMember
-from plasmacloud.sim.clock import NS_PER_S
+from plasmacloud.sim.clients.watchers import Watchers
+from plasmacloud.sim.clients.workload import Workload
 from plasmacloud.sim.cluster import Cluster
-from plasmacloud.sim.injector import Injector
+from plasmacloud.sim.faults.injector import Injector
 from plasmacloud.sim.invariants.liveness import Recovery
 from plasmacloud.sim.options import Options
+from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.schedule import Fault, draw_schedule
 from plasmacloud.sim.violation import Violation
 from plasmacloud.sim.watchdog import watchdog
-from plasmacloud.sim.watchers import Watchers
-from plasmacloud.sim.workload import Workload
 from plasmacloud.verify.counterexample import headline, text
 from plasmacloud.verify.linearizability import check
 from plasmacloud.verify.linearizability_html import page

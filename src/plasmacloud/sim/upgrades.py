@@ -14,7 +14,7 @@ from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.state.cluster_version import FIRST, LEASES, NEWEST
 from plasmacloud.chainfire.state.commands import decode
 from plasmacloud.chainfire.state.member_commands import CommandKind, RaiseVersion, decode_member_command
-from plasmacloud.sim.clock import NS_PER_S
+from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.violation import Violation
 from plasmacloud.storage.entry import Entry, EntryKind
 

@@ -11,7 +11,7 @@ from typing import Protocol
 from plasmacloud.storage.wal_format import Identity
 
 Sealed = tuple[bytes, bytes]
-"""A key, and its value with the checksum of both behind it (`pinned.seal`)."""
+"""A key, and its value with the checksum of both behind it (`pinned_state.seal`)."""
 
 DEFAULT_PIN_S = 300.0
 

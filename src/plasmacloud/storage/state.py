@@ -50,7 +50,7 @@ import lmdb
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.units import format_duration
 from plasmacloud.storage.disk import PAUSE_S
-from plasmacloud.storage.pinned import CRC_BYTES, RECORDS_PER_TURN, PinnedState, intact, seal, unsealed
+from plasmacloud.storage.pinned_state import CRC_BYTES, RECORDS_PER_TURN, PinnedState, intact, seal, unsealed
 from plasmacloud.storage.record_store import DEFAULT_PIN_S, Sealed
 from plasmacloud.storage.wal_errors import (
     UPGRADE,

@@ -1,0 +1,1 @@
+"""PlasmaVMC: virtual machines on QEMU that restart elsewhere when their host fails."""

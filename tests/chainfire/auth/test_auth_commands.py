@@ -6,9 +6,9 @@ import pytest
 from dict_store import DictStore, new_machine
 from google.protobuf.message import Message
 
-from plasmacloud.chainfire.auth import refusals
+from plasmacloud.chainfire.auth import errors
 from plasmacloud.chainfire.auth.user_store import Identity
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind
+from plasmacloud.chainfire.mvcc.errors import RefusalKind
 from plasmacloud.chainfire.state.auth_commands import PASSWORD_CHANGED, LogIn, encode_user
 from plasmacloud.chainfire.state.cluster_version import NO_USERS_YET
 from plasmacloud.chainfire.state.commands import encode_batch
@@ -123,8 +123,8 @@ def test_each_may_do_what_his_roles_say(log: Log) -> None:
         assert log.ask(KINDS[type(request)], request, "ann") is None, request
     revision = log.machine.store.revision
     for request in DENIED:
-        assert log.ask(KINDS[type(request)], request, "ann") == refusals.PERMISSION_DENIED, request
-        assert log.ask(KINDS[type(request)], request) == refusals.USER_EMPTY, request
+        assert log.ask(KINDS[type(request)], request, "ann") == errors.PERMISSION_DENIED, request
+        assert log.ask(KINDS[type(request)], request) == errors.USER_EMPTY, request
     assert log.machine.store.revision == revision
     for request in DENIED:
         assert log.ask(KINDS[type(request)], request, "root") is None, request
@@ -134,21 +134,21 @@ def test_a_right_that_is_taken_away_does_not_count_in_the_same_entry(log: Log) -
     put = log.command(CommandKind.PUT, PutRequest(key=b"a", value=b"1"), "ann")
     revoke = AuthRoleRevokePermissionRequest(role="clerk", key=b"a", range_end=b"b")
     taken = log.command(CommandKind.ROLE_REVOKE_PERMISSION, revoke, "root")
-    assert log.entry(put, taken, put) == [None, None, refusals.PERMISSION_DENIED]
+    assert log.entry(put, taken, put) == [None, None, errors.PERMISSION_DENIED]
 
 
 def test_a_new_password_outdates_what_is_under_way(log: Log) -> None:
     put = log.command(CommandKind.PUT, PutRequest(key=b"a", value=b"1"), "ann")
     request = rpc_pb2.AuthUserChangePasswordRequest(name="ann", hashedPassword=b64encode(b"new").decode())
     change = log.command(CommandKind.USER_CHANGE_PASSWORD, request, "root")
-    assert log.entry(put, change, put) == [None, None, refusals.OLD_REVISION]
+    assert log.entry(put, change, put) == [None, None, errors.OLD_REVISION]
 
 
 def test_users_are_on_and_off_from_the_next_command_on(log: Log) -> None:
     put = log.command(CommandKind.PUT, PutRequest(key=b"x", value=b"1"))
     off = log.command(CommandKind.AUTH_DISABLE, rpc_pb2.AuthDisableRequest(), "root")
     on = log.command(CommandKind.AUTH_ENABLE, rpc_pb2.AuthEnableRequest())
-    assert log.entry(put, off, put, on, put) == [refusals.USER_EMPTY, None, None, None, refusals.USER_EMPTY]
+    assert log.entry(put, off, put, on, put) == [errors.USER_EMPTY, None, None, None, errors.USER_EMPTY]
 
 
 def test_only_root_changes_users_and_compacts(log: Log) -> None:
@@ -157,9 +157,9 @@ def test_only_root_changes_users_and_compacts(log: Log) -> None:
         (CommandKind.AUTH_DISABLE, rpc_pb2.AuthDisableRequest()),
         (CommandKind.COMPACT, CompactionRequest(revision=1)),
     ):
-        assert log.ask(kind, request, "ann") == refusals.PERMISSION_DENIED
-        assert log.ask(kind, request, "bob") == refusals.USER_NOT_FOUND
-    assert log.ask(CommandKind.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="more")) == refusals.USER_EMPTY
+        assert log.ask(kind, request, "ann") == errors.PERMISSION_DENIED
+        assert log.ask(kind, request, "bob") == errors.USER_NOT_FOUND
+    assert log.ask(CommandKind.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="more")) == errors.USER_EMPTY
     assert log.ask(CommandKind.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="more"), "root") is None
 
 
@@ -167,11 +167,11 @@ def test_whoever_ends_a_lease_ends_its_keys(log: Log) -> None:
     assert log.ask(CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60)) is None
     assert log.ask(CommandKind.PUT, PutRequest(key=b"a1", lease=7), "ann") is None
     assert log.ask(CommandKind.PUT, PutRequest(key=b"x", lease=7), "root") is None
-    assert log.ask(CommandKind.PUT, PutRequest(key=b"a2", lease=7), "ann") == refusals.PERMISSION_DENIED
+    assert log.ask(CommandKind.PUT, PutRequest(key=b"a2", lease=7), "ann") == errors.PERMISSION_DENIED
     attach = in_txn(PutRequest(key=b"a2", lease=7))
-    assert log.ask(CommandKind.TXN, attach, "ann") == refusals.PERMISSION_DENIED
-    assert log.ask(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7), "ann") == refusals.PERMISSION_DENIED
-    assert log.ask(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7)) == refusals.USER_EMPTY
+    assert log.ask(CommandKind.TXN, attach, "ann") == errors.PERMISSION_DENIED
+    assert log.ask(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7), "ann") == errors.PERMISSION_DENIED
+    assert log.ask(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7)) == errors.USER_EMPTY
     assert log.ask(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7), "root") is None
 
 
@@ -186,7 +186,7 @@ def test_a_log_in_counts_for_the_password_that_was_shown(log: Log) -> None:
     change = rpc_pb2.AuthUserChangePasswordRequest(name="ann", hashedPassword=b64encode(b"new").decode())
     assert log.ask(CommandKind.USER_CHANGE_PASSWORD, change, "root") is None
     assert log_in("ann", since) == PASSWORD_CHANGED
-    assert log_in("bob", since) == refusals.WRONG_PASSWORD
+    assert log_in("bob", since) == errors.WRONG_PASSWORD
 
 
 def test_what_no_member_sends_is_refused_and_harms_nothing(log: Log) -> None:
@@ -212,7 +212,7 @@ def test_a_checkpoint_has_the_users(log: Log) -> None:
     again = Log(new_machine(store))
     assert again.machine.state_hash() == log.machine.state_hash()
     assert again.ask(CommandKind.PUT, PutRequest(key=b"a"), "ann") is None
-    assert again.ask(CommandKind.PUT, PutRequest(key=b"x"), "ann") == refusals.PERMISSION_DENIED
+    assert again.ask(CommandKind.PUT, PutRequest(key=b"x"), "ann") == errors.PERMISSION_DENIED
 
 
 def test_a_cluster_of_the_first_version_has_no_users() -> None:

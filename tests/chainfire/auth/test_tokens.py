@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.chainfire.auth.refusals import CANNOT_SIGN
+from plasmacloud.chainfire.auth.errors import CANNOT_SIGN
 from plasmacloud.chainfire.auth.signed_tokens import SignedTokens
 from plasmacloud.chainfire.auth.simple_tokens import SimpleTokens
 from plasmacloud.chainfire.auth.token_options import AuthOptions, Claims, JwtOptions, parse_auth_options
-from plasmacloud.chainfire.mvcc.refusals import RpcRefusal
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 
 ANN = Claims("ann", 7)
 

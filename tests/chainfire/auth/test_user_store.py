@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from plasmacloud.chainfire.auth import refusals
+from plasmacloud.chainfire.auth import errors
 from plasmacloud.chainfire.auth.records import READ, READWRITE, WRITE, Permission, decode_users
 from plasmacloud.chainfire.auth.user_store import NOBODY, Identity, UserStore
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind, RpcRefusal
+from plasmacloud.chainfire.mvcc.errors import RefusalKind, RpcRefusal
 
 
 def refused(call: Callable[[], object]) -> RefusalKind | None:
@@ -40,20 +40,20 @@ def now(users: UserStore, name: str) -> Identity:
 def test_who_may_do_what(users: UserStore) -> None:
     ann, root = now(users, "ann"), now(users, "root")
     assert refused(lambda: users.check_read(ann, b"a", b"b")) is None
-    assert refused(lambda: users.check_read(ann, b"a", b"c")) == refusals.PERMISSION_DENIED
-    assert refused(lambda: users.check_read(ann, b"b", b"")) == refusals.PERMISSION_DENIED
+    assert refused(lambda: users.check_read(ann, b"a", b"c")) == errors.PERMISSION_DENIED
+    assert refused(lambda: users.check_read(ann, b"b", b"")) == errors.PERMISSION_DENIED
     assert refused(lambda: users.check_write(ann, b"b")) is None
-    assert refused(lambda: users.check_write(ann, b"a")) == refusals.PERMISSION_DENIED
-    assert refused(lambda: users.check_root(ann)) == refusals.PERMISSION_DENIED
+    assert refused(lambda: users.check_write(ann, b"a")) == errors.PERMISSION_DENIED
+    assert refused(lambda: users.check_root(ann)) == errors.PERMISSION_DENIED
     assert refused(lambda: users.check_write(root, b"\0", b"\0")) is None
     assert refused(lambda: users.check_root(root)) is None
 
 
 def test_nobody_and_strangers(users: UserStore) -> None:
-    assert refused(lambda: users.check_read(NOBODY, b"a", b"")) == refusals.USER_EMPTY
-    assert refused(lambda: users.check_root(NOBODY)) == refusals.USER_EMPTY
-    assert refused(lambda: users.check_read(now(users, "bob"), b"a", b"")) == refusals.PERMISSION_DENIED
-    assert refused(lambda: users.check_root(now(users, "bob"))) == refusals.USER_NOT_FOUND
+    assert refused(lambda: users.check_read(NOBODY, b"a", b"")) == errors.USER_EMPTY
+    assert refused(lambda: users.check_root(NOBODY)) == errors.USER_EMPTY
+    assert refused(lambda: users.check_read(now(users, "bob"), b"a", b"")) == errors.PERMISSION_DENIED
+    assert refused(lambda: users.check_root(now(users, "bob"))) == errors.USER_NOT_FOUND
 
 
 def test_a_new_password_or_another_user_of_that_name_outdates_who_was_looked_up_before(users: UserStore) -> None:
@@ -61,28 +61,28 @@ def test_a_new_password_or_another_user_of_that_name_outdates_who_was_looked_up_
     users.add_role("another")
     assert refused(lambda: users.check_read(before, b"a", b"")) is None
     users.change_password("ann", b"new")
-    assert refused(lambda: users.check_read(before, b"a", b"")) == refusals.OLD_REVISION
+    assert refused(lambda: users.check_read(before, b"a", b"")) == errors.OLD_REVISION
     before = now(users, "ann")
     users.delete_user("ann")
-    assert refused(lambda: users.check_read(before, b"a", b"")) == refusals.PERMISSION_DENIED
+    assert refused(lambda: users.check_read(before, b"a", b"")) == errors.PERMISSION_DENIED
     users.add_user("ann", b"hash", no_password=False)
-    assert refused(lambda: users.check_read(before, b"a", b"")) == refusals.OLD_REVISION
+    assert refused(lambda: users.check_read(before, b"a", b"")) == errors.OLD_REVISION
 
 
 def test_what_dates_from_before_a_change_counts_for_roots_tasks_only(users: UserStore) -> None:
     revision = users.revision
     assert refused(lambda: users.check_read(users.identity("root", revision), b"a", b"")) is None
     users.add_role("another")
-    assert refused(lambda: users.check_read(users.identity("root", revision), b"a", b"")) == refusals.OLD_REVISION
+    assert refused(lambda: users.check_read(users.identity("root", revision), b"a", b"")) == errors.OLD_REVISION
     assert refused(lambda: users.check_root(users.identity("root", revision))) is None
 
 
 def test_what_is_taken_away_counts_at_once(users: UserStore) -> None:
     users.revoke_permission("clerk", b"a", b"b")
-    assert refused(lambda: users.check_read(now(users, "ann"), b"a", b"")) == refusals.PERMISSION_DENIED
+    assert refused(lambda: users.check_read(now(users, "ann"), b"a", b"")) == errors.PERMISSION_DENIED
     assert refused(lambda: users.check_write(now(users, "ann"), b"b")) is None
     users.delete_role("clerk")
-    assert refused(lambda: users.check_write(now(users, "ann"), b"b")) == refusals.PERMISSION_DENIED
+    assert refused(lambda: users.check_write(now(users, "ann"), b"b")) == errors.PERMISSION_DENIED
     assert users.user("ann").roles == ()
 
 
@@ -97,30 +97,30 @@ def test_root_cannot_be_lost_while_users_are_on(users: UserStore) -> None:
         lambda: users.revoke_role("root", "root"),
         lambda: users.delete_role("root"),
     ):
-        assert refused(change) == refusals.INVALID_MANAGEMENT
+        assert refused(change) == errors.INVALID_MANAGEMENT
     users.disable()
     users.delete_user("root")
-    assert refused(users.enable) == refusals.NO_ROOT_USER
+    assert refused(users.enable) == errors.NO_ROOT_USER
     users.add_user("root", b"", no_password=True)
-    assert refused(users.enable) == refusals.NO_ROOT_ROLE
+    assert refused(users.enable) == errors.NO_ROOT_ROLE
 
 
 REFUSED: list[tuple[Callable[[UserStore], object], RefusalKind]] = [
-    (lambda users: users.add_user("", b"", no_password=True), refusals.USER_EMPTY),
-    (lambda users: users.add_user("ann", b"", no_password=True), refusals.USER_EXISTS),
-    (lambda users: users.delete_user("bob"), refusals.USER_NOT_FOUND),
-    (lambda users: users.change_password("bob", b""), refusals.USER_NOT_FOUND),
-    (lambda users: users.grant_role("bob", "clerk"), refusals.USER_NOT_FOUND),
-    (lambda users: users.grant_role("ann", "none"), refusals.ROLE_NOT_FOUND),
-    (lambda users: users.revoke_role("ann", "none"), refusals.ROLE_NOT_GRANTED),
-    (lambda users: users.add_role(""), refusals.ROLE_EMPTY),
-    (lambda users: users.add_role("clerk"), refusals.ROLE_EXISTS),
-    (lambda users: users.delete_role("none"), refusals.ROLE_NOT_FOUND),
-    (lambda users: users.grant_permission("clerk", None), refusals.PERMISSION_NOT_GIVEN),
-    (lambda users: users.grant_permission("clerk", Permission(READ, b"")), refusals.INVALID_MANAGEMENT),
-    (lambda users: users.grant_permission("clerk", Permission(READ, b"b", b"a")), refusals.INVALID_MANAGEMENT),
-    (lambda users: users.grant_permission("none", Permission(READ, b"a")), refusals.ROLE_NOT_FOUND),
-    (lambda users: users.revoke_permission("clerk", b"a", b""), refusals.PERMISSION_NOT_GRANTED),
+    (lambda users: users.add_user("", b"", no_password=True), errors.USER_EMPTY),
+    (lambda users: users.add_user("ann", b"", no_password=True), errors.USER_EXISTS),
+    (lambda users: users.delete_user("bob"), errors.USER_NOT_FOUND),
+    (lambda users: users.change_password("bob", b""), errors.USER_NOT_FOUND),
+    (lambda users: users.grant_role("bob", "clerk"), errors.USER_NOT_FOUND),
+    (lambda users: users.grant_role("ann", "none"), errors.ROLE_NOT_FOUND),
+    (lambda users: users.revoke_role("ann", "none"), errors.ROLE_NOT_GRANTED),
+    (lambda users: users.add_role(""), errors.ROLE_EMPTY),
+    (lambda users: users.add_role("clerk"), errors.ROLE_EXISTS),
+    (lambda users: users.delete_role("none"), errors.ROLE_NOT_FOUND),
+    (lambda users: users.grant_permission("clerk", None), errors.PERMISSION_NOT_GIVEN),
+    (lambda users: users.grant_permission("clerk", Permission(READ, b"")), errors.INVALID_MANAGEMENT),
+    (lambda users: users.grant_permission("clerk", Permission(READ, b"b", b"a")), errors.INVALID_MANAGEMENT),
+    (lambda users: users.grant_permission("none", Permission(READ, b"a")), errors.ROLE_NOT_FOUND),
+    (lambda users: users.revoke_permission("clerk", b"a", b""), errors.PERMISSION_NOT_GRANTED),
 ]
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from dict_store import DictStore, new_machine
 
-from plasmacloud.chainfire.mvcc import refusals
+from plasmacloud.chainfire.mvcc import errors
 from plasmacloud.chainfire.mvcc.hashing import StateHash
 from plasmacloud.chainfire.state.commands import encode_batch
 from plasmacloud.chainfire.state.member_commands import CommandKind
@@ -148,7 +148,7 @@ def test_a_reader_sees_none_of_it_or_all_of_it(request_: Request) -> None:
         single = RangeResponse.FromString(store.range(RangeRequest(key=b"000003")))
         assert [kv.value for kv in single.kvs] == [b"v"]
         assert not RangeResponse.FromString(store.range(RangeRequest(key=b"new"))).kvs
-        with pytest.raises(refusals.RpcRefusal, match="future revision"):
+        with pytest.raises(errors.RpcRefusal, match="future revision"):
             store.range(RangeRequest(key=b"000003", revision=revision + 1))
         txn = TxnResponse.FromString(store.read_txn(reading))
         assert txn.succeeded
@@ -171,7 +171,7 @@ def test_a_refused_transaction_changes_nothing_even_when_that_takes_many_slices_
     exists = Compare(key=b"\0", range_end=b"\0", target=Compare.VERSION, result=Compare.GREATER, version=0)
     *halves, results = member.slices(TxnRequest(compare=[exists], success=late))
     assert len(halves) > 5
-    assert results == [(1001, Applied(b"", refusals.FUTURE_REVISION))]
+    assert results == [(1001, Applied(b"", errors.FUTURE_REVISION))]
     assert (member.count(), member.machine.store.change_crc) == before
 
 

@@ -8,8 +8,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from plasmacloud.chainfire.mvcc.errors import LEASE_EXISTS, LEASE_NOT_FOUND, RpcRefusal
 from plasmacloud.chainfire.mvcc.lease_table import Lease
-from plasmacloud.chainfire.mvcc.refusals import LEASE_EXISTS, LEASE_NOT_FOUND, RpcRefusal
 from plasmacloud.chainfire.mvcc.slices import finish
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.state import cluster_version

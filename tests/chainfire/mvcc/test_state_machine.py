@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from plasmacloud.base.address import Address
-from plasmacloud.chainfire.mvcc import refusals
+from plasmacloud.chainfire.mvcc import errors as refusals
 from plasmacloud.chainfire.mvcc.records import EmptyRecordStore, RecordMissing
 from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.commands import CommandError, encode_batch

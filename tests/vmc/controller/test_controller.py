@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from vm_cluster import Cluster
 
-from plasmacloud.vmc import records
-from plasmacloud.vmc.inventory import InventoryReader, Vm
-from plasmacloud.vmc.news import news
-from plasmacloud.vmc.next_step import Change, HostState, Rules, Step, Wait, next_step
-from plasmacloud.vmc.records import Export, Owner, Phase, VmSpec
-from plasmacloud.vmc.state import reason_of
+from plasmacloud.vmc.controller.next_step import Change, HostState, Rules, Step, Wait, next_step
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import InventoryReader, Vm
+from plasmacloud.vmc.model.records import Export, Owner, Phase, VmSpec
+from plasmacloud.vmc.service.events import news
+from plasmacloud.vmc.service.vm_state import reason_of
 
 
 def test_a_launched_vm_is_placed_fenced_and_started() -> None:
@@ -372,7 +372,7 @@ def test_a_defect_that_one_vm_brings_to_light_stops_nobody_else(monkeypatch: pyt
         assert vm.name != "bad"
         return next_step(vm, *more, **named)
 
-    monkeypatch.setattr("plasmacloud.vmc.controller.next_step", defective)
+    monkeypatch.setattr("plasmacloud.vmc.controller.reconciler.next_step", defective)
     cluster = Cluster()
     cluster.launch("bad")
     cluster.launch("good")

@@ -15,11 +15,11 @@ from hypothesis.stateful import (
 )
 from vm_cluster import Cluster
 
-from plasmacloud.vmc import controller
-from plasmacloud.vmc.capacity import rooms
-from plasmacloud.vmc.inventory import Inventory, InventoryReader
-from plasmacloud.vmc.placement import CPUS_SHARED
-from plasmacloud.vmc.records import Phase
+from plasmacloud.vmc.controller import reconciler
+from plasmacloud.vmc.controller.capacity import rooms
+from plasmacloud.vmc.controller.placement import CPUS_SHARED
+from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
+from plasmacloud.vmc.model.records import Phase
 
 HOSTS = ("h1", "h2", "h3")
 VMS = tuple("abcdefgh")
@@ -169,5 +169,5 @@ class _Strict:
 
 @pytest.mark.slow
 def test_whatever_happens(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(controller, "log", _Strict())
+    monkeypatch.setattr(reconciler, "log", _Strict())
     run_state_machine_as_test(Events, settings=settings(max_examples=60, stateful_step_count=30, deadline=None))

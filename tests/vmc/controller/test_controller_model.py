@@ -32,8 +32,8 @@ from plasmacloud.sim.vms.ownership import (
     wrong,
     wrong_step,
 )
-from plasmacloud.vmc.controller import Controller
-from plasmacloud.vmc.records import Owner
+from plasmacloud.vmc.controller.reconciler import Controller
+from plasmacloud.vmc.model.records import Owner
 
 HIGHEST_GENERATION = 3
 """The search ends there: a later generation meets nothing new."""

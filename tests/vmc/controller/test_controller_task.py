@@ -6,10 +6,10 @@ from running_plane import Store
 from scripted_plane import ScriptedPlane
 
 from plasmacloud.client import Client
-from plasmacloud.vmc import catalogue
-from plasmacloud.vmc.controller_task import run_controller
-from plasmacloud.vmc.inventory import Inventory
-from plasmacloud.vmc.records import CONTROLLER_ELECTION, Phase
+from plasmacloud.vmc.controller.task import run_controller
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.records import CONTROLLER_ELECTION, Phase
+from plasmacloud.vmc.service import vms
 
 
 def run_on(inventory: Inventory, hosts: set[str], count: int) -> bool:
@@ -23,7 +23,7 @@ def test_the_leader_dies_with_its_host_and_the_next_one_moves_the_vms(any_store:
         async with Client(any_store.endpoints) as client, ScriptedPlane(client) as plane:
             controllers = {name: asyncio.create_task(run_controller(client, name)) for name in plane.names}
             for number in range(12):
-                await catalogue.launch(client, "ticker", f"vm{number}")
+                await vms.launch(client, "ticker", f"vm{number}")
             await plane.until(lambda now: run_on(now, {"h1", "h2", "h3"}, 12))
             leader = await client.election(CONTROLLER_ELECTION).leader()
             assert leader is not None
@@ -33,9 +33,7 @@ def test_the_leader_dies_with_its_host_and_the_next_one_moves_the_vms(any_store:
             alive = set(plane.names) - {dead}
             await plane.until(lambda now: run_on(now, alive, 12))
 
-            moved = [
-                moves for number in range(12) if len(moves := await catalogue.read_moves(client, f"vm{number}")) > 1
-            ]
+            moved = [moves for number in range(12) if len(moves := await vms.read_moves(client, f"vm{number}")) > 1]
             assert len(moved) == 4
             for moves in moved:
                 assert [move.generation for move in moves] == [1, 2]

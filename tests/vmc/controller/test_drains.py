@@ -3,11 +3,11 @@
 import msgspec
 from vm_cluster import Cluster
 
-from plasmacloud.vmc import records
-from plasmacloud.vmc.drained_away import drained_away
-from plasmacloud.vmc.drains import departures, elsewhere
-from plasmacloud.vmc.inventory import Inventory, InventoryReader
-from plasmacloud.vmc.records import RunState
+from plasmacloud.vmc.controller.drain import departures, elsewhere
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
+from plasmacloud.vmc.model.records import RunState
+from plasmacloud.vmc.service.evacuated_vms import drained_away
 
 
 def inventory_of(cluster: Cluster) -> Inventory:

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 from vm_cluster import Cluster
 
-from plasmacloud.vmc import records
-from plasmacloud.vmc.inventory import Host
-from plasmacloud.vmc.migration import ATTEMPTS, hindrance, time_limit_s
-from plasmacloud.vmc.records import Arrival, Departure, HostRecord, RunState
+from plasmacloud.vmc.controller.migration import ATTEMPTS, hindrance, time_limit_s
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import Host
+from plasmacloud.vmc.model.records import Arrival, Departure, HostRecord, RunState
 
 
 def running(hosts: int = 3) -> Cluster:

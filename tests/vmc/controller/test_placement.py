@@ -4,7 +4,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plasmacloud.vmc.placement import CPUS_SHARED, Demand, Room, place
+from plasmacloud.vmc.controller.placement import CPUS_SHARED, Demand, Room, place
 
 
 def room(host: str, memory_mib: int = 1000, taken_mib: int = 0, cpus: int = 4) -> Room:

@@ -4,7 +4,7 @@ from collections import Counter
 
 from vm_cluster import Cluster
 
-from plasmacloud.vmc.returning_hosts import GRACE_S
+from plasmacloud.vmc.controller.returning_hosts import GRACE_S
 
 NAMES = "abcdef"
 

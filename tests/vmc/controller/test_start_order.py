@@ -2,7 +2,7 @@
 
 from vm_cluster import Cluster
 
-from plasmacloud.vmc.next_step import Rules
+from plasmacloud.vmc.controller.next_step import Rules
 
 
 def order_of_starts(cluster: Cluster, look_s: float = 0.3) -> list[str]:

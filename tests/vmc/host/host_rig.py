@@ -13,20 +13,18 @@ from typing import Any, TypeVar
 
 import msgspec
 import pytest
+from etcd_process import ChainFire, Etcd, Store
 from qemu.qmp import ConnectError, QMPClient
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient
 from plasmacloud.guests import ticker
-from plasmacloud.vmc import records
-from plasmacloud.vmc.host.accelerator import find_accelerator
 from plasmacloud.vmc.host.data_dir import run_stem
-from plasmacloud.vmc.programs import Qemu, find_qemu
-from plasmacloud.vmc.records import Export, Owner, Phase, Report, VmSpec
-
-sys.path.insert(0, str(Path(__file__).parent.parent.parent / "client"))
-from etcd_process import ChainFire, Etcd, Store
+from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import Export, Owner, Phase, Report, VmSpec
+from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 
 __all__ = ["ChainFire", "Etcd", "Store"]
 

@@ -7,9 +7,9 @@ import pytest
 from host_rig import qemu_or_skip
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.host import accelerator
-from plasmacloud.vmc.host.accelerator import find_accelerator
-from plasmacloud.vmc.programs import Qemu
+from plasmacloud.vmc.host.qemu import accelerator
+from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
+from plasmacloud.vmc.qemu_programs import Qemu
 
 
 def test_the_answer_is_remembered_for_this_boot_and_this_qemu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

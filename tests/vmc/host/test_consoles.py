@@ -9,9 +9,9 @@ from host_rig import World, eventually
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import ClientConnection, connect
 
-from plasmacloud.vmc.records import Phase, RunState
+from plasmacloud.vmc.model.records import Phase, RunState
 
-_COMMAND = "from plasmacloud.cli.main import cli; from plasmacloud.cli.vm_console import console; "
+_COMMAND = "from plasmacloud.cli.main import cli; from plasmacloud.cli.vm.console import console; "
 _COMMAND += "cli.add_command(console, 'console'); cli.main(prog_name='plasma')"
 
 

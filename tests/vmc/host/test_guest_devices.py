@@ -10,10 +10,10 @@ import pytest
 from host_rig import World, eventually
 
 from plasmacloud.client import Client
-from plasmacloud.vmc.cloud_init import digest
-from plasmacloud.vmc.host.qemu_command import UnusableSpecError
-from plasmacloud.vmc.host.seed_disk import prepare_seed, seed_image
-from plasmacloud.vmc.records import SEEDS, CloudInit, Phase, RunState, VmSpec, encode_record
+from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
+from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed, seed_image
+from plasmacloud.vmc.model.cloud_init import digest
+from plasmacloud.vmc.model.records import SEEDS, CloudInit, Phase, RunState, VmSpec, encode_record
 
 SEED = CloudInit(user_data="#cloud-config\n")
 

@@ -18,12 +18,12 @@ from websockets.sync.client import connect
 from plasmacloud.base.process import free_ports
 from plasmacloud.guests import caller
 from plasmacloud.guests.caller import Call, read_calls
-from plasmacloud.vmc import records
 from plasmacloud.vmc.host.data_dir import file_stem
-from plasmacloud.vmc.network.orders import Cabling, OtherSwitch
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import HostLease, HostRecord, RunState
+from plasmacloud.vmc.network.control_protocol import Cabling, OtherSwitch
 from plasmacloud.vmc.network.switch import Switch
 from plasmacloud.vmc.network.wire import Greeting
-from plasmacloud.vmc.records import HostLease, HostRecord, RunState
 
 ADDRESS = b"\x52\x54\0\0\0\x07"
 

@@ -6,12 +6,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from plasmacloud.vmc.hardware import NEWEST
-from plasmacloud.vmc.host.arriving import as_running
-from plasmacloud.vmc.host.hardware_probe import supported_hardware
-from plasmacloud.vmc.host.qemu_command import UnusableSpecError
-from plasmacloud.vmc.programs import Qemu
-from plasmacloud.vmc.records import Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.host.agent.migration_target import as_running
+from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
+from plasmacloud.vmc.host.qemu.hardware_probe import supported_hardware
+from plasmacloud.vmc.model.hardware import NEWEST
+from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.qemu_programs import Qemu
 
 
 def test_a_qemu_without_a_vga_bios_offers_only_version_1(tmp_path: Path) -> None:

@@ -10,8 +10,17 @@ from host_rig import ChainFire, Etcd, Host, Store, World, eventually
 from plasmacloud.client import SyncClient
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.config import StoreConfig
-from plasmacloud.vmc.host.lease_holder import LeaseHolder
-from plasmacloud.vmc.records import ALIVE, DEATHS, HOSTS, ConfirmedDeath, HostRecord, Phase, RunState, encode_record
+from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
+from plasmacloud.vmc.model.records import (
+    ALIVE,
+    DEATHS,
+    HOSTS,
+    ConfirmedDeath,
+    HostRecord,
+    Phase,
+    RunState,
+    encode_record,
+)
 
 
 def test_a_vm_runs_is_reported_and_stopped(world: World) -> None:

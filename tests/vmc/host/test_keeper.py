@@ -13,10 +13,10 @@ from host_rig import Pool, World, eventually
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.guests.ticker import find_flaws, read_disk
-from plasmacloud.vmc.host.agent_process import SILENT_S, AgentProcess, Restarts
-from plasmacloud.vmc.host.keeper_client import KeeperClient, OrderRefused
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, OrderRefused
+from plasmacloud.vmc.host.keeper.agent_process import SILENT_S, AgentProcess, Restarts
 from plasmacloud.vmc.host.protocol import Forget, Look, Pause, Resume, Start
-from plasmacloud.vmc.records import RunState
+from plasmacloud.vmc.model.records import RunState
 
 
 @pytest.fixture

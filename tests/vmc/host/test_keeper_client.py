@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.vmc.host import protocol
-from plasmacloud.vmc.host.keeper_client import KeeperClient
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 
 
 def test_an_answer_that_comes_just_as_the_agent_gives_up_is_ignored(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ import math
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from plasmacloud.vmc.host.lease_guard import Due, GuardTimes, HeldLease, LeaseGuard
+from plasmacloud.vmc.host.keeper.lease_guard import Due, GuardTimes, HeldLease, LeaseGuard
 
 TTL_S = 3.0
 TIMES = GuardTimes(pause_before_s=0.75, kill_before_s=0.2)

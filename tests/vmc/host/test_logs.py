@@ -5,10 +5,10 @@ import os
 import threading
 from pathlib import Path
 
-from plasmacloud.vmc.host import console_log
-from plasmacloud.vmc.host.console_log import KEPT_BYTES
+from plasmacloud.base.nonblocking_log import NonBlockingLog
+from plasmacloud.vmc.host.agent import console_log
+from plasmacloud.vmc.host.agent.console_log import KEPT_BYTES
 from plasmacloud.vmc.host.data_dir import DataDir
-from plasmacloud.vmc.host.nonblocking_log import NonBlockingLog
 
 
 def test_a_console_log_keeps_its_newest_part_and_its_positions(tmp_path: Path) -> None:

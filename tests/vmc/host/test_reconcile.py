@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
+from plasmacloud.vmc.host.agent.reconcile import Step, Wanted, how_it_ended, plan
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
-from plasmacloud.vmc.host.reconcile import Step, Wanted, how_it_ended, plan
-from plasmacloud.vmc.records import Arrival, Departure, Export, Owner, Phase, Report, RunState, VmSpec
+from plasmacloud.vmc.model.records import Arrival, Departure, Export, Owner, Phase, Report, RunState, VmSpec
 
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1", incarnation="life")
 EXPORT = Export(uuid="u", generation=3, name="web-u.g3", address="127.0.0.1:10809")

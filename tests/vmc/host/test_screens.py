@@ -12,7 +12,7 @@ from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.vmc.records import RunState
+from plasmacloud.vmc.model.records import RunState
 
 PNG = b"\x89PNG\r\n\x1a\n"
 

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plasmacloud.vmc.network import dhcp
+from plasmacloud.vmc.network.control_protocol import Cable, Cabling
 from plasmacloud.vmc.network.dhcp import address_of, answer, is_from_server
-from plasmacloud.vmc.network.orders import Cable, Cabling
 from plasmacloud.vmc.network.switch import Switch
 
 CARD = bytes.fromhex("525400aabbcc")

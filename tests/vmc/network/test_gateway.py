@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.vmc.network.control_protocol import Cable, Cabling
 from plasmacloud.vmc.network.gateway import GatewayConfig
-from plasmacloud.vmc.network.orders import Cable, Cabling
 from plasmacloud.vmc.network.switch import Switch
 
 ADDRESS = "10.0.0.7"

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.model.records import VmSpec, decode_record, encode_record
 from plasmacloud.vmc.network.names import (
     NetworkName,
     StoredNetwork,
@@ -15,7 +16,6 @@ from plasmacloud.vmc.network.names import (
     new_uuid,
     stored,
 )
-from plasmacloud.vmc.records import VmSpec, decode_record, encode_record
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.network import guest_port
-from plasmacloud.vmc.network.orders import Cable, Cabling, OtherSwitch
+from plasmacloud.vmc.network.control_protocol import Cable, Cabling, OtherSwitch
 from plasmacloud.vmc.network.switch import Switch
 from plasmacloud.vmc.network.tunnel import WAITING_BYTES as TUNNEL_BYTES
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
-from plasmacloud.chainfire.auth.refusals import PASSWORD_TOO_LONG
+from plasmacloud.chainfire.auth.errors import PASSWORD_TOO_LONG
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 _MOST_BYTES: Final = 72  # bcrypt looks at no more

@@ -9,7 +9,7 @@ every key that it has.
 
 from collections.abc import Collection, Iterable
 
-from plasmacloud.chainfire.auth.refusals import PERMISSION_DENIED
+from plasmacloud.chainfire.auth.errors import PERMISSION_DENIED
 from plasmacloud.chainfire.auth.user_store import Identity, UserStore
 from plasmacloud.chainfire.mvcc.lease_table import Lease, LeaseTable
 from plasmacloud.rpc.proto.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key, l
 from cryptography.x509 import load_pem_x509_certificate
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.chainfire.auth.refusals import CANNOT_SIGN
+from plasmacloud.chainfire.auth.errors import CANNOT_SIGN
 from plasmacloud.chainfire.auth.token_options import EXAMPLE, Claims, JwtOptions
 
 _MOST_KNOWN: Final = 10_000

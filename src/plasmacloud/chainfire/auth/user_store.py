@@ -10,7 +10,7 @@ Meanings and the order of the checks are those of etcd 3.5 (``server/auth/store.
 
 from typing import NamedTuple, Protocol
 
-from plasmacloud.chainfire.auth import refusals
+from plasmacloud.chainfire.auth import errors
 from plasmacloud.chainfire.auth.key_ranges import KeyRanges
 from plasmacloud.chainfire.auth.lease_checks import LeaseChecks
 from plasmacloud.chainfire.auth.records import (
@@ -135,50 +135,50 @@ class UserStore:
         if not self.enabled:
             return
         if not who.name:
-            raise refusals.USER_EMPTY()
+            raise errors.USER_EMPTY()
         rights = self.rights(who.name)
         if rights is None:
-            raise refusals.USER_NOT_FOUND()
+            raise errors.USER_NOT_FOUND()
         if not rights.is_root:
-            raise refusals.PERMISSION_DENIED()
+            raise errors.PERMISSION_DENIED()
 
     def check_read(self, who: Identity, key: bytes, end: bytes) -> None:
         """Raise `RpcRefusal` unless he may read the range; ``end`` as in requests."""
         if self.enabled:
             rights = self.current_rights(who)
             if not (rights.is_root or rights.read.covers(key, range_end(end))):
-                raise refusals.PERMISSION_DENIED()
+                raise errors.PERMISSION_DENIED()
 
     def check_write(self, who: Identity, key: bytes, end: bytes = b"") -> None:
         """Raise `RpcRefusal` unless he may write the range."""
         if self.enabled:
             rights = self.current_rights(who)
             if not (rights.is_root or rights.write.covers(key, range_end(end))):
-                raise refusals.PERMISSION_DENIED()
+                raise errors.PERMISSION_DENIED()
 
     def current_rights(self, who: Identity) -> Rights:
         """What he may do now. Raises `RpcRefusal` when he is nobody, or not the one any more who has asked."""
         if not who.revision:
-            raise refusals.USER_EMPTY()
+            raise errors.USER_EMPTY()
         rights = self.rights(who.name)
         if rights is None:
-            raise refusals.PERMISSION_DENIED()
+            raise errors.PERMISSION_DENIED()
         if self.users[who.name].password_revision != who.revision:
-            raise refusals.OLD_REVISION()
+            raise errors.OLD_REVISION()
         return rights
 
     def user(self, name: str) -> User:
         """Raises `RpcRefusal` when there is none."""
         user = self.users.get(name)
         if user is None:
-            raise refusals.USER_NOT_FOUND()
+            raise errors.USER_NOT_FOUND()
         return user
 
     def role(self, name: str) -> Role:
         """Raises `RpcRefusal` when there is none."""
         role = self.roles.get(name)
         if role is None:
-            raise refusals.ROLE_NOT_FOUND()
+            raise errors.ROLE_NOT_FOUND()
         return role
 
     # -- on and off ------------------------------------------------------------------------------------------------
@@ -189,9 +189,9 @@ class UserStore:
             return
         root = self.users.get(ROOT)
         if root is None:
-            raise refusals.NO_ROOT_USER()
+            raise errors.NO_ROOT_USER()
         if not root.is_root:
-            raise refusals.NO_ROOT_ROLE()
+            raise errors.NO_ROOT_ROLE()
         self.enabled = True
         self._saved = b""
 
@@ -207,10 +207,10 @@ class UserStore:
     def log_in(self, name: str, token: str, password_revision: int) -> bool:
         """The user has shown his password; False: it is another one by now."""
         if not self.enabled:
-            raise refusals.NOT_ENABLED()
+            raise errors.NOT_ENABLED()
         user = self.users.get(name)
         if user is None or user.no_password:
-            raise refusals.WRONG_PASSWORD()
+            raise errors.WRONG_PASSWORD()
         if user.password_revision != password_revision:
             return False
         if self.tokens is not None:
@@ -222,16 +222,16 @@ class UserStore:
     def add_user(self, name: str, password: bytes, *, no_password: bool) -> None:
         """``password``: its hash."""
         if not name:
-            raise refusals.USER_EMPTY()
+            raise errors.USER_EMPTY()
         if name in self.users:
-            raise refusals.USER_EXISTS()
+            raise errors.USER_EXISTS()
         self._changed()
         self.users[name] = User(name, b"" if no_password else password, (), no_password, self.revision)
 
     def delete_user(self, name: str) -> None:
         """He and his tokens are gone."""
         if self.enabled and name == ROOT:
-            raise refusals.INVALID_MANAGEMENT()
+            raise errors.INVALID_MANAGEMENT()
         self.user(name)
         del self.users[name]
         self._changed()
@@ -261,10 +261,10 @@ class UserStore:
     def revoke_role(self, name: str, role: str) -> None:
         """His other roles stay."""
         if self.enabled and name == role == ROOT:
-            raise refusals.INVALID_MANAGEMENT()
+            raise errors.INVALID_MANAGEMENT()
         user = self.user(name)
         if role not in user.roles:
-            raise refusals.ROLE_NOT_GRANTED()
+            raise errors.ROLE_NOT_GRANTED()
         self._set_roles(user, tuple(one for one in user.roles if one != role))
         self._changed()
 
@@ -276,16 +276,16 @@ class UserStore:
     def add_role(self, name: str) -> None:
         """One that permits nothing yet."""
         if not name:
-            raise refusals.ROLE_EMPTY()
+            raise errors.ROLE_EMPTY()
         if name in self.roles:
-            raise refusals.ROLE_EXISTS()
+            raise errors.ROLE_EXISTS()
         self.roles[name] = Role(name)
         self._changed()
 
     def delete_role(self, name: str) -> None:
         """Nobody has it any more."""
         if self.enabled and name == ROOT:
-            raise refusals.INVALID_MANAGEMENT()
+            raise errors.INVALID_MANAGEMENT()
         self.role(name)
         del self.roles[name]
         for user in list(self.users.values()):
@@ -296,10 +296,10 @@ class UserStore:
     def grant_permission(self, name: str, permission: Permission | None) -> None:
         """One on the same range is replaced."""
         if permission is None:
-            raise refusals.PERMISSION_NOT_GIVEN()
+            raise errors.PERMISSION_NOT_GIVEN()
         key, end = permission.key, range_end(permission.range_end)
         if not key or (end and end <= key):
-            raise refusals.INVALID_MANAGEMENT()
+            raise errors.INVALID_MANAGEMENT()
         role = self.role(name)
         others = (one for one in role.permissions if order_of(one) != order_of(permission))
         self.roles[name] = Role(name, tuple(sorted((*others, permission), key=order_of)))
@@ -310,6 +310,6 @@ class UserStore:
         role = self.role(name)
         left = tuple(one for one in role.permissions if order_of(one) != (key, end))
         if len(left) == len(role.permissions):
-            raise refusals.PERMISSION_NOT_GRANTED()
+            raise errors.PERMISSION_NOT_GRANTED()
         self.roles[name] = Role(name, left)
         self._changed()

@@ -16,11 +16,11 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.bootstrap.discovery import Decision, Founders, Machine, Report, Step, common_version, decide
 from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.datadir import PROMISE_NOTE, write_note
-from plasmacloud.rpc.channel import Channel
+from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.proto import formation_pb2
-from plasmacloud.rpc.routes import Call
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.routes import Call
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.storage.disk import Disk
 from plasmacloud.storage.small_files import read_file

@@ -14,7 +14,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.units import format_duration
-from plasmacloud.chainfire.auth.refusals import PERMISSION_DENIED, USER_EMPTY, USER_NOT_FOUND
+from plasmacloud.chainfire.auth.errors import PERMISSION_DENIED, USER_EMPTY, USER_NOT_FOUND
 from plasmacloud.chainfire.state.cluster_version import NEWEST
 from plasmacloud.chainfire.state.members import Member, Membership, format_id
 from plasmacloud.client import Client, ClientError, NotExecuted, RequestRefused

@@ -11,7 +11,7 @@ from enum import Enum
 
 import msgspec
 
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind, RpcRefusal
+from plasmacloud.chainfire.mvcc.errors import RefusalKind, RpcRefusal
 from plasmacloud.chainfire.state.cluster_state import NOT_ENOUGH_STARTED, ClusterState
 from plasmacloud.chainfire.state.member_commands import (
     CommandKind,

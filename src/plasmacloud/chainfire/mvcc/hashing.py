@@ -8,9 +8,9 @@ range it reads at a fixed revision while writes go on between its slices.
 import hashlib
 from typing import TYPE_CHECKING
 
+from plasmacloud.chainfire.mvcc.errors import COMPACTED, FUTURE_REVISION
 from plasmacloud.chainfire.mvcc.key_index import bound, take
 from plasmacloud.chainfire.mvcc.records import is_tombstone
-from plasmacloud.chainfire.mvcc.refusals import COMPACTED, FUTURE_REVISION
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.mvcc.store import MvccStore

@@ -18,9 +18,9 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from plasmacloud.chainfire.mvcc.encoding import join_kvs, varint, without_value
+from plasmacloud.chainfire.mvcc.errors import COMPACTED, FUTURE_REVISION
 from plasmacloud.chainfire.mvcc.key_index import bound, take
 from plasmacloud.chainfire.mvcc.records import end_of, is_tombstone
-from plasmacloud.chainfire.mvcc.refusals import COMPACTED, FUTURE_REVISION
 from plasmacloud.chainfire.mvcc.slices import CHUNK_KEYS, CHUNK_RECORDS
 from plasmacloud.rpc.proto import kv_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import RangeRequest

@@ -24,19 +24,13 @@ from plasmacloud.chainfire.mvcc.encoding import (
     splice_record,
     varint,
 )
+from plasmacloud.chainfire.mvcc.errors import COMPACTED, FUTURE_REVISION, KEY_NOT_FOUND, LEASE_EXISTS, LEASE_NOT_FOUND
 from plasmacloud.chainfire.mvcc.hashing import StateHash
 from plasmacloud.chainfire.mvcc.key_index import KeyIndex, bound, take
 from plasmacloud.chainfire.mvcc.lease_table import Lease, LeaseTable, SavedLease
 from plasmacloud.chainfire.mvcc.plain_txn import PlainTxn, holds
 from plasmacloud.chainfire.mvcc.range_query import RangeQuery, is_plain_range, range_end
 from plasmacloud.chainfire.mvcc.records import RECORD_ID, RECORD_ID_BYTES, Records, RecordStore, end_of, record_id
-from plasmacloud.chainfire.mvcc.refusals import (
-    COMPACTED,
-    FUTURE_REVISION,
-    KEY_NOT_FOUND,
-    LEASE_EXISTS,
-    LEASE_NOT_FOUND,
-)
 from plasmacloud.chainfire.mvcc.slices import CHUNK_KEYS, CHUNK_RECORDS, Work, finish
 from plasmacloud.chainfire.mvcc.txn import execute, plan_txn
 from plasmacloud.chainfire.mvcc.watch_hub import WatchHub

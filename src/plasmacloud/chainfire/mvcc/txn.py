@@ -11,8 +11,8 @@ A transaction may have many operations, or compare and delete large ranges: ever
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from plasmacloud.chainfire.mvcc.encoding import bare_header, varint
+from plasmacloud.chainfire.mvcc.errors import COMPACTED, FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 from plasmacloud.chainfire.mvcc.range_query import RangeQuery, range_end
-from plasmacloud.chainfire.mvcc.refusals import COMPACTED, FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 from plasmacloud.chainfire.mvcc.slices import CHUNK_RECORDS, Work
 from plasmacloud.rpc.proto import kv_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import Compare, PutRequest, RangeRequest, TxnRequest

@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING
 
 from plasmacloud.chainfire.mvcc.events import Selection, creates, encode_event, key_of
 from plasmacloud.chainfire.mvcc.feed import EventBatch, Feed, revision_of
-from plasmacloud.chainfire.mvcc.interest import Interest
 from plasmacloud.chainfire.mvcc.key_index import bound
 from plasmacloud.chainfire.mvcc.records import RECORD_ID_BYTES, end_of, is_tombstone
 from plasmacloud.chainfire.mvcc.slices import Work
+from plasmacloud.chainfire.mvcc.watch_index import Interest
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.mvcc.store import MvccStore

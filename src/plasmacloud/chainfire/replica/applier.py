@@ -16,7 +16,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.replica.client_requests import ClientRequests
 from plasmacloud.chainfire.replica.proposer import Proposer
 from plasmacloud.chainfire.replica.session_queue import SessionQueue
-from plasmacloud.chainfire.replica.waiting import Waiter
+from plasmacloud.chainfire.replica.waiters import Waiter
 from plasmacloud.chainfire.state.state_machine import Results, StateMachine
 from plasmacloud.raft.raft import Raft
 from plasmacloud.storage.entry import Entry, EntryKind

@@ -14,14 +14,7 @@ from plasmacloud.chainfire.replica.proposals import Overloaded, ProposalQueue
 from plasmacloud.chainfire.replica.reads import ReadQueue
 from plasmacloud.chainfire.replica.request_stats import RequestStats
 from plasmacloud.chainfire.replica.session_queue import SessionQueue
-from plasmacloud.chainfire.replica.waiting import (
-    NO_LEADER,
-    STOPPING,
-    TIMED_OUT,
-    TOO_MANY_REQUESTS,
-    ReadWaiter,
-    Waiter,
-)
+from plasmacloud.chainfire.replica.waiters import NO_LEADER, STOPPING, TIMED_OUT, TOO_MANY_REQUESTS, ReadWaiter, Waiter
 from plasmacloud.chainfire.state.member_commands import MEMBERSHIP_KINDS, change_origin
 from plasmacloud.rpc.status import StatusCode
 

@@ -11,7 +11,7 @@ LEASE_QUESTIONS = b"\x05"  # about leases, for the leader; only in clusters that
 LEASE_ANSWERS = b"\x06"  # and what it says
 SPACE = b"\x07"  # what the sender has on its disk (`disk_space.Space`); only in clusters that have leases
 ADDRESS = b"\x08"  # where the sender listens, if the cluster looks for it elsewhere; only where there are leases
-STATE = b"\x09"  # what the sender's state is like (`state_votes.Word`); only where there are leases
+STATE = b"\x09"  # what the sender's state is like (`hash_votes.Word`); only where there are leases
 REBUILD = b"\x0a"  # to the leader: the sender needs a snapshot from this index on in place of its state; likewise
 
 _INDEX = struct.Struct("<Q")

@@ -26,7 +26,7 @@ from plasmacloud.chainfire.membership.view import ACTIVE_S, MembershipView, look
 from plasmacloud.chainfire.replica.auto_compaction import RECORD_BYTES, HistoryLimit
 from plasmacloud.chainfire.replica.election_timeout import ElectionTiming
 from plasmacloud.chainfire.replica.version_tasks import releases
-from plasmacloud.chainfire.replica.waiting import Waiter
+from plasmacloud.chainfire.replica.waiters import Waiter
 from plasmacloud.chainfire.state.member_commands import CommandKind, PromoteMember, RemoveMember, encode_member_command
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.raft.raft import Raft

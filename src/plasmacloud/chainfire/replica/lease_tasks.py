@@ -13,8 +13,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Protocol
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.chainfire.leases.lessor import LeaseClock, Lessor
-from plasmacloud.chainfire.leases.questions import (
+from plasmacloud.chainfire.leases.forwarding import (
     Answer,
     LeaseQuestions,
     Question,
@@ -23,9 +22,10 @@ from plasmacloud.chainfire.leases.questions import (
     encode_answers,
     encode_questions,
 )
+from plasmacloud.chainfire.leases.lessor import LeaseClock, Lessor
 from plasmacloud.chainfire.mvcc.lease_table import Lease
 from plasmacloud.chainfire.replica import frames
-from plasmacloud.chainfire.replica.waiting import NO_LEADER, NOT_EXECUTED, STOPPING, TIMED_OUT, TOO_MANY_REQUESTS
+from plasmacloud.chainfire.replica.waiters import NO_LEADER, NOT_EXECUTED, STOPPING, TIMED_OUT, TOO_MANY_REQUESTS
 from plasmacloud.chainfire.state.lease_commands import encode_expiry
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.status import StatusCode

@@ -14,14 +14,14 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from plasmacloud.base.alarm import AlarmFactory
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.precise_timer import AlarmFactory
 from plasmacloud.chainfire.membership.view import MembershipView, admit
 from plasmacloud.chainfire.replica import frames
 from plasmacloud.chainfire.replica.batching import MAX_BYTES, UNTIL_ANSWERED, Batching
 from plasmacloud.chainfire.replica.disk_space import DiskSpace
 from plasmacloud.chainfire.replica.session_queue import SessionQueue
-from plasmacloud.chainfire.replica.waiting import Waiter
+from plasmacloud.chainfire.replica.waiters import Waiter
 from plasmacloud.chainfire.state.commands import batch_span, check_batch, decode, encode_batch, join_batches
 from plasmacloud.chainfire.state.member_commands import (
     VERSION_ORIGIN,

@@ -19,9 +19,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TypeVar
 
-from plasmacloud.base.alarm import AlarmFactory
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.precise_timer import AlarmFactory
 from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.datadir import DataDir
 from plasmacloud.chainfire.membership.peer_identity import Forgotten, forgotten
@@ -30,6 +30,7 @@ from plasmacloud.chainfire.membership.view import MembershipView, min_match_inde
 from plasmacloud.chainfire.replica import frames
 from plasmacloud.chainfire.replica.applier import Applier
 from plasmacloud.chainfire.replica.client_requests import ClientRequests
+from plasmacloud.chainfire.replica.corruption_check import StateCheck
 from plasmacloud.chainfire.replica.disk_space import DiskSpace
 from plasmacloud.chainfire.replica.handover import best_successor
 from plasmacloud.chainfire.replica.leader_tasks import LeaderTasks
@@ -37,9 +38,8 @@ from plasmacloud.chainfire.replica.lease_tasks import LeaseTasks
 from plasmacloud.chainfire.replica.peer_addresses import PeerAddresses, own_address
 from plasmacloud.chainfire.replica.proposer import Proposer
 from plasmacloud.chainfire.replica.request_stats import RequestStats
-from plasmacloud.chainfire.replica.state_check import StateCheck
 from plasmacloud.chainfire.replica.version_tasks import VersionTasks, own_release
-from plasmacloud.chainfire.replica.waiting import (
+from plasmacloud.chainfire.replica.waiters import (
     LAGS,
     NO_LEADER,
     NO_SPACE,

@@ -16,13 +16,13 @@ import msgspec
 from google.protobuf.message import Message
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.chainfire.auth.errors import HAS_NO_PASSWORD, NOT_ENABLED, WRONG_PASSWORD
 from plasmacloud.chainfire.auth.passwords import Passwords
-from plasmacloud.chainfire.auth.refusals import HAS_NO_PASSWORD, NOT_ENABLED, WRONG_PASSWORD
 from plasmacloud.chainfire.auth.token_options import Claims
 from plasmacloud.chainfire.auth.user_store import Identity
-from plasmacloud.chainfire.mvcc.refusals import RpcRefusal
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.replica.replica import Replica
-from plasmacloud.chainfire.replica.waiting import TOO_MANY_REQUESTS
+from plasmacloud.chainfire.replica.waiters import TOO_MANY_REQUESTS
 from plasmacloud.chainfire.services.auth_check import Access
 from plasmacloud.chainfire.services.cluster import parse
 from plasmacloud.chainfire.services.linearizable import LinearizableRead
@@ -30,8 +30,8 @@ from plasmacloud.chainfire.state.auth_commands import PASSWORD_CHANGED, LogIn
 from plasmacloud.chainfire.state.cluster_version import NO_USERS_YET, USERS
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.proto import auth_pb2, rpc_pb2
-from plasmacloud.rpc.routes import Call
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.routes import Call
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 _TOKEN_LETTERS: Final = 16

@@ -15,15 +15,15 @@ from collections.abc import Awaitable
 from enum import Enum, auto
 from typing import Final
 
-from plasmacloud.chainfire.auth.refusals import INVALID_TOKEN, USER_EMPTY
+from plasmacloud.chainfire.auth.errors import INVALID_TOKEN, USER_EMPTY
 from plasmacloud.chainfire.auth.simple_tokens import SimpleTokens
 from plasmacloud.chainfire.auth.token_options import AuthOptions
 from plasmacloud.chainfire.auth.user_store import NOBODY, Identity
-from plasmacloud.chainfire.mvcc.refusals import RpcRefusal
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.replica.replica import Replica
-from plasmacloud.chainfire.replica.waiting import CORRUPT, NO_LEADER
+from plasmacloud.chainfire.replica.waiters import CORRUPT, NO_LEADER
 from plasmacloud.chainfire.state.auth_commands import encode_user
-from plasmacloud.rpc.routes import CallCheck, HasMetadata
+from plasmacloud.rpc.server.routes import CallCheck, HasMetadata
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 _BEARER: Final = "Bearer "

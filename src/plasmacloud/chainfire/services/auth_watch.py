@@ -2,10 +2,10 @@
 
 from collections.abc import Callable
 
-from plasmacloud.chainfire.auth.refusals import PERMISSION_DENIED
+from plasmacloud.chainfire.auth.errors import PERMISSION_DENIED
 from plasmacloud.chainfire.auth.user_store import Identity, UserStore
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.mvcc.events import Selection
-from plasmacloud.chainfire.mvcc.refusals import RpcRefusal
 
 
 class WatchRights:

@@ -14,9 +14,9 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.membership.policy import JoinProgress
 from plasmacloud.chainfire.membership.view import MemberRole, MembershipView, MemberView
-from plasmacloud.chainfire.mvcc.refusals import RpcRefusal, not_a_message
-from plasmacloud.chainfire.replica.state_check import StateCheck
-from plasmacloud.chainfire.replica.waiting import Waiter
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal, not_a_message
+from plasmacloud.chainfire.replica.corruption_check import StateCheck
+from plasmacloud.chainfire.replica.waiters import Waiter
 from plasmacloud.chainfire.services.linearizable import LinearizableRead
 from plasmacloud.chainfire.services.validate import validate_peer_urls
 from plasmacloud.chainfire.state.cluster_state import ClusterState
@@ -31,8 +31,8 @@ from plasmacloud.chainfire.state.member_commands import (
 )
 from plasmacloud.chainfire.state.members import Member, format_id, member_message
 from plasmacloud.rpc.proto import admin_pb2, rpc_pb2
-from plasmacloud.rpc.routes import Call
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.routes import Call
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 M = TypeVar("M", bound=Message)

@@ -25,8 +25,8 @@ from plasmacloud.rpc.proto.election_pb2 import (
 )
 from plasmacloud.rpc.proto.kv_pb2 import Event
 from plasmacloud.rpc.proto.rpc_pb2 import PutRequest, RequestOp, TxnResponse
-from plasmacloud.rpc.routes import Call
-from plasmacloud.rpc.service import ServiceTable, StreamCall
+from plasmacloud.rpc.server.routes import Call
+from plasmacloud.rpc.server.service import ServiceTable, StreamCall
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 NOT_LEADER = "election: not leader"

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.chainfire.services.kv import API_VERSION
-from plasmacloud.rpc.routes import CallKind, Route
-from plasmacloud.rpc.server import Server
-from plasmacloud.rpc.service import ServiceTable, StreamCall, UnaryCall
+from plasmacloud.rpc.server.routes import CallKind, Route
+from plasmacloud.rpc.server.server import Server
+from plasmacloud.rpc.server.service import ServiceTable, StreamCall, UnaryCall
 from plasmacloud.rpc.status import StatusCode
 
 if TYPE_CHECKING:

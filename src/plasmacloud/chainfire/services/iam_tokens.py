@@ -1,4 +1,5 @@
-"""Tokens of the identity service (`plasmacloud.identity`) in place of a password, for a member with ``--iam``.
+"""Tokens of the identity service (`plasmacloud.common.authorization`) in place of a password, for a member with
+``--iam``.
 
 What they are checked by lies in the member's own data. So a member needs no other process to start and to serve, and
 passwords and certificates are good as ever: identity servers themselves need one to reach the data that they write.
@@ -10,10 +11,10 @@ from plasmacloud.base.keys import key_range
 from plasmacloud.chainfire.auth.records import ROOT
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.client.types import KeyValue, key_value
-from plasmacloud.identity import records
-from plasmacloud.identity.access_tokens import TokenRefused
-from plasmacloud.identity.records import GROUP
-from plasmacloud.identity.verifier import Verifier
+from plasmacloud.common.authorization import records
+from plasmacloud.common.authorization.access_tokens import TokenRefused
+from plasmacloud.common.authorization.records import GROUP
+from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.rpc.proto import rpc_pb2
 
 _CHANGES = records.CHANGES.encode()
@@ -33,7 +34,7 @@ def store_user(name: str, groups: Iterable[str], users: Container[str]) -> str:
 
 
 class OwnRecords:
-    """The public records as `identity.verifier.Copy`, read anew when they have changed."""
+    """The public records as `common.authorization.verifier.Copy`, read anew when they have changed."""
 
     age_s = 0.0
     """They are as new as all that this member answers from."""

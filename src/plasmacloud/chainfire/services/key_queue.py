@@ -20,8 +20,8 @@ from google.protobuf.message import Message
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.services.local_watch import LocalWatches
-from plasmacloud.chainfire.services.queue_turns import QueueTurns
-from plasmacloud.rpc.local_call import call_locally
+from plasmacloud.chainfire.services.queue_order import QueueTurns
+from plasmacloud.rpc.gateway.local_call import call_locally
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.proto.kv_pb2 import KeyValue
 from plasmacloud.rpc.proto.rpc_pb2 import (
@@ -34,8 +34,8 @@ from plasmacloud.rpc.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from plasmacloud.rpc.routes import HasMetadata
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.routes import HasMetadata
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 GRANTED_TTL_S = 60

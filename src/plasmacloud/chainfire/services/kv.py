@@ -15,15 +15,15 @@ from plasmacloud import __version__
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.auth.request_checks import check_txn
+from plasmacloud.chainfire.mvcc.errors import COMPACTED, RefusalKind
 from plasmacloud.chainfire.mvcc.hashing import StateHash
 from plasmacloud.chainfire.mvcc.plain_txn import plain_txn
-from plasmacloud.chainfire.mvcc.refusals import COMPACTED, RefusalKind
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS
 from plasmacloud.chainfire.mvcc.store import MvccStore
+from plasmacloud.chainfire.replica.corruption_check import StateCheck
 from plasmacloud.chainfire.replica.disk_space import DiskSpace
 from plasmacloud.chainfire.replica.replica import Replica
-from plasmacloud.chainfire.replica.state_check import StateCheck
-from plasmacloud.chainfire.replica.waiting import NO_SPACE, TOO_MANY_REQUESTS, Waiter
+from plasmacloud.chainfire.replica.waiters import NO_SPACE, TOO_MANY_REQUESTS, Waiter
 from plasmacloud.chainfire.services.auth_check import Access
 from plasmacloud.chainfire.services.cluster import parse
 from plasmacloud.chainfire.services.linearizable import LinearizableRead
@@ -41,8 +41,8 @@ from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.chainfire.state.state_machine import StateMachine
 from plasmacloud.raft.raft import Raft
 from plasmacloud.rpc.proto import rpc_pb2
-from plasmacloud.rpc.routes import Call, Shedding
-from plasmacloud.rpc.service import ServiceTable, StreamCall
+from plasmacloud.rpc.server.routes import Call, Shedding
+from plasmacloud.rpc.server.service import ServiceTable, StreamCall
 from plasmacloud.rpc.status import NOTHING_CHANGED, RpcError, StatusCode
 from plasmacloud.storage.wal_errors import DiskFull, write_error
 

@@ -8,14 +8,14 @@ import asyncio
 import math
 import secrets
 
+from plasmacloud.chainfire.auth.errors import PERMISSION_DENIED
 from plasmacloud.chainfire.auth.key_ranges import KeyRanges
-from plasmacloud.chainfire.auth.refusals import PERMISSION_DENIED
 from plasmacloud.chainfire.auth.request_checks import check_lease, check_lease_keys
 from plasmacloud.chainfire.leases.lessor import MAX_TTL_S
-from plasmacloud.chainfire.mvcc.refusals import LEASE_TTL_TOO_LARGE, RpcRefusal
+from plasmacloud.chainfire.mvcc.errors import LEASE_TTL_TOO_LARGE, RpcRefusal
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS
 from plasmacloud.chainfire.replica.replica import Replica
-from plasmacloud.chainfire.replica.waiting import TOO_MANY_REQUESTS
+from plasmacloud.chainfire.replica.waiters import TOO_MANY_REQUESTS
 from plasmacloud.chainfire.services.auth_check import Access
 from plasmacloud.chainfire.services.cluster import parse
 from plasmacloud.chainfire.services.kv import refused_for_space
@@ -23,8 +23,8 @@ from plasmacloud.chainfire.services.linearizable import LinearizableRead
 from plasmacloud.chainfire.state.cluster_version import LEASES, NO_LEASES_YET
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.proto import rpc_pb2
-from plasmacloud.rpc.routes import Call, Shedding
-from plasmacloud.rpc.service import ServiceTable, StreamCall
+from plasmacloud.rpc.server.routes import Call, Shedding
+from plasmacloud.rpc.server.service import ServiceTable, StreamCall
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 _MAX_RENEWALS = 1000  # of one stream on their way at once

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from plasmacloud.chainfire.mvcc.refusals import RpcRefusal
-from plasmacloud.rpc.routes import Call
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal
+from plasmacloud.rpc.server.routes import Call
 from plasmacloud.rpc.status import StatusCode
 
 

@@ -7,8 +7,8 @@ lease ends hears of it at once, in etcd when its turn would have come.
 from plasmacloud.chainfire.services.cluster import parse
 from plasmacloud.chainfire.services.key_queue import KeyQueues, in_etcds_code
 from plasmacloud.rpc.proto import lock_pb2, rpc_pb2
-from plasmacloud.rpc.routes import Call
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.routes import Call
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 SESSION_EXPIRED = "mutex: session is expired"

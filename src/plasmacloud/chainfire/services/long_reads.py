@@ -9,11 +9,11 @@ import asyncio
 from collections import deque
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.mvcc.range_query import RangeQuery
-from plasmacloud.chainfire.mvcc.refusals import RpcRefusal
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS, Work
-from plasmacloud.chainfire.replica.waiting import TOO_MANY_REQUESTS
-from plasmacloud.rpc.routes import Call
+from plasmacloud.chainfire.replica.waiters import TOO_MANY_REQUESTS
+from plasmacloud.rpc.server.routes import Call
 from plasmacloud.rpc.status import StatusCode
 
 BUDGET_S = 0.005

@@ -9,7 +9,7 @@ from plasmacloud import __version__
 from plasmacloud.base.metrics import latency_family
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.state.members import format_id
-from plasmacloud.rpc.server import Counters
+from plasmacloud.rpc.server.server import Counters
 from plasmacloud.storage.wal_metrics import WalMetrics
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.chainfire.mvcc.encoding import plain_put, varint
-from plasmacloud.chainfire.mvcc.refusals import (
+from plasmacloud.chainfire.mvcc.errors import (
     DUPLICATE_KEY,
     EMPTY_KEY,
     INVALID_SORT_OPTION,

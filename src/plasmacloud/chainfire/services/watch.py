@@ -11,14 +11,14 @@ from functools import partial
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.replica.replica import Replica
-from plasmacloud.chainfire.replica.waiting import NO_LEADER
+from plasmacloud.chainfire.replica.waiters import NO_LEADER
 from plasmacloud.chainfire.services.auth_check import Access
 from plasmacloud.chainfire.services.auth_watch import WatchRights
 from plasmacloud.chainfire.services.cluster import parse
 from plasmacloud.chainfire.services.local_watch import LocalWatch, LocalWatches
 from plasmacloud.chainfire.services.watch_stream import Allowance, ClientWatch, WatchLimits, WatchStream
 from plasmacloud.rpc.proto import rpc_pb2
-from plasmacloud.rpc.service import ServiceTable, StreamCall, status_of
+from plasmacloud.rpc.server.service import ServiceTable, StreamCall, status_of
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 PROGRESS_S = 600.0

@@ -12,10 +12,10 @@ import msgspec
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.mvcc.encoding import signed
+from plasmacloud.chainfire.mvcc.errors import COMPACTED
 from plasmacloud.chainfire.mvcc.events import Selection
 from plasmacloud.chainfire.mvcc.feed import EventBatch
 from plasmacloud.chainfire.mvcc.range_query import range_end
-from plasmacloud.chainfire.mvcc.refusals import COMPACTED
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.mvcc.watch_hub import Watch
 from plasmacloud.chainfire.services.auth_watch import WatchRights
@@ -23,7 +23,7 @@ from plasmacloud.rpc.grpc_framing import PREFIX, PREFIX_BYTES
 from plasmacloud.rpc.h2.errors import ErrorCode
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import WatchCreateRequest, WatchResponse
-from plasmacloud.rpc.service import StreamCall
+from plasmacloud.rpc.server.service import StreamCall
 from plasmacloud.rpc.status import RpcError
 
 _FRAGMENT = b"\x38\x01"  # WatchResponse.fragment

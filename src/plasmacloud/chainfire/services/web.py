@@ -11,17 +11,17 @@ from typing import Final
 
 from plasmacloud import __version__
 from plasmacloud.base.metrics import CONTENT_TYPE, Metrics
-from plasmacloud.chainfire.auth.refusals import PERMISSION_DENIED, USER_EMPTY
+from plasmacloud.chainfire.auth.errors import PERMISSION_DENIED, USER_EMPTY
 from plasmacloud.chainfire.replica.disk_space import Space
 from plasmacloud.chainfire.replica.replica import Replica
 from plasmacloud.chainfire.services.grpc_metrics import GrpcMetrics
 from plasmacloud.chainfire.services.kv import API_VERSION
 from plasmacloud.chainfire.services.metrics import MemberMetrics
-from plasmacloud.rpc.gateway import Gateway
-from plasmacloud.rpc.local_call import call_locally
+from plasmacloud.rpc.gateway.gateway import Gateway
+from plasmacloud.rpc.gateway.local_call import call_locally
 from plasmacloud.rpc.proto import election_pb2, lock_pb2, rpc_pb2
-from plasmacloud.rpc.server import Counters, Server
-from plasmacloud.rpc.service import ServiceTable
+from plasmacloud.rpc.server.server import Counters, Server
+from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.rpc.web import HttpRequest, HttpResponse, WebTable, json_response, text_response
 from plasmacloud.storage.record_store import RecordStore

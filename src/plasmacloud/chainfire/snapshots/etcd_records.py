@@ -18,8 +18,8 @@ from plasmacloud.chainfire.mvcc.records import record_id
 from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.cluster_version import NEWEST, state_format
 from plasmacloud.chainfire.state.state_meta import META_NAME, StateMeta, mark_of_state
-from plasmacloud.client.etcd_file import EtcdFile, EtcdRecord
-from plasmacloud.storage.pinned import seal
+from plasmacloud.client.transfer.etcd_file import EtcdFile, EtcdRecord
+from plasmacloud.storage.pinned_state import seal
 from plasmacloud.storage.record_store import DEFAULT_PIN_S, Sealed
 from plasmacloud.storage.snapshot import write_snapshot
 

@@ -25,7 +25,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.chainfire.snapshots.frames import Abort, Done, Frame, Offer, decode_frame, encode_frame
 from plasmacloud.chainfire.snapshots.transfer import Receiver, Sender, TransferConfig, TransferState
 from plasmacloud.storage.disk import Disk, DiskFile
-from plasmacloud.storage.incoming import COMPLETE, IncomingFile
+from plasmacloud.storage.incoming_snapshot import COMPLETE, IncomingFile
 from plasmacloud.storage.install import prepare_state
 from plasmacloud.storage.record_store import RecordStores
 from plasmacloud.storage.snapshot import DamagedSnapshot, SnapshotInfo

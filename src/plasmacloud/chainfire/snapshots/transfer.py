@@ -198,7 +198,7 @@ class Sender:
 
 
 class Incoming(Protocol):
-    """Where the pieces go: `storage.incoming.IncomingFile`."""
+    """Where the pieces go: `storage.incoming_snapshot.IncomingFile`."""
 
     position: int
 

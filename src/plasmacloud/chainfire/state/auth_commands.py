@@ -19,13 +19,13 @@ from typing import Final
 import msgspec
 from google.protobuf.message import DecodeError
 
+from plasmacloud.chainfire.auth.errors import HAS_NO_PASSWORD
 from plasmacloud.chainfire.auth.records import permission_of
-from plasmacloud.chainfire.auth.refusals import HAS_NO_PASSWORD
 from plasmacloud.chainfire.auth.request_checks import check_delete, check_lease, check_put, check_txn
 from plasmacloud.chainfire.auth.user_store import NOBODY, Identity, UserStore
 from plasmacloud.chainfire.mvcc.encoding import plain_put
+from plasmacloud.chainfire.mvcc.errors import RefusalKind, RpcRefusal, not_a_message
 from plasmacloud.chainfire.mvcc.lease_table import LeaseTable
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind, RpcRefusal, not_a_message
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode

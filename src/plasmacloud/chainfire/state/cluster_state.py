@@ -21,7 +21,7 @@ import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import StorageError
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind, not_a_message
+from plasmacloud.chainfire.mvcc.errors import RefusalKind, not_a_message
 from plasmacloud.chainfire.state import cluster_version
 from plasmacloud.chainfire.state.member_commands import (
     AddMember,

@@ -23,7 +23,7 @@ up to the newest that it knows, so connections between members that are ready ou
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind
+from plasmacloud.chainfire.mvcc.errors import RefusalKind
 from plasmacloud.rpc.status import StatusCode
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ granted under the same id meanwhile.
 
 import struct
 
+from plasmacloud.chainfire.mvcc.errors import RefusalKind, not_a_message
 from plasmacloud.chainfire.mvcc.lease_table import Lease, LeaseTable
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind, not_a_message
 from plasmacloud.rpc.status import StatusCode
 
 _EXPIRY = struct.Struct("<QqQ")

@@ -27,7 +27,7 @@ class CommandKind(IntEnum):
     AS_USER = 9
     """Any of a client's commands, with the user who sends it (`auth_commands`)."""
     NOTE_STATE = 10
-    """Not a client's: every member notes what its state is like here, to compare it (`noted_state`)."""
+    """Not a client's: every member notes what its state is like here, to compare it (`hash_command`)."""
     MEMBER_ADD = 16
     MEMBER_REMOVE = 17
     MEMBER_UPDATE = 18

@@ -24,15 +24,16 @@ from google.protobuf.message import DecodeError
 from plasmacloud.chainfire.auth.records import decode_users
 from plasmacloud.chainfire.auth.user_store import UserStore
 from plasmacloud.chainfire.mvcc.encoding import plain_put
+from plasmacloud.chainfire.mvcc.errors import RefusalKind, RpcRefusal, not_a_message
 from plasmacloud.chainfire.mvcc.plain_txn import plain_txn, put_reply
 from plasmacloud.chainfire.mvcc.records import RecordStore
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind, RpcRefusal, not_a_message
 from plasmacloud.chainfire.mvcc.slices import CHUNK_KEYS, SLICE_KEYS, Work
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.state.auth_commands import AUTH_KINDS, admit_command, change_users
 from plasmacloud.chainfire.state.cluster_state import CHANGE_UNDER_WAY, ClusterState
 from plasmacloud.chainfire.state.cluster_version import LEASES, NO_LEASES_YET, NO_USERS_YET, USERS, state_format
 from plasmacloud.chainfire.state.commands import CommandBatch, decode
+from plasmacloud.chainfire.state.hash_command import NotedState, forget_note, note_state
 from plasmacloud.chainfire.state.lease_commands import expired_lease
 from plasmacloud.chainfire.state.member_commands import (
     MEMBERSHIP_KINDS,
@@ -42,7 +43,6 @@ from plasmacloud.chainfire.state.member_commands import (
     decode_member_command,
 )
 from plasmacloud.chainfire.state.members import Publication, member_message
-from plasmacloud.chainfire.state.noted_state import NotedState, forget_note, note_state
 from plasmacloud.chainfire.state.state_meta import (
     META_NAME,
     Applied,

@@ -6,8 +6,8 @@ from typing import NamedTuple
 import msgspec
 
 from plasmacloud.base.errors import StorageError
+from plasmacloud.chainfire.mvcc.errors import RefusalKind
 from plasmacloud.chainfire.mvcc.lease_table import SavedLease
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind
 from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.cluster_version import STATE_FORMATS
 from plasmacloud.storage.wal_errors import UPGRADE, UnsupportedFormat

@@ -12,9 +12,19 @@ from litestar.enums import ScopeType
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 from litestar.types import ASGIApp, Receive, Scope, Send
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.application import make_application
-from plasmacloud.api.problems import (
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.markup import el
+from plasmacloud.base.tls import ClientTls
+from plasmacloud.client import Client, ClientError
+from plasmacloud.common.audit.requests import AuditedRequests, mark_recorded
+from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.authorization.access_tokens import TokenRefused
+from plasmacloud.common.authorization.guard import OPEN, caller_of, log_request, needs, still_admitted
+from plasmacloud.common.authorization.records import EVERYWHERE
+from plasmacloud.common.authorization.verifier import Stale, Verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.application import make_application
+from plasmacloud.common.http_api.problems import (
     FORBIDDEN,
     NOT_FOUND,
     UNAUTHENTICATED,
@@ -22,13 +32,7 @@ from plasmacloud.api.problems import (
     answer_problem,
     answer_store_problem,
 )
-from plasmacloud.api.request_ids import IdentifiedRequests
-from plasmacloud.audit.requests import AuditedRequests, mark_recorded
-from plasmacloud.audit.writer import Audit
-from plasmacloud.base.logging import get_logger
-from plasmacloud.base.markup import el
-from plasmacloud.base.tls import ClientTls
-from plasmacloud.client import Client, ClientError
+from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.console.server.browser_sessions import (
     ACCESS,
     REFRESH,
@@ -47,10 +51,6 @@ from plasmacloud.console.server.sign_in import IdentityService, own_path, sign_i
 from plasmacloud.console.web.identity_page import IDENTITY, identity_page
 from plasmacloud.console.web.layout import ASSETS, POLICY, VERSION, Page, Viewer, document, icon_of, plain_document
 from plasmacloud.console.web.pages import ROUTES
-from plasmacloud.identity.access_tokens import TokenRefused
-from plasmacloud.identity.guard import OPEN, caller_of, log_request, needs, still_admitted
-from plasmacloud.identity.records import EVERYWHERE
-from plasmacloud.identity.verifier import Stale, Verifier
 from plasmacloud.vmc.api.app import make_app as make_vm_api
 from plasmacloud.vmc.api.callers import Callers
 from plasmacloud.vmc.api.waits import Waits

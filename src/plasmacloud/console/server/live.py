@@ -8,15 +8,15 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-from plasmacloud.console.advice import Advice
-from plasmacloud.console.following import Follower
-from plasmacloud.console.overview import look
-from plasmacloud.console.snapshot import Snapshot
 from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.page_context import Happening, Scene
 from plasmacloud.console.web.pages import draw
-from plasmacloud.console.web.scene import Happening, Scene
-from plasmacloud.vmc.inventory import Inventory
-from plasmacloud.vmc.news import news
+from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.overview import look
+from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.operations.health.snapshot_watcher import Follower
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.service.events import news
 
 _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0

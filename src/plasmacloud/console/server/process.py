@@ -6,21 +6,21 @@ import ssl
 from collections.abc import Coroutine, Sequence
 from typing import Final
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.http_client import Url
-from plasmacloud.api.serving import HttpServer, bind
-from plasmacloud.audit.writer import open_audit
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
-from plasmacloud.console.checkup import find_troubles
-from plasmacloud.console.examination import examine
-from plasmacloud.console.following import follow
+from plasmacloud.common.audit.writer import open_audit
+from plasmacloud.common.authorization.verifier import open_verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.http_client import Url
+from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.console.server.app import make_app
 from plasmacloud.console.server.live import Live
 from plasmacloud.console.server.sign_in import IdentityService
-from plasmacloud.identity.verifier import open_verifier
+from plasmacloud.operations.health.doctor_checks import find_troubles
+from plasmacloud.operations.health.doctor_inputs import examine
+from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.vmc.api.waits import Waits
 
 _EXAMINED_EVERY_S: Final = 600.0

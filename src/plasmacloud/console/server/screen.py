@@ -10,7 +10,7 @@ import msgspec
 from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import WebSocketException
 
-from plasmacloud.api.problems import CONFLICT, Problem
+from plasmacloud.common.http_api.problems import CONFLICT, Problem
 from plasmacloud.console.server.serial import Consoles
 
 _WITHIN_S: Final = 10.0

@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
-from plasmacloud.api.problems import CONFLICT, Problem
 from plasmacloud.base.tls import ClientTls
+from plasmacloud.common.http_api.problems import CONFLICT, Problem
 from plasmacloud.console.server.live import Live
-from plasmacloud.vmc.records import HAS_GUEST
+from plasmacloud.vmc.model.records import HAS_GUEST
 
 MAX_TYPED_BYTES: Final = 4096
 _LAST_BYTES: Final = 16_384

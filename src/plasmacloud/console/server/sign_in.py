@@ -6,10 +6,10 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.api.circuit_breaker import CircuitBreaker
-from plasmacloud.api.http_client import Answer, HttpFailed, Url, fetch
-from plasmacloud.api.problems import STORE, UNAUTHENTICATED, Problem
 from plasmacloud.base.markup import Markup, el
+from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
+from plasmacloud.common.http_api.http_client import Answer, HttpFailed, Url, fetch
+from plasmacloud.common.http_api.problems import STORE, UNAUTHENTICATED, Problem
 from plasmacloud.console.server.browser_sessions import Tokens
 from plasmacloud.console.web.layout import plain_document
 

@@ -1,12 +1,12 @@
 """Objects and metrics: whether all their copies are there."""
 
 from plasmacloud.base.markup import el
-from plasmacloud.console.verdict import Level
-from plasmacloud.console.web import parts
+from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.scene import Scene
+from plasmacloud.console.web.page_context import Scene
 from plasmacloud.flaredb.health import MetricsHealth, judge_metrics, region_rows
 from plasmacloud.lightningstor.health import ObjectHealth, describe_healing, disk_rows, judge_objects
+from plasmacloud.operations.health.verdict import Level
 
 
 def objects_page(scene: Scene) -> Page:
@@ -20,11 +20,11 @@ def objects_page(scene: Scene) -> Page:
         at="/objects",
         said=health.sentence,
         top={
-            "verdict": parts.sentence(_level(health, used=bool(layout.disks)), health.sentence, None, healing),
-            "disks": parts.listing(
+            "verdict": components.sentence(_level(health, used=bool(layout.disks)), health.sentence, None, healing),
+            "disks": components.listing(
                 "Disks", ["disk", "machine", "path", "state", "size", "free"], disk_rows(layout), nothing
             ),
-            "servers": parts.listing("Endpoints", ["machine", "URL"], servers, "No server is there."),
+            "servers": components.listing("Endpoints", ["machine", "URL"], servers, "No server is there."),
         },
     )
 
@@ -41,9 +41,11 @@ def series_page(scene: Scene) -> Page:
         at="/series",
         said=health.sentence,
         top={
-            "verdict": parts.sentence(_level(health, used=bool(now.tenants)), health.sentence, None),
-            "regions": parts.listing("Regions", heads, region_rows(now), nothing),
-            "stores": parts.listing("Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is there."),
+            "verdict": components.sentence(_level(health, used=bool(now.tenants)), health.sentence, None),
+            "regions": components.listing("Regions", heads, region_rows(now), nothing),
+            "stores": components.listing(
+                "Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is there."
+            ),
         },
     )
 

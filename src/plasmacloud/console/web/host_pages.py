@@ -3,13 +3,13 @@
 from shlex import quote
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.console.overview import HostLine
-from plasmacloud.console.verdict import Figure, Level
-from plasmacloud.console.web import parts
+from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table
-from plasmacloud.console.web.scene import Scene
-from plasmacloud.vmc.drains import elsewhere
+from plasmacloud.console.web.page_context import Scene
+from plasmacloud.operations.health.overview import HostLine
+from plasmacloud.operations.health.verdict import Figure, Level
+from plasmacloud.vmc.controller.drain import elsewhere
 
 _SHOWN = 20
 
@@ -24,7 +24,7 @@ def hosts_page(scene: Scene) -> Page:
     count = [f"{len(alive)} of {len(lines)} ", el("small", "alive")]
     rows: list[list[Child]] = [
         [
-            parts.link("hosts", line.status.name),
+            components.link("hosts", line.status.name),
             line.status.state,
             line.status.accelerator or "–",
             line.status.qemu or "–",
@@ -38,9 +38,9 @@ def hosts_page(scene: Scene) -> Page:
         said=f"{safe} of {len(alive)} hosts may die",
         hint="host drain h1 --reason 'new memory'",
         top={
-            "verdict": parts.sentence(level, f"{safe} of {len(alive)} hosts may die", count),
-            "hosts": parts.host_map(lines),
-            "table": parts.table(["host", "state", "acceleration", "QEMU", "drained for"], rows, label="Hosts"),
+            "verdict": components.sentence(level, f"{safe} of {len(alive)} hosts may die", count),
+            "hosts": components.host_map(lines),
+            "table": components.table(["host", "state", "acceleration", "QEMU", "drained for"], rows, label="Hosts"),
         },
     )
 
@@ -64,16 +64,16 @@ def host_page(scene: Scene, name: str) -> Page | None:
         said=headline,
         hint=f"host drain {quote(name)}",
         top={
-            "verdict": parts.sentence(
+            "verdict": components.sentence(
                 level, headline, count, el("p", el("span", line.says), class_="why"), _figures(line)
             ),
             "actions": _actions(line),
-            "hosts": parts.host_map((line,)),
-            "what-if": parts.panel(f"If {name} died now", _what_if(scene, name)),
+            "hosts": components.host_map((line,)),
+            "what-if": components.panel(f"If {name} died now", _what_if(scene, name)),
         },
         columns=(
-            {"incidents": parts.panel("Its failovers", incident_table(lost[:_SHOWN], now_ns))},
-            {"events": parts.panel("Events", parts.happening_list(happened[:_SHOWN], now_ns))},
+            {"incidents": components.panel("Its failovers", incident_table(lost[:_SHOWN], now_ns))},
+            {"events": components.panel("Events", components.happening_list(happened[:_SHOWN], now_ns))},
         ),
     )
 
@@ -83,12 +83,12 @@ def _figures(line: HostLine) -> Markup:
     found = []
     if status.memory_mib is not None and status.memory_taken_mib is not None:
         free = max(0, status.memory_mib - status.memory_taken_mib)
-        found.append(Figure(parts.size(free), f"of its {parts.size(status.memory_mib)} are free for VMs"))
+        found.append(Figure(components.size(free), f"of its {components.size(status.memory_mib)} are free for VMs"))
     if status.cpus is not None:
         found.append(Figure(f"{status.cpus}", f"processors, with {status.cpus_taken or 0} virtual ones promised"))
     if status.accelerator is not None:
         found.append(Figure(status.accelerator, f"runs its guests, with QEMU {status.qemu}"))
-    return parts.figures(found)
+    return components.figures(found)
 
 
 def _actions(line: HostLine) -> Markup:
@@ -97,7 +97,7 @@ def _actions(line: HostLine) -> Markup:
     commands = [f"plasma host undrain {name}" if line.status.drain else f"plasma host drain {name}"]
     if line.may_die is None:
         commands = [f"plasma host confirm-dead {name} --reason 'no power'", f"plasma host remove {name}"]
-    return el("div", map(parts.command, commands), class_="acts", role="group", aria_label="Actions")
+    return el("div", map(components.command, commands), class_="acts", role="group", aria_label="Actions")
 
 
 def _what_if(scene: Scene, name: str) -> Markup:
@@ -106,10 +106,10 @@ def _what_if(scene: Scene, name: str) -> Markup:
         return el("p", "Nothing would happen to VMs: it has none.", class_="soft")
     rows: list[list[Child]] = [
         [
-            parts.link("vms", vm),
-            parts.link("hosts", choice.host) if choice.host else el("b", "! nowhere", class_="warn"),
+            components.link("vms", vm),
+            components.link("hosts", choice.host) if choice.host else el("b", "! nowhere", class_="warn"),
             choice.why,
         ]
         for vm, choice in choices.items()
     ]
-    return parts.table(["VM", "goes to", "why"], rows, label=f"If {name} died now")
+    return components.table(["VM", "goes to", "why"], rows, label=f"If {name} died now")

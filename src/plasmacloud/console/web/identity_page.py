@@ -4,12 +4,12 @@ import time
 from typing import Final
 
 from plasmacloud.base.markup import Child, el
-from plasmacloud.console.verdict import Level
-from plasmacloud.console.web import parts
+from plasmacloud.common.authorization.decisions import roles_of
+from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.authorization.records import EVERYWHERE, User
+from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.identity.decisions import roles_of
-from plasmacloud.identity.directory import Directory
-from plasmacloud.identity.records import EVERYWHERE, User
+from plasmacloud.operations.health.verdict import Level
 
 IDENTITY: Final = "/identity"
 
@@ -23,7 +23,7 @@ def identity_page(directory: Directory | None) -> Page:
             title="Identity",
             at=IDENTITY,
             said=said,
-            top={"verdict": parts.sentence(Level.WARN, said, None, el("p", how))},
+            top={"verdict": components.sentence(Level.WARN, said, None, el("p", how))},
         )
     administrators = directory.administrators()
     said = f"{len(administrators)} of {len(directory.users)} users may change everything"
@@ -42,12 +42,12 @@ def identity_page(directory: Directory | None) -> Page:
         at=IDENTITY,
         said=said,
         top={
-            "verdict": parts.sentence(Level.PASS if administrators else Level.WARN, said, None),
-            "users": parts.listing("Users", ["user", "is", "roles", "groups"], users, "There are none."),
+            "verdict": components.sentence(Level.PASS if administrators else Level.WARN, said, None),
+            "users": components.listing("Users", ["user", "is", "roles", "groups"], users, "There are none."),
         },
         columns=(
-            {"tokens": parts.listing("API tokens", ["of", "for", "ends"], tokens, "No machine has one.")},
-            {"policies": parts.listing("Policies", ["name", "text"], policies, "Roles alone decide.")},
+            {"tokens": components.listing("API tokens", ["of", "for", "ends"], tokens, "No machine has one.")},
+            {"policies": components.listing("Policies", ["name", "text"], policies, "Roles alone decide.")},
         ),
     )
 

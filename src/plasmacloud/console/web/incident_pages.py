@@ -3,12 +3,12 @@
 from typing import Final
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.console.incidents import Incident, Return, Way
-from plasmacloud.console.verdict import Figure, Level, clock
-from plasmacloud.console.web import parts
+from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import incident_table
-from plasmacloud.console.web.scene import Scene
+from plasmacloud.console.web.page_context import Scene
+from plasmacloud.operations.health.incidents import Incident, Return, Way
+from plasmacloud.operations.health.verdict import Figure, Level, clock
 
 _SAME_NS: Final = 60 * 10**9
 """An address was perhaps made before the controller had written down when it saw the loss."""
@@ -26,7 +26,7 @@ def incidents_page(scene: Scene) -> Page:
         at="/incidents",
         said=headline,
         top={
-            "verdict": parts.sentence(level, headline, count),
+            "verdict": components.sentence(level, headline, count),
             "incidents": incident_table(now.incidents, now.now_ns),
         },
     )
@@ -43,7 +43,7 @@ def incident_page(scene: Scene, name: str) -> Page | None:
     if incident.under_way:
         level, headline = (
             Level.FAIL,
-            [f"{incident.what} ", parts.running_clock(incident.began_ns, now_ns), " ago"],
+            [f"{incident.what} ", components.running_clock(incident.began_ns, now_ns), " ago"],
         )
     else:
         level = Level.WARN if waiting else Level.PASS
@@ -56,13 +56,23 @@ def incident_page(scene: Scene, name: str) -> Page | None:
         said=f"{incident.back} of {len(incident.returns)} VMs back",
         hint=f"host what-if {incident.host}",
         top={
-            "verdict": parts.sentence(
-                level, headline, count, parts.step_list(incident, now_ns), parts.figures(_figures(scene, incident))
+            "verdict": components.sentence(
+                level,
+                headline,
+                count,
+                components.step_list(incident, now_ns),
+                components.figures(_figures(scene, incident)),
             ),
-            "race": parts.panel(f"VM by VM, seconds since {incident.host} was last heard of", _race(incident, now_ns)),
+            "race": components.panel(
+                f"VM by VM, seconds since {incident.host} was last heard of", _race(incident, now_ns)
+            ),
         },
         columns=(
-            {"advice": parts.panel(f"If {incident.host} stays away", parts.advice_list(advice, "Nothing to do."))},
+            {
+                "advice": components.panel(
+                    f"If {incident.host} stays away", components.advice_list(advice, "Nothing to do.")
+                )
+            },
         ),
     )
 
@@ -98,7 +108,7 @@ def _race(incident: Incident, now_ns: int) -> Markup:
     end_ns = now_ns if incident.under_way else incident.began_ns + incident.took_ns
     span_ns = max(end_ns - incident.began_ns, 1)
     rows: list[list[Child]] = [_lane(each, incident, end_ns, span_ns) for each in incident.returns]
-    return parts.table(["VM", "", "back after", "now on"], rows, label="VM by VM")
+    return components.table(["VM", "", "back after", "now on"], rows, label="VM by VM")
 
 
 def _lane(each: Return, incident: Incident, end_ns: int, span_ns: int) -> list[Child]:
@@ -114,6 +124,6 @@ def _lane(each: Return, incident: Incident, end_ns: int, span_ns: int) -> list[C
         aria_hidden="true",
     )
     if each.way is Way.WAITS:
-        return [parts.link("vms", each.vm), "", el("b", "! waits", class_="warn"), each.why]
+        return [components.link("vms", each.vm), "", el("b", "! waits", class_="warn"), each.why]
     took: Child = ["✓ ", clock(each.back_ns - incident.began_ns)] if each.back_ns else "starts"
-    return [parts.link("vms", each.vm), lane, took, parts.link("hosts", each.to) if each.to else ""]
+    return [components.link("vms", each.vm), lane, took, components.link("hosts", each.to) if each.to else ""]

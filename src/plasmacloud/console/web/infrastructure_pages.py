@@ -2,11 +2,11 @@
 
 from plasmacloud.base.markup import Child, el
 from plasmacloud.base.units import format_size
-from plasmacloud.console.verdict import Level
-from plasmacloud.console.web import parts
+from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.overview_page import pool_table, store_table
-from plasmacloud.console.web.scene import Scene
+from plasmacloud.console.web.page_context import Scene
+from plasmacloud.operations.health.verdict import Level
 
 
 def storage_page(scene: Scene) -> Page:
@@ -17,7 +17,7 @@ def storage_page(scene: Scene) -> Page:
     said = f"{safe} of {len(found)} disks have two copies"
     said += ", or two servers" * any(server.stands_in_for for server in disks.servers.values())
     rows: list[list[Child]] = [
-        [parts.link("vms", each.vm), each.pool, format_size(each.size_bytes), disks.say(each)] for each in found
+        [components.link("vms", each.vm), each.pool, format_size(each.size_bytes), disks.say(each)] for each in found
     ]
     images = [[image, pool.name] for pool in scene.snapshot.inventory.pools.values() for image in pool.images]
     return Page(
@@ -25,14 +25,14 @@ def storage_page(scene: Scene) -> Page:
         at="/storage",
         said=said,
         top={
-            "verdict": parts.sentence(Level.PASS if safe == len(found) else Level.WARN, said, None),
-            "disks": parts.listing(
+            "verdict": components.sentence(Level.PASS if safe == len(found) else Level.WARN, said, None),
+            "disks": components.listing(
                 "Disks", ["VM", "pool", "size", "copies"], rows, "A VM gets one at its first start."
             ),
         },
         columns=(
-            {"pools": parts.panel("Pools", pool_table(scene.snapshot))},
-            {"images": parts.listing("Images", ["image", "pool"], images, "No pool is served.")},
+            {"pools": components.panel("Pools", pool_table(scene.snapshot))},
+            {"images": components.listing("Images", ["image", "pool"], images, "No pool is served.")},
         ),
     )
 
@@ -49,7 +49,12 @@ def store_page(scene: Scene) -> Page:
             role = "leader" if member.name == store.leader else "follower"
             members.append([member.name, role if member.answers else "✕ silent"])
     backups: list[list[Child]] = [
-        [each.machine, each.folder, parts.moment(each.proven_ns, now_ns) if each.proven_ns else "never", each.problem]
+        [
+            each.machine,
+            each.folder,
+            components.moment(each.proven_ns, now_ns) if each.proven_ns else "never",
+            each.problem,
+        ]
         for each in scene.snapshot.backups
     ]
     nothing = ["None yet: ", el("code", "plasma backup run FOLDER")]
@@ -58,11 +63,11 @@ def store_page(scene: Scene) -> Page:
         at="/store",
         said=said,
         top={
-            "verdict": parts.sentence(level, said, None),
-            "backups": parts.listing("Backups", ["by", "into", "last proven", "problem"], backups, nothing),
+            "verdict": components.sentence(level, said, None),
+            "backups": components.listing("Backups", ["by", "into", "last proven", "problem"], backups, nothing),
         },
         columns=(
-            {"members": parts.listing("Members", [], members, el("code", "etcdctl endpoint health --cluster"))},
-            {"store": parts.panel("Votes", store_table(store))},
+            {"members": components.listing("Members", [], members, el("code", "etcdctl endpoint health --cluster"))},
+            {"store": components.panel("Votes", store_table(store))},
         ),
     )

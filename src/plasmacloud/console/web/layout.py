@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.markup import Markup, el, join, trusted
-from plasmacloud.console.verdict import Level
+from plasmacloud.operations.health.verdict import Level
 
 POLICY: Final = "; ".join(
     (

@@ -3,15 +3,15 @@
 import contextlib
 
 from plasmacloud.base.markup import Child, el
-from plasmacloud.console.verdict import Level
-from plasmacloud.console.web import parts
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.health import HOST_COLUMNS, host_rows, judge_networks
+from plasmacloud.common.network_model.tables import topology_tables
+from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.scene import Scene
-from plasmacloud.networks.errors import NetworkError
-from plasmacloud.networks.health import HOST_COLUMNS, host_rows, judge_networks
-from plasmacloud.networks.tables import topology_tables
+from plasmacloud.console.web.page_context import Scene
+from plasmacloud.operations.health.verdict import Level
 from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
-from plasmacloud.vmc.state import state_of
+from plasmacloud.vmc.service.vm_state import state_of
 
 
 def networks_page(scene: Scene) -> Page:
@@ -20,7 +20,13 @@ def networks_page(scene: Scene) -> Page:
     cards = [(wanted_network(vm.spec), vm, vm.spec) for vm in inventory.vms.values() if vm.spec is not None]
     cards = sorted((card for card in cards if card[0] != "none"), key=lambda card: (card[0], card[1].name))
     rows: list[list[Child]] = [
-        [network, parts.link("vms", vm.name), ip_address(spec) or "–", mac_address(spec.uuid), state_of(vm, inventory)]
+        [
+            network,
+            components.link("vms", vm.name),
+            ip_address(spec) or "–",
+            mac_address(spec.uuid),
+            state_of(vm, inventory),
+        ]
         for network, vm, spec in cards
     ]
     health = judge_networks(state)
@@ -31,17 +37,17 @@ def networks_page(scene: Scene) -> Page:
     )
     remarks = health.problems[1:] + ["The last change is on trial: `plasma network confirm` keeps it."] * state.on_trial
     level = Level.PASS if health.safe else Level.WARN if health.serving else Level.FAIL
-    panels = [parts.listing("OVN on the hosts", HOST_COLUMNS, host_rows(state), "")] if state.hosts else []
+    panels = [components.listing("OVN on the hosts", HOST_COLUMNS, host_rows(state), "")] if state.hosts else []
     with contextlib.suppress(NetworkError):  # the sentence says it
-        panels += [parts.listing(*table, "") for table in topology_tables(state).values() if table.rows]
+        panels += [components.listing(*table, "") for table in topology_tables(state).values() if table.rows]
     nothing = ["A network is there as soon as a VM names it: ", el("code", "plasma vm set NAME --network lan")]
     return Page(
         title="Networks",
         at="/networks",
         said=said,
         top={
-            "verdict": parts.sentence(level, said, None, [el("p", each, class_="why") for each in remarks]),
+            "verdict": components.sentence(level, said, None, [el("p", each, class_="why") for each in remarks]),
             "described": el("div", [el("div", panel) for panel in panels], class_="stack"),
-            "cards": parts.listing("Cards", ["network", "VM", "address", "MAC", "state"], rows, nothing),
+            "cards": components.listing("Cards", ["network", "VM", "address", "MAC", "state"], rows, nothing),
         },
     )

@@ -1,12 +1,12 @@
 """The first page: may a machine die now, and what to do about it?"""
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.console.incidents import Incident
-from plasmacloud.console.snapshot import Snapshot, StoreHealth
-from plasmacloud.console.verdict import clock
-from plasmacloud.console.web import parts
+from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.scene import Scene
+from plasmacloud.console.web.page_context import Scene
+from plasmacloud.operations.health.incidents import Incident
+from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
+from plasmacloud.operations.health.verdict import clock
 
 _SHOWN = 8
 _EVENTS = 12
@@ -24,23 +24,23 @@ def overview_page(scene: Scene) -> Page:
         said=f"{verdict.headline}. {verdict.up} of {verdict.wanted} VMs up",
         hint=f"host what-if {now.hosts[0].status.name}" if now.hosts else "vm launch ticker clock",
         top={
-            "verdict": parts.verdict(verdict, now.advice, running, now.now_ns),
-            "hosts": parts.host_map(now.hosts),
+            "verdict": components.verdict(verdict, now.advice, running, now.now_ns),
+            "hosts": components.host_map(now.hosts),
         },
         columns=(
             {
-                "advice": parts.panel("Advice", parts.advice_list(now.advice, "Nothing to do.")),
-                "troubles": parts.panel("Before it hurts", parts.advice_list(scene.troubles, ""))
+                "advice": components.panel("Advice", components.advice_list(now.advice, "Nothing to do.")),
+                "troubles": components.panel("Before it hurts", components.advice_list(scene.troubles, ""))
                 if scene.troubles
                 else join(None),
-                "incidents": parts.panel("Last failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
+                "incidents": components.panel("Last failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
             },
             {
-                "store": parts.panel("Control plane", store_table(now.store)),
-                "pools": parts.panel("Pools", pool_table(snapshot)),
-                "tried": parts.panel("Tried for real", parts.table([], tried, label="Tried for real")),
+                "store": components.panel("Control plane", store_table(now.store)),
+                "pools": components.panel("Pools", pool_table(snapshot)),
+                "tried": components.panel("Tried for real", components.table([], tried, label="Tried for real")),
             },
-            {"events": parts.panel("Events", parts.happening_list(scene.happenings[:_EVENTS], now.now_ns))},
+            {"events": components.panel("Events", components.happening_list(scene.happenings[:_EVENTS], now.now_ns))},
         ),
     )
 
@@ -55,13 +55,13 @@ def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
         moving = len(each.returns)
         rows.append(
             [
-                parts.moment(each.detected_ns, now_ns),
-                parts.link("incidents", each.id, each.what),
+                components.moment(each.detected_ns, now_ns),
+                components.link("incidents", each.id, each.what),
                 f"{each.back} of {moving}",
                 "now" if each.under_way else clock(each.took_ns) if each.took_ns else "–",
             ]
         )
-    return parts.table(["when", "what", "VMs back", "in"], rows, label="Failovers")
+    return components.table(["when", "what", "VMs back", "in"], rows, label="Failovers")
 
 
 def store_table(store: StoreHealth | None) -> Markup:
@@ -76,7 +76,7 @@ def store_table(store: StoreHealth | None) -> Markup:
     ]
     if store.silent:
         rows.append(["silent", ", ".join(store.silent)])
-    return parts.table([], rows, label="Control plane")
+    return components.table([], rows, label="Control plane")
 
 
 def pool_table(snapshot: Snapshot) -> Markup:
@@ -91,9 +91,9 @@ def pool_table(snapshot: Snapshot) -> Markup:
         rows.append(
             [
                 name,
-                parts.size(pool.free_bytes >> 20),
+                components.size(pool.free_bytes >> 20),
                 ", ".join(servers),
                 f"{sum(c.in_sync for c in copies)} of {len(copies)}",
             ]
         )
-    return parts.table(["pool", "free", "servers", "disks on two"], rows, label="Pools")
+    return components.table(["pool", "free", "servers", "disks on two"], rows, label="Pools")

@@ -12,7 +12,7 @@ from plasmacloud.console.web.infrastructure_pages import storage_page, store_pag
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.networks_page import networks_page
 from plasmacloud.console.web.overview_page import overview_page
-from plasmacloud.console.web.scene import Scene
+from plasmacloud.console.web.page_context import Scene
 from plasmacloud.console.web.vm_pages import vm_page, vms_page
 
 _LISTS: Final[Mapping[str, Callable[[Scene], Page]]] = {

@@ -1,15 +1,15 @@
 """VMs: all of them, and whether one is protected; if not, why, and what cures it."""
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.console.verdict import Figure, Level, clock, is_down
-from plasmacloud.console.web import parts
+from plasmacloud.console.web import components
 from plasmacloud.console.web.layout import Page
-from plasmacloud.console.web.scene import Scene
-from plasmacloud.vmc.inventory import Vm
+from plasmacloud.console.web.page_context import Scene
+from plasmacloud.operations.health.verdict import Figure, Level, clock, is_down
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Move, disk_name
 from plasmacloud.vmc.network.names import wanted_network
-from plasmacloud.vmc.protection import Protection
-from plasmacloud.vmc.records import HAS_GUEST, Copies, Move, disk_name
-from plasmacloud.vmc.state import reason_of, state_of
+from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
 _SHOWN = 20
 
@@ -25,11 +25,11 @@ def vms_page(scene: Scene) -> Page:
         rank = 0 if is_down(vm, inventory) else 1 if protection is not None and not protection.protected else 2
         why = reason_of(vm, inventory) or (protection.why if protection is not None else "")
         cells: list[Child] = [
-            parts.link("vms", vm.name),
+            components.link("vms", vm.name),
             el("b", f"✕ {state}", class_="fail") if rank == 0 else state,
-            parts.link("hosts", host) if host else "–",
+            components.link("hosts", host) if host else "–",
             _protected(protection),
-            parts.size(spec.memory_mib) if spec is not None else "–",
+            components.size(spec.memory_mib) if spec is not None else "–",
             spec.image if spec is not None else "–",
             why,
         ]
@@ -46,8 +46,8 @@ def vms_page(scene: Scene) -> Page:
         said=f"{verdict.up} of {verdict.wanted} VMs up",
         hint="vm launch ticker clock",
         top={
-            "verdict": parts.sentence(level, f"{safe} of {len(protections)} VMs are protected", count),
-            "vms": parts.table(head, (cells for *_, cells in sorted(rows, key=lambda row: row[:2])), label="VMs"),
+            "verdict": components.sentence(level, f"{safe} of {len(protections)} VMs are protected", count),
+            "vms": components.table(head, (cells for *_, cells in sorted(rows, key=lambda row: row[:2])), label="VMs"),
         },
     )
 
@@ -68,10 +68,10 @@ def vm_page(scene: Scene, name: str) -> Page | None:
     protection, state = scene.overview.protections.get(name), state_of(vm, inventory)
     level, headline = _headline(vm, protection, state, down=is_down(vm, inventory))
     host = vm.owner.host if vm.owner is not None else ""
-    count: Child = [f"{state.capitalize()} ", el("small", "on ", parts.link("hosts", host)) if host else ""]
+    count: Child = [f"{state.capitalize()} ", el("small", "on ", components.link("hosts", host)) if host else ""]
     why = reason_of(vm, inventory) or (protection.why if protection is not None else "")
     advice = tuple(each for each in scene.overview.advice if each.subject in (name, host))
-    cure = parts.command(advice[0].command) if advice and advice[0].cures and level is not Level.PASS else None
+    cure = components.command(advice[0].command) if advice and advice[0].cures and level is not Level.PASS else None
     happened = [each for each in scene.happenings if each.kind == "vm" and each.name == name]
     runs = vm.owner is not None and vm.owner.phase in HAS_GUEST
     return Page(
@@ -80,12 +80,12 @@ def vm_page(scene: Scene, name: str) -> Page | None:
         said=f"{name} is {state}",
         hint=f"vm migrate {name}",
         top={
-            "verdict": parts.sentence(
+            "verdict": components.sentence(
                 level,
                 headline,
                 count,
                 el("p", el("span", why, "."), cure, class_="why") if why else None,
-                parts.figures(_figures(scene, vm)),
+                components.figures(_figures(scene, vm)),
             ),
             "facts": _facts(vm),
             "actions": _actions(vm, state),
@@ -93,9 +93,9 @@ def vm_page(scene: Scene, name: str) -> Page | None:
             "console": _console(name) if runs else el("p", "It has no console now.", class_="soft"),
         },
         columns=(
-            {"needs": parts.panel("What protection needs", _needs(scene, vm, protection))},
-            {"events": parts.panel("Events", parts.happening_list(happened[:_SHOWN], now_ns))},
-            {"moves": parts.panel("Its moves", _moves(scene.snapshot.moves.get(name, ()), now_ns))},
+            {"needs": components.panel("What protection needs", _needs(scene, vm, protection))},
+            {"events": components.panel("Events", components.happening_list(happened[:_SHOWN], now_ns))},
+            {"moves": components.panel("Its moves", _moves(scene.snapshot.moves.get(name, ()), now_ns))},
         ),
     )
 
@@ -135,7 +135,7 @@ def _facts(vm: Vm) -> Markup:
     spec = vm.spec
     if spec is None:
         return el("p", "It is being deleted.", class_="soft")
-    facts = [f"{spec.cpus} CPU", parts.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
+    facts = [f"{spec.cpus} CPU", components.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
     facts += [f"network {wanted_network(spec)}"] if wanted_network(spec) != "none" else []
     facts += [f"priority {spec.priority}"] if spec.priority else []
     return el("p", (el("span", fact) for fact in facts), class_="facts soft")
@@ -146,7 +146,7 @@ def _actions(vm: Vm, state: str) -> Markup:
     verbs = ["start"]
     if vm.spec is not None and vm.spec.running and state != "failed":
         verbs = ["resume", "stop"] if vm.spec.paused else ["stop", "restart", "pause", "migrate"]
-    commands = [parts.command(f"plasma vm {verb} {vm.name}") for verb in verbs]
+    commands = [components.command(f"plasma vm {verb} {vm.name}") for verb in verbs]
     return el("div", commands, class_="acts", role="group", aria_label="Actions")
 
 
@@ -181,7 +181,7 @@ def _needs(scene: Scene, vm: Vm, protection: Protection | None) -> Markup:
     ]
     if copies is not None:
         rows.append(["second copy", _holds(scene.snapshot.disks.is_safe(copies), scene.snapshot.disks.say(copies))])
-    return parts.table([], rows, label="What protection needs")
+    return components.table([], rows, label="What protection needs")
 
 
 def _holds(good: bool, says: str) -> Markup:
@@ -194,11 +194,11 @@ def _moves(moves: tuple[Move, ...], now_ns: int) -> Markup:
         return el("p", "It has not moved yet.", class_="soft")
     rows: list[list[Child]] = [
         [
-            parts.moment(move.detected_ns, now_ns) if move.detected_ns else "–",
+            components.moment(move.detected_ns, now_ns) if move.detected_ns else "–",
             f"{move.cause}, not done: {move.problem}" if move.problem else move.cause,
             f"{move.from_host} → {move.to_host}" if move.from_host else move.to_host,
             clock(move.running_ns - move.detected_ns) if move.running_ns and move.detected_ns else "–",
         ]
         for move in moves[::-1][:_SHOWN]
     ]
-    return parts.table(["when", "why", "where", "took"], rows, label="Its moves")
+    return components.table(["when", "why", "where", "took"], rows, label="Its moves")

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.api.access import make_access
-from plasmacloud.api.http_client import parse_url
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.common.http_api.access import make_access
+from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.election.backend import DEFAULT_ELECTION, ETCD_SCHEME, POSTGRES_SCHEMES
 from plasmacloud.election.server.hooks import DEFAULT_TIMEOUT_S, Hook, HookEvent, parse_hook
 from plasmacloud.election.server.quorum import Limits
@@ -34,7 +34,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     tls_key: Path | None = None
     client_ca: Path | None = None
     identified: bool = False
-    """Callers have identities with roles (`plasmacloud.identity`)."""
+    """Callers have identities with roles (`plasmacloud.common.authorization`)."""
     hooks: dict[HookEvent, Hook]
     hook_timeout_s: float = DEFAULT_TIMEOUT_S
 

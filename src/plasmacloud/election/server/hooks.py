@@ -17,9 +17,9 @@ from enum import StrEnum
 
 import msgspec
 
-from plasmacloud.api.http_client import HttpFailed, Url, fetch, parse_url
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.common.http_api.http_client import HttpFailed, Url, fetch, parse_url
 from plasmacloud.election.server.hook_command import run_command
 
 DEFAULT_TIMEOUT_S = 5.0

@@ -11,9 +11,11 @@ import msgspec
 from litestar import Controller, Request, get, post, put
 from litestar.params import HeaderParameter
 
-from plasmacloud.api.authentication import PEER_SCOPE_KEY, Authenticator, check_operator, subject_of
-from plasmacloud.api.idempotency import Replies
-from plasmacloud.api.problems import (
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.common.authorization.guard import caller_of, needs
+from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, Authenticator, check_operator, subject_of
+from plasmacloud.common.http_api.idempotency import Replies
+from plasmacloud.common.http_api.problems import (
     FORBIDDEN,
     INVALID,
     KEY_REUSED,
@@ -26,7 +28,6 @@ from plasmacloud.api.problems import (
     refusals,
     request_id_of,
 )
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.election.errors import StaleEpoch
 from plasmacloud.election.server.http_models import (
     FailoverAnswer,
@@ -48,12 +49,11 @@ from plasmacloud.election.server.http_problems import (
     STALE_EPOCH,
     UNFINISHED,
 )
-from plasmacloud.election.server.ordered_failover import fail_over, not_leader
+from plasmacloud.election.server.manual_failover import fail_over, not_leader
 from plasmacloud.election.server.probe import WriteNotExecuted, WriteOutcomeUnknown
 from plasmacloud.election.server.service import ElectionService
 from plasmacloud.election.server.split_brain_recovery import recover
 from plasmacloud.election.server.split_brain_search import answer_findings, look_around
-from plasmacloud.identity.guard import caller_of, needs
 
 MAX_KEY_CHARS = 256
 

@@ -14,14 +14,18 @@ from litestar.openapi.datastructures import ResponseSpec
 from litestar.params import QueryParameter
 from litestar.types import ASGIApp, Guard, Message, Scope
 
-from plasmacloud.api.application import make_application
-from plasmacloud.api.authentication import Authenticator
-from plasmacloud.api.idempotency import Replies
-from plasmacloud.api.request_ids import IdentifiedRequests
-from plasmacloud.audit.requests import AuditedRequests
-from plasmacloud.audit.writer import Audit
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.logging import get_logger
+from plasmacloud.common.audit.requests import AuditedRequests
+from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.authorization.guard import OPEN, IdentityGuard, needs
+from plasmacloud.common.authorization.metrics import render_staleness
+from plasmacloud.common.authorization.records import EVERYWHERE
+from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.application import make_application
+from plasmacloud.common.http_api.authentication import Authenticator
+from plasmacloud.common.http_api.idempotency import Replies
+from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.election.server.config import ServerConfig
 from plasmacloud.election.server.http_actions import Actions, ProbeRoutes
 from plasmacloud.election.server.http_answers import (
@@ -36,10 +40,6 @@ from plasmacloud.election.server.http_metrics import CONTENT_TYPE, Metrics
 from plasmacloud.election.server.http_models import NodeAnswer, QuorumAnswer, ReadyAnswer, StatusAnswer
 from plasmacloud.election.server.quorum import Health
 from plasmacloud.election.server.service import ElectionService
-from plasmacloud.identity.guard import OPEN, IdentityGuard, needs
-from plasmacloud.identity.metrics import render_staleness
-from plasmacloud.identity.records import EVERYWHERE
-from plasmacloud.identity.verifier import Verifier
 
 MAX_BODY_BYTES = 128 * 1024
 _READ = needs("election.read")

@@ -1,6 +1,6 @@
-"""Why an election server may refuse a call, besides what every server may say (`api.problems`)."""
+"""Why an election server may refuse a call, besides what every server may say (`common.http_api.problems`)."""
 
-from plasmacloud.api.problems import ProblemKind
+from plasmacloud.common.http_api.problems import ProblemKind
 
 NOT_LEADER = ProblemKind("not-leader", 409, "Another node leads, or none does")
 STALE_EPOCH = ProblemKind("stale-epoch", 409, "Leadership was lost: the epoch was raised by somebody else")

@@ -17,8 +17,8 @@ from typing import Any
 
 import msgspec
 
-from plasmacloud.api.problems import Problem, ProblemOutcome
 from plasmacloud.base.logging import get_logger
+from plasmacloud.common.http_api.problems import Problem, ProblemOutcome
 from plasmacloud.election.epochs import channel
 from plasmacloud.election.errors import ElectionError
 from plasmacloud.election.leadership import Epoch

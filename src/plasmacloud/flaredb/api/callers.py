@@ -7,11 +7,11 @@ from base64 import b64decode
 
 from aiohttp import web
 
-from plasmacloud.api.access import Access
 from plasmacloud.base.address import is_loopback
+from plasmacloud.common.authorization.access_tokens import TokenRefused
+from plasmacloud.common.authorization.verifier import Stale, Verifier
+from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
-from plasmacloud.identity.access_tokens import TokenRefused
-from plasmacloud.identity.verifier import Stale, Verifier
 
 
 class UnknownCaller(MetricsError):

@@ -7,16 +7,16 @@ from typing import Final
 from aiohttp import web
 
 from plasmacloud import __version__
-from plasmacloud.api.access import Access
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.client import ClientError
+from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.api import queries, tabular, writes
 from plasmacloud.flaredb.api.callers import admit
 from plasmacloud.flaredb.api.request import MetricsBackend, MetricsRequest
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
 from plasmacloud.flaredb.health import judge_metrics
-from plasmacloud.identity.verifier import Verifier
 
 Handler = Callable[[MetricsRequest], Awaitable[web.StreamResponse]]
 _READ, _WRITE = "metrics.read", "metrics.write"

@@ -8,9 +8,9 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from plasmacloud.api.http_client import HttpFailed, Url, client_tls, fetch
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
+from plasmacloud.common.http_api.http_client import HttpFailed, Url, client_tls, fetch
 from plasmacloud.flaredb.errors import BadData, MetricsError
 from plasmacloud.flaredb.jobs.rule_file import ActiveAlert, MetricRule, RuleGroup, next_alerts, read_rules
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed

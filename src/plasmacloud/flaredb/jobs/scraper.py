@@ -6,8 +6,8 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from plasmacloud.api.http_client import fetch, parse_url
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.common.http_api.http_client import fetch, parse_url
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.exposition import read_exposition
 from plasmacloud.flaredb.labels import NAME, make_key

@@ -15,7 +15,7 @@ from plasmacloud.flaredb.errors import RegionUnavailable, TooMuch
 from plasmacloud.flaredb.groups.group_log import GroupState
 from plasmacloud.flaredb.groups.group_member import GroupMember, Outcome
 from plasmacloud.flaredb.groups.multi_raft import MultiRaft
-from plasmacloud.flaredb.node.links import StoreCall, StoreLinks
+from plasmacloud.flaredb.node.peers import StoreCall, StoreLinks
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
 from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.blocks import DamagedReplica

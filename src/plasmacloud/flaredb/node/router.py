@@ -13,7 +13,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client, ClientError
 from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable, TooMuch
 from plasmacloud.flaredb.labels import LabelMatcher
-from plasmacloud.flaredb.node.links import StoreCall
+from plasmacloud.flaredb.node.peers import StoreCall
 from plasmacloud.flaredb.node.region_store import COMMIT_S, RegionStore
 from plasmacloud.flaredb.records import TENANTS, Region, Tenant, store_of
 from plasmacloud.flaredb.storage.commands import OUTDATED, DeleteSamples, RegionCommand, Selection, encode

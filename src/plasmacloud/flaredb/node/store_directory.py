@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.directories import contents
-from plasmacloud.base.durable_file import sync_directory, write_durably
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.directories import contents
+from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.flaredb.groups.group_log import GroupWrite
 from plasmacloud.flaredb.records import STORE_BITS
 from plasmacloud.storage.wal import Wal

@@ -16,8 +16,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from plasmacloud.base.checksum import crc32
-from plasmacloud.base.durable_file import write_durably
 from plasmacloud.base.errors import StorageError
+from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.flaredb.storage.kernels import Array, move_whole
 from plasmacloud.flaredb.storage.samples import OrderedRun, SampleRun, large_array
 

@@ -17,7 +17,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from plasmacloud.base.checksum import crc32
-from plasmacloud.base.durable_file import write_durably
+from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.flaredb.groups.group_log import GroupState
 from plasmacloud.flaredb.storage.blocks import (
     BlockInfo,

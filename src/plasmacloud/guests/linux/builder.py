@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.sparse_files import copy_sparse
+from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.guests.linux.boot_area import SECTOR_BYTES, make_boot_area
 from plasmacloud.guests.linux.commands import run, unpacked_environment
 from plasmacloud.guests.linux.initrd import find_file, make_initrd

@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.durable_file import sync_directory
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.guests.linux.builder import DISK_FILE, build
 from plasmacloud.guests.linux.recipes import DATABASE_GUEST, Recipe
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.sparse_files import copy_sparse
+from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.guests.linux.builder import E2FSPROGS_DIRECTORY
 from plasmacloud.guests.linux.cache import ensure_image
 from plasmacloud.guests.linux.commands import run, unpacked_environment

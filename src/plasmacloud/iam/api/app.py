@@ -5,16 +5,21 @@ from typing import Any
 from litestar import Request, Response, get
 from litestar.types import Scope
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.application import make_application, name_of_handler
-from plasmacloud.api.problems import answer_store_problem
-from plasmacloud.api.request_ids import IdentifiedRequests
-from plasmacloud.api.web_pages import Connection
-from plasmacloud.audit.requests import AuditedRequests
-from plasmacloud.audit.writer import Audit
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
+from plasmacloud.common.audit.requests import AuditedRequests
+from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.authorization import records
+from plasmacloud.common.authorization.guard import OPEN, IdentityGuard, caller_of, log_request
+from plasmacloud.common.authorization.metrics import render_staleness
+from plasmacloud.common.authorization.records import EVERYWHERE, BadName
+from plasmacloud.common.authorization.verifier import Caller, Verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.application import make_application, name_of_handler
+from plasmacloud.common.http_api.cross_origin import Connection
+from plasmacloud.common.http_api.problems import answer_store_problem
+from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.iam.api.audit_routes import AuditRoutes
 from plasmacloud.iam.api.problems import answer_refusal
 from plasmacloud.iam.api.project_routes import (
@@ -41,11 +46,6 @@ from plasmacloud.iam.openid.logins import ProviderLogins
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.plans import IamError
 from plasmacloud.iam.sessions import Sessions
-from plasmacloud.identity import records
-from plasmacloud.identity.guard import OPEN, IdentityGuard, caller_of, log_request
-from plasmacloud.identity.metrics import render_staleness
-from plasmacloud.identity.records import EVERYWHERE, BadName
-from plasmacloud.identity.verifier import Caller, Verifier
 
 MAX_BODY_BYTES = 64 * 1024
 

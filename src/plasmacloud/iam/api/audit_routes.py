@@ -6,12 +6,12 @@ import msgspec
 from litestar import Controller, get
 from litestar.params import QueryParameter
 
-from plasmacloud.api.problems import FORBIDDEN, STORE, UNAUTHENTICATED, refusals
-from plasmacloud.audit.entries import Link
-from plasmacloud.audit.store import read_after, read_before, read_ends
 from plasmacloud.client import Client
-from plasmacloud.identity.guard import needs
-from plasmacloud.identity.verifier import Verifier
+from plasmacloud.common.audit.entries import Link
+from plasmacloud.common.audit.store import read_after, read_before, read_ends
+from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.problems import FORBIDDEN, STORE, UNAUTHENTICATED, refusals
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _READ = needs("audit.read")

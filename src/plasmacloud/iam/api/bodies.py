@@ -4,7 +4,7 @@ from typing import Literal
 
 import msgspec
 
-from plasmacloud.identity.records import Role
+from plasmacloud.common.authorization.records import Role
 
 
 class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

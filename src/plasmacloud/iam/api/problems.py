@@ -1,12 +1,12 @@
 """What the service refuses, as problem documents."""
 
-from plasmacloud.api.problems import INVALID, NOT_FOUND, UNAUTHENTICATED, ProblemKind, answer_refusals
+from plasmacloud.common.authorization.records import BadName
+from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, UNAUTHENTICATED, ProblemKind, answer_refusals
 from plasmacloud.iam.openid.metadata import ProviderFailed
 from plasmacloud.iam.openid.provider_client import AuthorizationPending, SlowDown
 from plasmacloud.iam.passwords import TooMany
 from plasmacloud.iam.plans import BadPolicy, NotThere
 from plasmacloud.iam.sessions import LoginRefused
-from plasmacloud.identity.records import BadName
 
 BUSY = ProblemKind("busy", 503, "Too many ask at once")
 PROVIDER = ProblemKind("provider-failed", 502, "The OpenID provider does not answer as it should")

@@ -5,15 +5,23 @@ from typing import Annotated
 from litestar import Controller, delete, get, put
 from litestar.params import QueryParameter
 
-from plasmacloud.api.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED, Problem, refusals
 from plasmacloud.client import Client
+from plasmacloud.common.authorization.decisions import Decision, decide
+from plasmacloud.common.authorization.guard import IDENTIFIED, needs
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, Binding, Change, Policy, Project
+from plasmacloud.common.authorization.verifier import Caller
+from plasmacloud.common.http_api.problems import (
+    CONFLICT,
+    FORBIDDEN,
+    NOT_FOUND,
+    STORE,
+    UNAUTHENTICATED,
+    Problem,
+    refusals,
+)
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.bodies import Described, PolicyText, RoleGiven
 from plasmacloud.iam.changes import change, read_log, read_now
-from plasmacloud.identity.decisions import Decision, decide
-from plasmacloud.identity.guard import IDENTIFIED, needs
-from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE, Binding, Change, Policy, Project
-from plasmacloud.identity.verifier import Caller
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE)

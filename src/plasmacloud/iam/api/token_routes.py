@@ -5,22 +5,31 @@ from typing import Any
 
 from litestar import Request, Response, delete, get, post
 
-from plasmacloud.api.authentication import client_certificate
-from plasmacloud.api.problems import CONFLICT, FORBIDDEN, INVALID, NOT_FOUND, STORE, UNAUTHENTICATED, Problem, refusals
 from plasmacloud.client import Client
+from plasmacloud.common.authorization import secret_tokens
+from plasmacloud.common.authorization.access_tokens import as_jwk
+from plasmacloud.common.authorization.decisions import decide, roles_of
+from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.authorization.guard import IDENTIFIED, OPEN, needs
+from plasmacloud.common.authorization.records import EVERYWHERE, ApiToken
+from plasmacloud.common.authorization.verifier import Caller, Verifier
+from plasmacloud.common.http_api.authentication import client_certificate
+from plasmacloud.common.http_api.problems import (
+    CONFLICT,
+    FORBIDDEN,
+    INVALID,
+    NOT_FOUND,
+    STORE,
+    UNAUTHENTICATED,
+    Problem,
+    refusals,
+)
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.bodies import ApiTokenAnswer, LogoutRequest, NewApiToken, TokenRequest, WhoAmI
 from plasmacloud.iam.certificates import read_holder
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.sessions import SESSION_S, BoundToken, LoginRefused, Sessions, Tokens
 from plasmacloud.iam.signing import replace
-from plasmacloud.identity import secret_tokens
-from plasmacloud.identity.access_tokens import as_jwk
-from plasmacloud.identity.decisions import decide, roles_of
-from plasmacloud.identity.directory import Directory
-from plasmacloud.identity.guard import IDENTIFIED, OPEN, needs
-from plasmacloud.identity.records import EVERYWHERE, ApiToken
-from plasmacloud.identity.verifier import Caller, Verifier
 
 _KEYS_HOLD_S = 600
 

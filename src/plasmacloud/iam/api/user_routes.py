@@ -4,18 +4,26 @@ import time
 
 from litestar import Controller, delete, get, post, put
 
-from plasmacloud.api.problems import CONFLICT, FORBIDDEN, NOT_FOUND, STORE, UNAUTHENTICATED, Problem, refusals
 from plasmacloud.client import Client
+from plasmacloud.common.authorization.decisions import decide
+from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.authorization.guard import IDENTIFIED, needs
+from plasmacloud.common.authorization.records import EVERYWHERE, Group
+from plasmacloud.common.authorization.verifier import Caller
+from plasmacloud.common.http_api.problems import (
+    CONFLICT,
+    FORBIDDEN,
+    NOT_FOUND,
+    STORE,
+    UNAUTHENTICATED,
+    Problem,
+    refusals,
+)
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.bodies import Link, Members, NewPassword, NewUser, UserAnswer
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.sessions import Sessions
-from plasmacloud.identity.decisions import decide
-from plasmacloud.identity.directory import Directory
-from plasmacloud.identity.guard import IDENTIFIED, needs
-from plasmacloud.identity.records import EVERYWHERE, Group
-from plasmacloud.identity.verifier import Caller
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE)

@@ -4,9 +4,9 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.api.http_client import Url, parse_url
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.common.http_api.http_client import Url, parse_url
 from plasmacloud.iam.plans import IamError
 
 _WELL_KNOWN: Final = "/.well-known/openid-configuration"

@@ -5,7 +5,7 @@ Without proof that a fault landed, a good result means nothing: the judge then s
 
 from abc import ABC, abstractmethod
 
-from plasmacloud.lab.rig import Rig
+from plasmacloud.lab.engine.rig import Rig
 
 
 class Fault(ABC):

@@ -14,10 +14,10 @@ from abc import abstractmethod
 from typing import Final
 
 from plasmacloud.base.process import ProcessError
-from plasmacloud.lab.disks.orders import Do, Syncs
-from plasmacloud.lab.disks.syncs import SupervisedSyncs
-from plasmacloud.lab.faults.node_trouble import NodeTrouble
-from plasmacloud.lab.rig import Rig
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.faults.node_fault import NodeTrouble
+from plasmacloud.lab.sandbox.disks.protocol import Do, Syncs
+from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs
 from plasmacloud.verify.events import ProcessEnded
 
 _PROOF_S: Final = 10.0

@@ -2,10 +2,10 @@
 
 import time
 
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
+from plasmacloud.lab.engine.rig import Leadership, Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.rig import Leadership, Rig
-from plasmacloud.lab.watcher import WaitedTooLong
-from plasmacloud.lab.wire import AttemptFailed, NodeApi
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _DEADLINE_S = 5.0

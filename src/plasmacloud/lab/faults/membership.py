@@ -7,10 +7,10 @@ import asyncio
 import time
 from collections.abc import Sequence
 
+from plasmacloud.lab.engine.membership import Roster
+from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import kill
-from plasmacloud.lab.rig import Rig
-from plasmacloud.lab.roster import Roster
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 JOIN_DEADLINE_S = 30.0

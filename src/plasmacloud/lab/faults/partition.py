@@ -7,9 +7,9 @@ import asyncio
 import time
 from collections.abc import Iterable
 
+from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.network.base import Way, isolate
-from plasmacloud.lab.rig import Rig
+from plasmacloud.lab.sandbox.network.base import Way, isolate
 from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof
 
 _PROOF_S = 5.0

@@ -6,9 +6,9 @@ import time
 from collections.abc import Sequence
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.lab.disks.power_cuts import describe
+from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.process import EndProcess
-from plasmacloud.lab.rig import Rig
+from plasmacloud.lab.sandbox.disks.power_cuts import describe
 
 
 class PowerCut(EndProcess):

@@ -10,8 +10,8 @@ import time
 from collections.abc import Sequence
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.rig import Rig
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, ProcessEnded
 
 END_DEADLINE_S = 15.0

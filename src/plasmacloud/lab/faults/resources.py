@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
-from plasmacloud.lab.clocks import wall_clock
-from plasmacloud.lab.faults.node_trouble import NodeTrouble
-from plasmacloud.lab.network.processes import all_stopped, thread_states
-from plasmacloud.lab.rig import Rig
-from plasmacloud.lab.service.processes import family, relations
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.faults.node_fault import NodeTrouble
+from plasmacloud.lab.sandbox.clocks import wall_clock
+from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
+from plasmacloud.lab.targets.service.processes import family, relations
 
 _STOP_S: Final = 2.0
 _LOOK_S: Final = 0.002

@@ -3,8 +3,8 @@
 import signal
 from collections.abc import Sequence
 
+from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.process import EndProcess
-from plasmacloud.lab.rig import Rig
 
 
 class ReplaceProgram(EndProcess):

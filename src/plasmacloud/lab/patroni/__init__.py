@@ -1,1 +1,1 @@
-"""Patroni, unmodified, with PostgreSQL on three nodes, and a store of three members to find its leader in."""
+"""What users' copies of the Patroni example import. The Patroni target itself is in `lab.targets.patroni`."""

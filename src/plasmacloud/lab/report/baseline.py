@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.lab.evidence import BASELINE, REPORT_JSON, RunInfo, manifest_sha256, verify_manifest
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.engine.evidence import BASELINE, REPORT_JSON, RunInfo, manifest_sha256, verify_manifest
+from plasmacloud.lab.engine.result import Judgement
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 

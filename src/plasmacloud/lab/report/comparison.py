@@ -13,8 +13,8 @@ from enum import Enum
 
 import msgspec
 
-from plasmacloud.lab.evidence import RunInfo
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.engine.evidence import RunInfo
+from plasmacloud.lab.engine.result import Judgement
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import Summary, summarize
 

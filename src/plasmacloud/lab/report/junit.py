@@ -6,8 +6,8 @@ A check that failed is a failure; one that proved nothing, or not everything, is
 import xml.etree.ElementTree as ET
 from collections.abc import Sequence
 
-from plasmacloud.base.shown_text import without_commands
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.base.printable import without_commands
+from plasmacloud.lab.engine.result import Judgement
 from plasmacloud.verify.checks import Check, Verdict
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.process import ManagedProcess, free_ports
-from plasmacloud.lab.report.so_far import page_so_far
+from plasmacloud.lab.report.partial import page_so_far
 from plasmacloud.verify.files import UnreadableEvidence
 
 HOST: Final = "127.0.0.1"

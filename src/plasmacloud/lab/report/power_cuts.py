@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from plasmacloud.lab.judgement import PowerCutTotals
+from plasmacloud.lab.engine.result import PowerCutTotals
 from plasmacloud.verify.events import Event, FaultInjected, UnsyncedDropped
 
 _POWER_FAULTS: Final = ("power-", "storage-off")

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from plasmacloud.lab.evidence import (
+from plasmacloud.lab.engine.evidence import (
     JUNIT,
     REPORT_HTML,
     REPORT_JSON,
@@ -22,15 +22,15 @@ from plasmacloud.lab.evidence import (
     scenario_directories,
     verify_manifest,
 )
-from plasmacloud.lab.judge import judge_directory
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.evaluation import judge_directory
+from plasmacloud.lab.registry.suites import suite_reports_differ
 from plasmacloud.lab.report.baseline import Baseline, kept_baseline
 from plasmacloud.lab.report.comparison import compare
-from plasmacloud.lab.report.facts import difference
+from plasmacloud.lab.report.fingerprint import difference
 from plasmacloud.lab.report.html.page import Facts, render_figure, render_page
 from plasmacloud.lab.report.junit import junit_xml
 from plasmacloud.lab.report.tables import render_full
-from plasmacloud.lab.suites import suite_reports_differ
 from plasmacloud.verify.checks import Verdict, combine
 from plasmacloud.verify.files import UnreadableEvidence
 

@@ -9,13 +9,13 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from plasmacloud.base.shown_text import without_commands
-from plasmacloud.lab.evidence import RunInfo
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.base.printable import without_commands
+from plasmacloud.lab.engine.evidence import RunInfo
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.report.comparison import Change, Comparison
 from plasmacloud.lab.report.metrics import PARTS, in_order, metric_words
 from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
-from plasmacloud.lab.suites import headlines
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import max_coverage, summarize
 

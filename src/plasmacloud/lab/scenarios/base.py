@@ -4,8 +4,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import Case
-from plasmacloud.lab.rig import Rig
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.verify.checks import Check
 
 

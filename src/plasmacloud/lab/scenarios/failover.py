@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from plasmacloud.lab.checks import (
+from plasmacloud.lab.engine.checks import (
     Case,
     check_completed,
     check_fault_landed,
@@ -13,11 +13,11 @@ from plasmacloud.lab.checks import (
     outage_distributions,
     write_latencies_ms,
 )
+from plasmacloud.lab.engine.rig import START_DEADLINE_S, Leadership, Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.rig import START_DEADLINE_S, Leadership, Rig
 from plasmacloud.lab.scenarios.base import Scenario
-from plasmacloud.lab.watcher import WaitedTooLong
-from plasmacloud.lab.workload import KEY_PREFIX
 from plasmacloud.verify.checks import Check
 
 MakeFault = Callable[[Rig, Leadership], Fault]

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import Case, check_longest
+from plasmacloud.lab.engine.checks import Case, check_longest
+from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import kill
-from plasmacloud.lab.rig import Leadership, Rig
 from plasmacloud.lab.scenarios.failover import FailoverScenario
 from plasmacloud.verify.availability import longest_gap
 from plasmacloud.verify.checks import Check

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import Case, split_distributions
+from plasmacloud.lab.engine.checks import Case, split_distributions
+from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import kill
-from plasmacloud.lab.rig import Leadership, Rig
 from plasmacloud.lab.scenarios.failover import FailoverScenario
 
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import (
+from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
     check_completed,
@@ -19,12 +19,12 @@ from plasmacloud.lab.checks import (
     outage_distributions,
     write_latencies_ms,
 )
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.leadership import MoveLeader
-from plasmacloud.lab.rig import Rig
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
-from plasmacloud.lab.watcher import WaitedTooLong
-from plasmacloud.lab.workload import KEY_PREFIX
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.history import Op, Outcome
 

@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import ClassVar
 
-from plasmacloud.lab.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.rig import Leadership, Rig
+from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import terminate
-from plasmacloud.lab.rig import Leadership, Rig
 from plasmacloud.lab.scenarios.failover import FailoverScenario
-from plasmacloud.lab.trials import Trial
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.observations import StatusSample
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import (
+from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
     check_completed,
@@ -21,16 +21,16 @@ from plasmacloud.lab.checks import (
     outage_distributions,
     write_latencies_ms,
 )
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.pause import Freeze
 from plasmacloud.lab.faults.process import kill
-from plasmacloud.lab.lease_holders import LeaseHolders
-from plasmacloud.lab.rig import Rig
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
-from plasmacloud.lab.watch_readers import Habit, WatchReaders
-from plasmacloud.lab.watcher import WaitedTooLong
-from plasmacloud.lab.workload import KEY_PREFIX
+from plasmacloud.lab.workloads.lease_holders import LeaseHolders
+from plasmacloud.lab.workloads.watchers import Habit, WatchReaders
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.leases import PREFIX, LeaseFault, LeaseResult, Step, check_leases, check_lock

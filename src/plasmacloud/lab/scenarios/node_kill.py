@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import ClassVar
 
+from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import kill
-from plasmacloud.lab.rig import Leadership, Rig
 from plasmacloud.lab.scenarios.failover import FailoverScenario
 
 

@@ -7,11 +7,11 @@ reach all nodes all the time: whoever believes that it leads is asked to prove i
 from collections.abc import Sequence
 from enum import StrEnum
 
+from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutWays
-from plasmacloud.lab.network.base import Way, both, isolate
-from plasmacloud.lab.rig import Leadership, Rig
-from plasmacloud.lab.scenarios.held_fault import HELD_S, HeldFaultScenario
+from plasmacloud.lab.sandbox.network.base import Way, both, isolate
+from plasmacloud.lab.scenarios.sustained_fault import HELD_S, HeldFaultScenario
 
 
 class Shape(StrEnum):

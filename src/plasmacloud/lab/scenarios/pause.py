@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import (
+from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
     check_completed,
@@ -23,15 +23,15 @@ from plasmacloud.lab.checks import (
     split_distributions,
     write_latencies_ms,
 )
+from plasmacloud.lab.engine.rig import AFTERMATH_OPS, Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.trials import Trial
+from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.pause import Freeze
-from plasmacloud.lab.network.processes import all_stopped
-from plasmacloud.lab.probes import ReadProbes
-from plasmacloud.lab.rig import AFTERMATH_OPS, Rig
+from plasmacloud.lab.sandbox.network.processes import all_stopped
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
-from plasmacloud.lab.trials import Trial
-from plasmacloud.lab.watcher import WaitedTooLong
-from plasmacloud.lab.workload import KEY_PREFIX
+from plasmacloud.lab.workloads.read_probes import ReadProbes
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.reads import ReadOp
 

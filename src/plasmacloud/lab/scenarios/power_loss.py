@@ -7,9 +7,9 @@ each node are rolled back to their last sync, so a system that acknowledges a wr
 from collections.abc import Mapping
 from typing import ClassVar
 
+from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.power import PowerCut
-from plasmacloud.lab.rig import Leadership, Rig
 from plasmacloud.lab.scenarios.failover import FailoverScenario
 
 

@@ -12,7 +12,7 @@ from typing import ClassVar
 
 import msgspec
 
-from plasmacloud.lab.checks import (
+from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
     check_completed,
@@ -25,14 +25,14 @@ from plasmacloud.lab.checks import (
     max_verdict,
     write_latencies_ms,
 )
+from plasmacloud.lab.engine.rig import Leadership, Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.trials import Trial
+from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.process import EndProcess
-from plasmacloud.lab.probes import ReadProbes
-from plasmacloud.lab.rig import Leadership, Rig
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
-from plasmacloud.lab.trials import Trial
-from plasmacloud.lab.watcher import WaitedTooLong
-from plasmacloud.lab.workload import KEY_PREFIX
+from plasmacloud.lab.workloads.read_probes import ReadProbes
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.history import Op, Outcome
 from plasmacloud.verify.reads import ReadOp

@@ -4,17 +4,11 @@ import asyncio
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import (
-    Case,
-    check_completed,
-    check_total_traffic,
-    data_checks,
-    write_latencies_ms,
-)
-from plasmacloud.lab.rig import Rig
+from plasmacloud.lab.engine.checks import Case, check_completed, check_total_traffic, data_checks, write_latencies_ms
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
-from plasmacloud.lab.workload import KEY_PREFIX
 from plasmacloud.verify.checks import Check
 
 

@@ -4,7 +4,7 @@ from typing import Final
 
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.resources import ClockJump, CpuStarved, MemoryPressure
-from plasmacloud.lab.scenarios.held_fault import OneNodeScenario
+from plasmacloud.lab.scenarios.sustained_fault import OneNodeScenario
 
 HOUR_S: Final = 3600
 

@@ -14,7 +14,7 @@ from typing import ClassVar
 
 import msgspec
 
-from plasmacloud.lab.checks import (
+from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
     check_completed,
@@ -25,12 +25,12 @@ from plasmacloud.lab.checks import (
     outage_distributions,
     write_latencies_ms,
 )
+from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.process import EndProcess, kill
-from plasmacloud.lab.rig import START_DEADLINE_S, Rig
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
-from plasmacloud.lab.watcher import WaitedTooLong
-from plasmacloud.lab.workload import KEY_PREFIX
 from plasmacloud.verify.availability import traffic
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import LeaderSeen

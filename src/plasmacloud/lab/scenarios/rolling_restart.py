@@ -8,10 +8,10 @@ applied twice; what remains is the longest gap that anybody saw.
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import Case, bad_if
+from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import terminate
-from plasmacloud.lab.rig import Leadership, Rig
 from plasmacloud.lab.scenarios.failover import FailoverScenario
 from plasmacloud.lab.scenarios.leader_term import check_clean_exit
 from plasmacloud.verify.checks import Check, Verdict

@@ -2,12 +2,12 @@
 
 from typing import Final
 
+from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutWays
-from plasmacloud.lab.network.base import isolate
-from plasmacloud.lab.network.impairment import Impairment
-from plasmacloud.lab.rig import Leadership, Rig
-from plasmacloud.lab.scenarios.held_fault import HELD_S, HeldFaultScenario
+from plasmacloud.lab.sandbox.network.base import isolate
+from plasmacloud.lab.sandbox.network.impairment import Impairment
+from plasmacloud.lab.scenarios.sustained_fault import HELD_S, HeldFaultScenario
 
 FAR: Final = Impairment(delay_ms=50, jitter_ms=5, loss=0.01)
 """In each direction."""

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 from typing import ClassVar
 
-from plasmacloud.lab.checks import (
+from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
     check_completed,
@@ -20,17 +20,17 @@ from plasmacloud.lab.checks import (
     outage_distributions,
     write_latencies_ms,
 )
+from plasmacloud.lab.engine.rig import START_DEADLINE_S, Leadership, Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.partition import CutOff
 from plasmacloud.lab.faults.pause import Freeze
 from plasmacloud.lab.faults.process import kill
-from plasmacloud.lab.rig import START_DEADLINE_S, Leadership, Rig
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
-from plasmacloud.lab.watch_readers import Habit, WatchReaders
-from plasmacloud.lab.watched_range import WatchedRange
-from plasmacloud.lab.watcher import WaitedTooLong
-from plasmacloud.lab.workload import KEY_PREFIX
+from plasmacloud.lab.workloads.watched_range import WatchedRange
+from plasmacloud.lab.workloads.watchers import Habit, WatchReaders
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import Note, WatcherStarted
 from plasmacloud.verify.history import Outcome

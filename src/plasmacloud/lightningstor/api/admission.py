@@ -20,7 +20,7 @@ from plasmacloud.lightningstor.api.object_writes import put_object
 from plasmacloud.lightningstor.api.request import Presumption, S3Request
 from plasmacloud.lightningstor.api.routes import SUBRESOURCES, S3Route, find_route
 from plasmacloud.lightningstor.errors import S3Error
-from plasmacloud.lightningstor.http.heads import by_names
+from plasmacloud.lightningstor.http.message_head import by_names
 from plasmacloud.lightningstor.metadata.object_change import ModRevisions
 from plasmacloud.lightningstor.rules.cors import cors_headers
 from plasmacloud.lightningstor.rules.values import integer

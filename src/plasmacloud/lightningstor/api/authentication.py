@@ -14,13 +14,13 @@ from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import Final, NamedTuple
 
+from plasmacloud.common.s3_protocol.signing import ALGORITHM, TIME_FORMAT, UNSIGNED, Signer, canonical_request, same
 from plasmacloud.lightningstor.api.bodies import read_unverified
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
-from plasmacloud.lightningstor.http.heads import by_names
+from plasmacloud.lightningstor.http.message_head import by_names
 from plasmacloud.lightningstor.records import AccessKey, decode_access_key
 from plasmacloud.lightningstor.rules.values import integer
-from plasmacloud.s3.signing import ALGORITHM, TIME_FORMAT, UNSIGNED, Signer, canonical_request, same
 
 SKEW_S: Final = 900
 _LONGEST_S: Final = 7 * 86_400

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from plasmacloud.identity.records import DEFAULT_PROJECT
-from plasmacloud.identity.verifier import Caller
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.common.authorization.verifier import Caller
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import AccessKey, Bucket, now_ms

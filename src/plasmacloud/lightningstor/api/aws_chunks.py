@@ -6,11 +6,11 @@ import re
 from collections.abc import AsyncIterator
 from typing import Final
 
+from plasmacloud.common.s3_protocol.signing import same
 from plasmacloud.lightningstor.api.checksums import HEADER
 from plasmacloud.lightningstor.api.client_errors import broken_body, from_client
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
-from plasmacloud.s3.signing import same
 
 _SIGNED: Final = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
 STREAMING: Final = (_SIGNED, f"{_SIGNED}-TRAILER", "STREAMING-UNSIGNED-PAYLOAD-TRAILER")

@@ -7,6 +7,7 @@ from base64 import b64decode
 from collections.abc import AsyncIterator
 from typing import Final
 
+from plasmacloud.common.s3_protocol.signing import UNSIGNED
 from plasmacloud.lightningstor.api.aws_chunks import STREAMING, decode_chunks
 from plasmacloud.lightningstor.api.checksums import HEADER, RunningChecksum, algorithm_of
 from plasmacloud.lightningstor.api.client_errors import from_client, from_stranger
@@ -14,7 +15,6 @@ from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.rules.values import integer
 from plasmacloud.rpc.bulk import Bytes
-from plasmacloud.s3.signing import UNSIGNED
 
 MOST_BYTES: Final = 5 << 30
 DECODED_LENGTH: Final = "x-amz-decoded-content-length"

@@ -5,7 +5,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from plasmacloud.base.text_file import decode_text
+from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.common.s3_protocol.documents import fields
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
@@ -16,7 +17,6 @@ from plasmacloud.lightningstor.rules.cors import read_cors
 from plasmacloud.lightningstor.rules.lifecycle import read_lifecycle
 from plasmacloud.lightningstor.rules.policies import check_policy, is_public
 from plasmacloud.lightningstor.rules.values import read_xml, tags_in
-from plasmacloud.s3.documents import fields
 
 _BLOCK: Final = "publicAccessBlock"
 

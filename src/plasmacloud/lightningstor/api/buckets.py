@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from plasmacloud.common.s3_protocol.documents import Xml, document, escape, fields
 from plasmacloud.lightningstor.api.authorization import authorize, may
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.listings import person
@@ -12,7 +13,6 @@ from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.records import Bucket, now_ms
 from plasmacloud.lightningstor.rules import object_lock
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml, tags_in
-from plasmacloud.s3.documents import Xml, document, escape, fields
 
 _GRANTEE = '<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">{}</Grantee>'
 

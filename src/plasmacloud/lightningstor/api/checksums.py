@@ -8,7 +8,7 @@ from typing import Final
 from awscrt import checksums
 
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
-from plasmacloud.lightningstor.http.heads import by_names
+from plasmacloud.lightningstor.http.message_head import by_names
 from plasmacloud.lightningstor.records import Part
 from plasmacloud.rpc.bulk import Bytes
 

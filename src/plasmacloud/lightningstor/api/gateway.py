@@ -7,19 +7,19 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from plasmacloud.audit.entries import AuditOutcome, Event
-from plasmacloud.audit.writer import Audit
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.client import ClientError, OutcomeUnknown
+from plasmacloud.common.audit.entries import AuditOutcome, Event
+from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.s3_protocol.documents import document, fields
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.admission import S3Admission, load
 from plasmacloud.lightningstor.api.request import S3Backend, S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
-from plasmacloud.lightningstor.http.heads import HeadTooLarge
+from plasmacloud.lightningstor.http.message_head import HeadTooLarge
 from plasmacloud.lightningstor.rules.cors import cors_headers
-from plasmacloud.s3.documents import document, fields
 
 MOST_REQUESTS: Final = 512
 _LIVE: Final = ("/livez", "/minio/health/live")

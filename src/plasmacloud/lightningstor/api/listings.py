@@ -8,6 +8,8 @@ from collections.abc import Callable
 from typing import Final, cast
 from urllib.parse import quote
 
+from plasmacloud.common.s3_protocol.documents import Xml, escape, fields
+from plasmacloud.common.s3_protocol.signing import UNRESERVED
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
@@ -15,8 +17,6 @@ from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.listing import PresumptionFailed, Rows, walk, walk_versions
 from plasmacloud.lightningstor.records import VersionSummary, decode_listed, decode_summary
 from plasmacloud.lightningstor.rules.values import integer, iso_time
-from plasmacloud.s3.documents import Xml, escape, fields
-from plasmacloud.s3.signing import UNRESERVED
 
 _MINUTES: Final = [f"{hour:02d}:{minute:02d}:" for hour in range(24) for minute in range(60)]
 _SECONDS: Final = [f"{second:02d}.000Z</LastModified>" for second in range(60)]

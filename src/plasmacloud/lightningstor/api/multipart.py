@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.client import delete, put
+from plasmacloud.common.s3_protocol.documents import fields
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import checksums, conditions
 from plasmacloud.lightningstor.api.bodies import Digests, payload, read_document
@@ -26,7 +27,6 @@ from plasmacloud.lightningstor.metadata.object_change import ObjectChange
 from plasmacloud.lightningstor.records import Blob, Part, Upload, Version, decode_part, now_ms, pack, part_key
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml
 from plasmacloud.rpc.bulk import Bytes
-from plasmacloud.s3.documents import fields
 
 _MOST_PARTS: Final = 10_000
 _LEAST_BYTES: Final = 5 << 20

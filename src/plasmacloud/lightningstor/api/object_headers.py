@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from plasmacloud.lightningstor.api.authorization import authorize
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
-from plasmacloud.lightningstor.http.heads import by_names, http_date
+from plasmacloud.lightningstor.http.message_head import by_names, http_date
 from plasmacloud.lightningstor.records import Bucket, Version, now_ms
 from plasmacloud.lightningstor.rules import object_lock
 from plasmacloud.lightningstor.rules.lifecycle import expiry

@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator
 from urllib.parse import parse_qsl
 
+from plasmacloud.common.s3_protocol.documents import Xml, fields
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import checksums, conditions
 from plasmacloud.lightningstor.api.authorization import authorize
@@ -15,7 +16,6 @@ from plasmacloud.lightningstor.metadata.object_change import find_version
 from plasmacloud.lightningstor.records import Bucket, Part, Version
 from plasmacloud.lightningstor.rules.values import integer
 from plasmacloud.rpc.bulk import Bytes
-from plasmacloud.s3.documents import Xml, fields
 
 
 def existing(bucket: Bucket, version: Version | None, version_id: str | None) -> Version:

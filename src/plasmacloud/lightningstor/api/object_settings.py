@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from plasmacloud.common.s3_protocol.documents import fields
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.object_headers import future_ms, version_headers
 from plasmacloud.lightningstor.api.object_reads import existing, wanted_version
@@ -15,7 +16,6 @@ from plasmacloud.lightningstor.metadata.object_change import ObjectChange, is_re
 from plasmacloud.lightningstor.records import Version
 from plasmacloud.lightningstor.rules.object_lock import MODES, require_lock
 from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml, tags_in
-from plasmacloud.s3.documents import fields
 
 
 async def get_tagging(request: S3Request) -> Response:

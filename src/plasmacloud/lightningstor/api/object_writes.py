@@ -9,6 +9,7 @@ from xml.etree.ElementTree import Element
 from msgspec.structs import replace
 
 from plasmacloud.client import ClientError, Txn
+from plasmacloud.common.s3_protocol.documents import Xml, fields
 from plasmacloud.lightningstor.api import checksums, conditions
 from plasmacloud.lightningstor.api.authorization import authorize, may
 from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, payload, read_document
@@ -26,7 +27,6 @@ from plasmacloud.lightningstor.metadata.object_change import ObjectChange, throw
 from plasmacloud.lightningstor.records import Blob, Trash, Version
 from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
 from plasmacloud.rpc.bulk import Bytes
-from plasmacloud.s3.documents import Xml, fields
 
 T = TypeVar("T")
 

@@ -10,6 +10,8 @@ from urllib.parse import quote, urlencode
 import msgspec
 from aiohttp import BodyPartReader, MultipartReader, StreamReader
 
+from plasmacloud.common.s3_protocol.documents import fields
+from plasmacloud.common.s3_protocol.signing import Signer, same
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import checksums
 from plasmacloud.lightningstor.api.authentication import find_key, sign_version_2, split_credential
@@ -22,8 +24,6 @@ from plasmacloud.lightningstor.api.request import S3Request, check_key
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.rules.values import integer, read_time, read_xml, tags_in
-from plasmacloud.s3.documents import fields
-from plasmacloud.s3.signing import Signer, same
 
 _FIELDS_BYTES: Final = 20 << 10
 _FREE: Final = re.compile("policy|signature|x-amz-signature|awsaccesskeyid|x-ignore-.*")

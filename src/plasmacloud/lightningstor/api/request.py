@@ -5,16 +5,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
-from plasmacloud.identity.verifier import Verifier
+from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.s3_protocol.documents import Xml, document
+from plasmacloud.common.s3_protocol.signing import Signer, split_query
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
-from plasmacloud.lightningstor.http.gathering import Writers
+from plasmacloud.lightningstor.http.request_batching import Writers
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions, ObjectChange
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
-from plasmacloud.s3.documents import Xml, document
-from plasmacloud.s3.signing import Signer, split_query
 
 T = TypeVar("T")
 _MOST_KEY_BYTES: Final = 1024

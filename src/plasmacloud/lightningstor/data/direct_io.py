@@ -9,7 +9,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 
-from plasmacloud.base.aligned_memory import BLOCK_BYTES, huge_pages, is_aligned, padded
+from plasmacloud.base.memory.aligned import BLOCK_BYTES, huge_pages, is_aligned, padded
 from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
 
 _MOST_VECTORS = 512

@@ -14,9 +14,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from plasmacloud.base.aligned_memory import padded
-from plasmacloud.base.durable_file import sync_directory
-from plasmacloud.base.sparse_files import punch_hole
+from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.base.files.sparse_files import punch_hole
+from plasmacloud.base.memory.aligned import padded
 from plasmacloud.lightningstor.data.direct_io import read_direct, write_direct
 from plasmacloud.rpc.bulk import Bytes
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 import msgspec
 
 from plasmacloud.base.address import parse_address
-from plasmacloud.base.aligned_memory import AlignedMemory
 from plasmacloud.base.errors import StorageError
+from plasmacloud.base.memory.aligned import AlignedMemory
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Mirror
 from plasmacloud.lightningstor.data.local_disk import LocalDisk

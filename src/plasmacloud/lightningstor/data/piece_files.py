@@ -21,10 +21,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.base.directories import contents
-from plasmacloud.base.durable_file import sync_directory, write_durably
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.free_space import usable_space
+from plasmacloud.base.files.directories import contents
+from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.base.files.free_space import usable_space
 from plasmacloud.lightningstor.data.direct_io import read_direct
 from plasmacloud.lightningstor.data.packs import PackPlace, Packs
 from plasmacloud.lightningstor.data.stripes import piece_checksum

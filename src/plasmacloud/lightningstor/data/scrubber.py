@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.durable_file import write_durably
+from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.lightningstor.data.local_disk import LocalDisk
 from plasmacloud.lightningstor.records import now_ms
 

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator
 from typing import Final, NamedTuple
 
 from plasmacloud.lightningstor.http.body import RequestBody
-from plasmacloud.lightningstor.http.heads import RequestHead, encode_head, http_date
+from plasmacloud.lightningstor.http.message_head import RequestHead, encode_head, http_date
 from plasmacloud.lightningstor.http.stream import ClientStream
 from plasmacloud.rpc.bulk import Bytes
 

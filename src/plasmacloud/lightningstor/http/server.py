@@ -11,8 +11,14 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
-from plasmacloud.lightningstor.http.gathering import Readers
-from plasmacloud.lightningstor.http.heads import MOST_HEAD_BYTES, HeadError, HeadTooLarge, RequestHead, parse_head
+from plasmacloud.lightningstor.http.message_head import (
+    MOST_HEAD_BYTES,
+    HeadError,
+    HeadTooLarge,
+    RequestHead,
+    parse_head,
+)
+from plasmacloud.lightningstor.http.request_batching import Readers
 from plasmacloud.lightningstor.http.stream import ClientStream
 
 Handler = Callable[[Exchange], Awaitable[None]]

@@ -3,10 +3,10 @@
 import functools
 from typing import Final
 
+from plasmacloud.common.s3_protocol.documents import document, fields
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import Bucket
 from plasmacloud.lightningstor.rules.values import DAY_MS, integer, malformed, read_xml
-from plasmacloud.s3.documents import document, fields
 
 MODES: Final = ("GOVERNANCE", "COMPLIANCE")
 SETTING: Final = "object-lock"

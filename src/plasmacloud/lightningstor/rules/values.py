@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from plasmacloud.common.s3_protocol.documents import parse
 from plasmacloud.lightningstor.errors import S3Error
-from plasmacloud.s3.documents import parse
 
 DAY_MS: Final = 86_400_000
 _INTEGER: Final = re.compile(r"-?[0-9]{1,19}")

@@ -1,9 +1,10 @@
 """One HTTP/2 connection, either side: the read loop, control frames, and the rules of RFC 9113 that span streams.
 
 ``data_received`` parses the complete frames of a read in one pass (a server's in shares, see
-``rpc/read_scheduler.py``); whatever that produced leaves in one write at its end. A fault of the peer ends its stream
+``rpc/server/read_scheduler.py``); whatever that produced leaves in one write at its end. A fault of the peer ends its
+stream
 or its connection with the code the RFC asks for, and nothing else. The two sides differ in who opens streams: see
-``rpc/server_connection.py`` and ``rpc/client_connection.py``.
+``rpc/server/connection.py`` and ``rpc/client/connection.py``.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ import msgspec
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.rpc.peer.link import IncomingLink, OutgoingLink, PeerLink
-from plasmacloud.rpc.peer.notes import OncePerReason
+from plasmacloud.rpc.peer.log_filter import OncePerReason
 from plasmacloud.rpc.peer.wire import Hello, Identity, PeerClaim, PeerRefusal, Welcome
 
 PeerValidator: TypeAlias = Callable[[PeerClaim], "PeerRefusal | asyncio.Future[None] | None"]

@@ -25,7 +25,7 @@ from plasmacloud.rpc.peer.admission import PeerAdmission, PeerValidator
 from plasmacloud.rpc.peer.frames import PeerProtocolError
 from plasmacloud.rpc.peer.link import IncomingLink, OutgoingLink, PeerLink, format_address
 from plasmacloud.rpc.peer.listener import Listening, describe, listen, listen_refused
-from plasmacloud.rpc.peer.notes import OncePerReason, Takeovers
+from plasmacloud.rpc.peer.log_filter import OncePerReason, Takeovers
 from plasmacloud.rpc.peer.options import PeerOptions, PeerState
 from plasmacloud.rpc.peer.release import Release
 from plasmacloud.rpc.peer.wire import FINAL, PROTOCOL_VERSION, Hello, Identity, PeerRefusal, Welcome

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from plasmacloud.chainfire.membership.peer_identity import UNKNOWN, DamagedMemory, PeerIdentities, PeerRegister
 from plasmacloud.rpc.peer.wire import PeerClaim, PeerRefusal
-from plasmacloud.sim.disk import SimDisk
+from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.violation import Violation
 
 if TYPE_CHECKING:

@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from plasmacloud.chainfire.replica.session_queue import SessionQueue
-from plasmacloud.chainfire.replica.waiting import Waiter
+from plasmacloud.chainfire.replica.waiters import Waiter
 from plasmacloud.chainfire.state.cluster_state import ClusterState
 from plasmacloud.chainfire.state.state_meta import META_NAME, decode_state_meta
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.state import StateRole
-from plasmacloud.sim.disk import SimDisk
+from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.violation import Violation
 from plasmacloud.storage.entry import EntryKind
 from plasmacloud.storage.wal_recovery import segment_name

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError, Message
 
 from plasmacloud.base.errors import StorageError
+from plasmacloud.chainfire.mvcc.errors import RefusalKind
 from plasmacloud.chainfire.mvcc.key_index import bound
 from plasmacloud.chainfire.mvcc.records import is_tombstone
-from plasmacloud.chainfire.mvcc.refusals import RefusalKind
 from plasmacloud.chainfire.state.cluster_version import NEWEST
 from plasmacloud.chainfire.state.state_machine import Results, StateMachine
 from plasmacloud.chainfire.state.state_meta import Applied

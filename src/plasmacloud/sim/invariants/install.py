@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from plasmacloud.sim.disk import Folder, PowerLoss, SimDisk
+from plasmacloud.sim.runtime.disk import Folder, PowerLoss, SimDisk
 from plasmacloud.sim.violation import Violation
 from plasmacloud.storage.install import FRESH_SUFFIX, PENDING_NAME, STATE
 

@@ -16,12 +16,12 @@ from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.progress import ProgressState
 from plasmacloud.raft.raft import Raft
 from plasmacloud.raft.state import StateRole
-from plasmacloud.sim.disk import SimDisk
 from plasmacloud.sim.invariants.admission import WatchedRegister, check_remembered
 from plasmacloud.sim.invariants.durability import LOOK_TICKS, Claims, Impatience, check_in_force
 from plasmacloud.sim.invariants.execution import Told, WatchedMachine
 from plasmacloud.sim.invariants.install import Steps, check_installed
 from plasmacloud.sim.invariants.observer import Observer, describe_conf
+from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.violation import Violation
 
 if TYPE_CHECKING:

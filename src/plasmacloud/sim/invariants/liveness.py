@@ -6,11 +6,11 @@ All bounds are of virtual time, generous, and multiples of what is drawn: a clus
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode
-from plasmacloud.sim.clock import NS_PER_S
+from plasmacloud.sim.clients.workload import Workload
 from plasmacloud.sim.cluster import Cluster
 from plasmacloud.sim.node import Life, Node
+from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.violation import Violation
-from plasmacloud.sim.workload import Workload
 
 _SLICE_S = 0.25
 _PATIENCE_S = 40.0

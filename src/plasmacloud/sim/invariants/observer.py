@@ -33,7 +33,7 @@ from plasmacloud.sim.invariants.durability import (
 )
 from plasmacloud.sim.invariants.execution import check_store
 from plasmacloud.sim.model import Model
-from plasmacloud.sim.trace import Trace
+from plasmacloud.sim.runtime.trace import Trace
 from plasmacloud.sim.violation import Violation
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from plasmacloud.sim.vms.ownership import (
     EXPORT,
     OWNER,
 )
-from plasmacloud.vmc.controller import Controller
-from plasmacloud.vmc.next_step import Rules
-from plasmacloud.vmc.records import DRAINS, Export, Owner, Phase, decode_record, encode_record
+from plasmacloud.vmc.controller.next_step import Rules
+from plasmacloud.vmc.controller.reconciler import Controller
+from plasmacloud.vmc.model.records import DRAINS, Export, Owner, Phase, decode_record, encode_record
 
 
 def patient() -> Controller:

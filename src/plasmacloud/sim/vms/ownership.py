@@ -1,6 +1,7 @@
 """A small world for the controller: one VM, two hosts, one pool, two controllers; and all that can happen next in it.
 
-Everybody acts on what they have read earlier. The hosts and the pool do what `plasmacloud.vmc.records` asks of them and
+Everybody acts on what they have read earlier. The hosts and the pool do what `plasmacloud.vmc.model.records` asks of
+them and
 no more: a host that has lost its lease runs on, and writes. Controllers remember nothing between two looks, and hold no
 election: between what one has read and the moment when its transaction arrives, anything can have happened.
 
@@ -17,8 +18,8 @@ import msgspec
 from plasmacloud.client.ops import CompareTarget, Delete, Put, Relation, Txn
 from plasmacloud.client.types import KeyValue
 from plasmacloud.control.reconciler import Reconciler
-from plasmacloud.vmc import records
-from plasmacloud.vmc.records import (
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import (
     Departure,
     Drain,
     Export,

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from plasmacloud.vmc.pool.copy_steps import Commit, CopyState, Detach, MirrorState, PoolView, Step, next_step
-from plasmacloud.vmc.pool.steps import DiskState, Vm
+from plasmacloud.vmc.storage.replication.steps import Commit, CopyState, Detach, MirrorState, PoolView, Step, next_step
+from plasmacloud.vmc.storage.steps import DiskState, Vm
 
 
 def detaches_before_it_commits(vm: Vm, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:

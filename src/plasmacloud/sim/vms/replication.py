@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from plasmacloud.vmc.disk_moves import Rank
-from plasmacloud.vmc.pool import steps
-from plasmacloud.vmc.pool.copy_steps import (
+from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, export_name
+from plasmacloud.vmc.storage import steps
+from plasmacloud.vmc.storage.replication.relocation import Rank
+from plasmacloud.vmc.storage.replication.steps import (
     Adopt,
     Attach,
     CloseIncoming,
@@ -31,8 +32,7 @@ from plasmacloud.vmc.pool.copy_steps import (
     Step,
     next_step,
 )
-from plasmacloud.vmc.pool.steps import DiskState, Vm
-from plasmacloud.vmc.records import Copies, Export, Owner, Phase, VmSpec, export_name
+from plasmacloud.vmc.storage.steps import DiskState, Vm
 
 NAMES = ("s1", "s2")
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
@@ -199,7 +199,7 @@ def _decided(decide: Decide, number: int, server: Server, alive: bool, linked: b
 
 
 def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
-    """The step, as `plasmacloud.vmc.pool` does it."""
+    """The step, as `plasmacloud.vmc.storage` does it."""
     server = world.servers[number]
     name = f"s{number + 1}: {type(step).__name__}"
     match step:

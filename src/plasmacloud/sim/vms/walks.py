@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from plasmacloud.control.reconciler import Reconciler
 from plasmacloud.sim.vms import controllers, ownership, pool_mutants, replication
-from plasmacloud.vmc.pool.copy_steps import next_step
+from plasmacloud.vmc.storage.replication.steps import next_step
 
 W = TypeVar("W", ownership.World, replication.World)
 _STEPS: Final = 300

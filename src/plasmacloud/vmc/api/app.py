@@ -3,32 +3,32 @@
 from litestar import Response, get
 from litestar.types import Scope
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.application import make_application, name_of_handler
-from plasmacloud.api.problems import STORE, answer_store_problem, refusals
-from plasmacloud.api.request_ids import IdentifiedRequests
-from plasmacloud.audit.requests import AuditedRequests
-from plasmacloud.audit.writer import Audit
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
-from plasmacloud.identity.guard import OPEN, log_request, needs
-from plasmacloud.identity.verifier import Verifier
-from plasmacloud.networks.errors import NetworkError
-from plasmacloud.networks.health import judge_networks
-from plasmacloud.networks.routes import NETWORK_ROUTES, answer_network_refusal
-from plasmacloud.networks.state import read_state
-from plasmacloud.vmc import records
+from plasmacloud.common.audit.requests import AuditedRequests
+from plasmacloud.common.audit.writer import Audit
+from plasmacloud.common.authorization.guard import OPEN, log_request, needs
+from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.application import make_application, name_of_handler
+from plasmacloud.common.http_api.problems import STORE, answer_store_problem, refusals
+from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.health import judge_networks
+from plasmacloud.common.network_model.routes import NETWORK_ROUTES, answer_network_refusal
+from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.api.callers import Callers
 from plasmacloud.vmc.api.events import list_events
 from plasmacloud.vmc.api.host_routes import HostRoutes, list_pools, list_tasks
 from plasmacloud.vmc.api.metrics import CONTENT_TYPE, Metrics
-from plasmacloud.vmc.api.orders import Orders
 from plasmacloud.vmc.api.problems import answer_refusal
+from plasmacloud.vmc.api.vm_actions import Orders
 from plasmacloud.vmc.api.vm_routes import VmRoutes
 from plasmacloud.vmc.api.waits import Waits
-from plasmacloud.vmc.catalogue import VmError, read_inventory
-from plasmacloud.vmc.what_if import missing_members, outlook
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.service.vms import VmError, read_inventory
+from plasmacloud.vmc.service.what_if import missing_members, outlook
 
 MAX_BODY_BYTES = 256 * 1024
 

@@ -5,12 +5,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from plasmacloud.vmc.inventory import Vm
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.records import HAS_GUEST
+from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.network.names import ip_address
-from plasmacloud.vmc.protection import Protections
-from plasmacloud.vmc.records import HAS_GUEST
-from plasmacloud.vmc.state import reason_of, state_of
-from plasmacloud.vmc.wanted import WantedVm
+from plasmacloud.vmc.service.protection import Protections
+from plasmacloud.vmc.service.vm_state import reason_of, state_of
 
 Operator = Annotated[str, Meta(description="Whose word this is; a client certificate's name if left out.")]
 

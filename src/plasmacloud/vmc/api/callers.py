@@ -1,20 +1,21 @@
 """Who may call: web pages of elsewhere never, others as the server was told.
 
-Either whoever has the server's token or a certificate may change everything (`plasmacloud.api.authentication`), or each
-caller has an identity with roles (`plasmacloud.identity`).
+Either whoever has the server's token or a certificate may change everything
+(`plasmacloud.common.http_api.authentication`), or each
+caller has an identity with roles (`plasmacloud.common.authorization`).
 """
 
 from typing import Any
 
 from litestar.handlers import BaseRouteHandler
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.authentication import PEER_SCOPE_KEY, Authenticator, subject_of
-from plasmacloud.api.web_pages import Connection, refuse_web_pages
 from plasmacloud.base.address import is_loopback
-from plasmacloud.identity.guard import IdentityGuard
-from plasmacloud.identity.records import DEFAULT_PROJECT, EVERYWHERE
-from plasmacloud.identity.verifier import Verifier
+from plasmacloud.common.authorization.guard import IdentityGuard
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
+from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY, Authenticator, subject_of
+from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
 
 SECRET = {"secret": True}
 """What is read there is for those who may change things."""

@@ -11,13 +11,13 @@ import msgspec
 from litestar import Request, get
 from litestar.response import ServerSentEvent, ServerSentEventMessage
 
-from plasmacloud.api.problems import STORE, refusals
 from plasmacloud.client import Client
-from plasmacloud.identity.guard import needs, still_admitted
+from plasmacloud.common.authorization.guard import needs, still_admitted
+from plasmacloud.common.http_api.problems import STORE, refusals
 from plasmacloud.vmc.api.waits import Waits
-from plasmacloud.vmc.catalogue import PREFIXES
-from plasmacloud.vmc.inventory import InventoryReader
-from plasmacloud.vmc.news import news
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.service.events import news
+from plasmacloud.vmc.service.vms import PREFIXES
 
 _ALIVE_S: Final = 10.0
 """After so long without an event a comment is sent, so that neither side takes the other for dead."""

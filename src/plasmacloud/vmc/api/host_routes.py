@@ -4,20 +4,28 @@ from typing import Any
 
 from litestar import Controller, Request, get, post
 
-from plasmacloud.api.authentication import check_operator
-from plasmacloud.api.problems import CONFLICT, FORBIDDEN, NOT_FOUND, OUTCOME_UNKNOWN, STORE, UNAUTHENTICATED, refusals
 from plasmacloud.client import Client
-from plasmacloud.identity.guard import caller_of, needs
-from plasmacloud.vmc import host_orders
+from plasmacloud.common.authorization.guard import caller_of, needs
+from plasmacloud.common.http_api.authentication import check_operator
+from plasmacloud.common.http_api.problems import (
+    CONFLICT,
+    FORBIDDEN,
+    NOT_FOUND,
+    OUTCOME_UNKNOWN,
+    STORE,
+    UNAUTHENTICATED,
+    refusals,
+)
 from plasmacloud.vmc.api.bodies import DeathRequest, DrainAnswer, DrainRequest
 from plasmacloud.vmc.api.callers import certificate_name
-from plasmacloud.vmc.catalogue import read_inventory
-from plasmacloud.vmc.confirmed_death import confirm_dead
-from plasmacloud.vmc.host_details import HostDetails, read_host
-from plasmacloud.vmc.host_status import DeathNote, HostStatus, host_statuses
-from plasmacloud.vmc.records import PoolRecord
-from plasmacloud.vmc.tasks import Task, read_tasks
-from plasmacloud.vmc.what_if import Outlook, look_ahead
+from plasmacloud.vmc.model.records import PoolRecord
+from plasmacloud.vmc.service import hosts
+from plasmacloud.vmc.service.confirm_dead import confirm_dead
+from plasmacloud.vmc.service.host_details import HostDetails, read_host
+from plasmacloud.vmc.service.host_status import DeathNote, HostStatus, host_statuses
+from plasmacloud.vmc.service.tasks import Task, read_tasks
+from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.what_if import Outlook, look_ahead
 
 _ORDERS = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
 
@@ -53,7 +61,7 @@ class HostRoutes(Controller):
     )
     async def drain_host(self, name: str, client: Client, data: DrainRequest | None = None) -> DrainAnswer:
         """It gets none any more, also when this call is over. Its state says how far that is."""
-        was_drained = await host_orders.drain(client, name, reason=data.reason if data is not None else "")
+        was_drained = await hosts.drain(client, name, reason=data.reason if data is not None else "")
         return DrainAnswer(drained=True, was_drained=was_drained)
 
     @post(
@@ -65,7 +73,7 @@ class HostRoutes(Controller):
     )
     async def undrain_host(self, name: str, client: Client) -> DrainAnswer:
         """Those that have left do not go back by themselves."""
-        return DrainAnswer(drained=False, was_drained=await host_orders.undrain(client, name))
+        return DrainAnswer(drained=False, was_drained=await hosts.undrain(client, name))
 
     @post(
         "/{name:str}/confirm-dead",

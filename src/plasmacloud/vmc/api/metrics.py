@@ -9,13 +9,13 @@ from prometheus_client import CollectorRegistry, Counter, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from plasmacloud.identity.metrics import render_staleness
-from plasmacloud.identity.verifier import Verifier
-from plasmacloud.networks.health import NetworkHealth
-from plasmacloud.vmc.host_status import HOST_STATES, host_statuses
-from plasmacloud.vmc.inventory import Inventory
-from plasmacloud.vmc.state import VM_STATES, state_of
-from plasmacloud.vmc.what_if import Outlook
+from plasmacloud.common.authorization.metrics import render_staleness
+from plasmacloud.common.authorization.verifier import Verifier
+from plasmacloud.common.network_model.health import NetworkHealth
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.service.host_status import HOST_STATES, host_statuses
+from plasmacloud.vmc.service.vm_state import VM_STATES, state_of
+from plasmacloud.vmc.service.what_if import Outlook
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _PREFIX: Final = "plasma_vmc_"

@@ -1,9 +1,9 @@
 """What the VM plane refuses, as problem documents."""
 
-from plasmacloud.api.problems import INVALID, NOT_FOUND, answer_refusals
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.catalogue import BadName, NoSuchVm
-from plasmacloud.vmc.host_orders import NoSuchHost
+from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, answer_refusals
+from plasmacloud.vmc.service.hosts import NoSuchHost
+from plasmacloud.vmc.service.vms import BadName, NoSuchVm
 
 answer_refusal = answer_refusals({BadName: INVALID, NoSuchVm: NOT_FOUND, NoSuchHost: NOT_FOUND, ConfigError: INVALID})
 """The exception handler for `VmError` and `ConfigError`."""

@@ -3,13 +3,13 @@
 import asyncio
 import contextlib
 
-from plasmacloud.api.access import Access
-from plasmacloud.api.serving import HttpServer, bind
-from plasmacloud.audit.writer import open_audit
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.client import Client
-from plasmacloud.identity.verifier import open_verifier
+from plasmacloud.common.audit.writer import open_audit
+from plasmacloud.common.authorization.verifier import open_verifier
+from plasmacloud.common.http_api.access import Access
+from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.vmc.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
 

@@ -5,7 +5,9 @@ from typing import Annotated
 from litestar import Controller, Response, delete, get, post, put
 from litestar.params import HeaderParameter, QueryParameter
 
-from plasmacloud.api.problems import (
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.http_api.problems import (
     CONFLICT,
     FORBIDDEN,
     KEY_REUSED,
@@ -16,18 +18,17 @@ from plasmacloud.api.problems import (
     Problem,
     refusals,
 )
-from plasmacloud.client import Client
-from plasmacloud.identity.guard import needs
-from plasmacloud.vmc import apply, catalogue
 from plasmacloud.vmc.api.bodies import VmAnswer, vm_answer
 from plasmacloud.vmc.api.callers import SECRET
-from plasmacloud.vmc.api.orders import GONE, UNDER_WAY, Orders, Wait
-from plasmacloud.vmc.arrival import has_moved
-from plasmacloud.vmc.cloud_init import stored_seed
-from plasmacloud.vmc.inventory import Vm
-from plasmacloud.vmc.protection import Protections, read_protections
-from plasmacloud.vmc.records import CloudInit, VmSpec
-from plasmacloud.vmc.wanted import WantedVm
+from plasmacloud.vmc.api.vm_actions import GONE, UNDER_WAY, Orders, Wait
+from plasmacloud.vmc.model.cloud_init import stored_seed
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.records import CloudInit, VmSpec
+from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.service import apply
+from plasmacloud.vmc.service import vms as catalogue
+from plasmacloud.vmc.service.convergence import has_moved
+from plasmacloud.vmc.service.protection import Protections, read_protections
 
 IdempotencyKey = Annotated[
     str, HeaderParameter(name="Idempotency-Key", required=False, description="The same call twice is done once.")

@@ -9,7 +9,7 @@ view is the whole truth, so whoever missed one has missed nothing::
     < {"say":"view","incarnation":"…","epoch":1,"may_run":true,"guests":[{"vm":"web","state":"paused",…}]}
 
 Orders name the generation that they are about; one about another generation than the one that is here is refused.
-Orders that let a guest run also name the epoch (`lease_guard`) of the view that they were decided on.
+Orders that let a guest run also name the epoch (`keeper.lease_guard`) of the view that they were decided on.
 """
 
 from enum import Enum
@@ -107,7 +107,9 @@ class Resume(_Order, frozen=True, kw_only=True, tag="resume"):
 
 
 class HangUp(_Order, frozen=True, kw_only=True, tag="hang-up"):
-    """The guest waits no longer for servers that had its disk. ``keep``: the way (`disk_way`) that it may use."""
+    """The guest waits no longer for servers that had its disk. ``keep``: the way (`qemu.nbd_connection`) that it may
+    use.
+    """
 
     vm: str
     generation: int

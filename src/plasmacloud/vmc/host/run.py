@@ -17,17 +17,17 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.descriptors import raise_descriptor_limit
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import configure_logging, get_logger
+from plasmacloud.base.nonblocking_log import NonBlockingLog
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.vmc.host.accelerator import find_accelerator
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig
 from plasmacloud.vmc.host.data_dir import DataDir
-from plasmacloud.vmc.host.keeper import Keeper
-from plasmacloud.vmc.host.lease_guard import GuardTimes, LeaseGuard
-from plasmacloud.vmc.host.lease_holder import LeaseHolder
-from plasmacloud.vmc.host.nonblocking_log import NonBlockingLog
-from plasmacloud.vmc.host.priority import protect_this_process
-from plasmacloud.vmc.host.succession import Inheritance, inherit
-from plasmacloud.vmc.programs import find_qemu
+from plasmacloud.vmc.host.keeper.handover import Inheritance, inherit
+from plasmacloud.vmc.host.keeper.keeper import Keeper
+from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, LeaseGuard
+from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
+from plasmacloud.vmc.host.keeper.priority import protect_this_process
+from plasmacloud.vmc.host.qemu.accelerator import find_accelerator
+from plasmacloud.vmc.qemu_programs import find_qemu
 
 _LOCKED_WITHIN_S = 2.0
 
@@ -116,7 +116,7 @@ def _bind(listen: Address) -> socket.socket:
 
 def run_agent_process(encoded: str) -> None:
     """The keeper's child. ``encoded``: an `AgentConfig` as JSON."""
-    from plasmacloud.vmc.host.agent import run_agent
+    from plasmacloud.vmc.host.agent.agent import run_agent
 
     config = msgspec.json.decode(encoded, type=AgentConfig)
     said = NonBlockingLog(os.fdopen(config.log_fd, "w"))

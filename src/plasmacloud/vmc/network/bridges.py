@@ -13,8 +13,8 @@ import struct
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.networks.cards import INTEGRATION_BRIDGE
-from plasmacloud.networks.interfaces import interfaces, shield_host
+from plasmacloud.common.network_model.interfaces import interfaces, shield_host
+from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE
 
 _TUN: Final = "/dev/net/tun"
 _TUNSETIFF, _TUNSETPERSIST = 0x400454CA, 0x400454CB

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.networks.cards import card_of, is_on_ovn, vm_interface
-from plasmacloud.networks.cards import mac_address as mac_address
+from plasmacloud.common.network_model.nics import card_of, is_on_ovn, vm_interface
+from plasmacloud.common.network_model.nics import mac_address as mac_address
 from plasmacloud.vmc.network.dhcp import address_of
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.host.protocol import GuestView
-    from plasmacloud.vmc.records import VmSpec
+    from plasmacloud.vmc.model.records import VmSpec
 
 BRIDGE: Final = "bridge:"
 _PATTERN: Final = r"^(bridge:[A-Za-z0-9_][A-Za-z0-9_.-]{0,14}|[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?)$"

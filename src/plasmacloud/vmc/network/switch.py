@@ -14,9 +14,9 @@ from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
+from plasmacloud.vmc.network.control_protocol import Cable, Cabling, OtherSwitch
 from plasmacloud.vmc.network.forwarding import Segment
 from plasmacloud.vmc.network.guest_port import GuestPort
-from plasmacloud.vmc.network.orders import Cable, Cabling, OtherSwitch
 from plasmacloud.vmc.network.tunnel import Tunnel
 from plasmacloud.vmc.network.wire import Greeting, head
 

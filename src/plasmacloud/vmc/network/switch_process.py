@@ -13,9 +13,9 @@ import msgspec
 import uvloop
 
 from plasmacloud.base.logging import configure_logging, get_logger
+from plasmacloud.base.nonblocking_log import NonBlockingLog
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.vmc.host.nonblocking_log import NonBlockingLog
-from plasmacloud.vmc.network.orders import MAX_LINE_BYTES, SOCKET, Answer, Cabling, SwitchConfig
+from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Answer, Cabling, SwitchConfig
 from plasmacloud.vmc.network.switch import Switch
 
 log = get_logger("switch")

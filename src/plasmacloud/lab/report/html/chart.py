@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from plasmacloud.base.markup import Markup, el, number
+from plasmacloud.lab.report.html.downsampling import Dot, Thinned, thin
 from plasmacloud.lab.report.html.frame import CHARACTER_PX, LANE, WIDTH, Frame, Scene, Stretch
 from plasmacloud.lab.report.html.lanes import leader_lane, linked, node_lane
 from plasmacloud.lab.report.html.scales import Linear, Log, duration, log_around, tick_label
 from plasmacloud.lab.report.html.source import Attempt
-from plasmacloud.lab.report.html.thinning import Dot, Thinned, thin
 from plasmacloud.lab.report.html.timeline import Round, Window
 
 _LEAST_LEFT, _MOST_LEFT = 66.0, 132.0

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.engine.result import Judgement
 from plasmacloud.lab.report.comparison import LEAST_VALUES, Change, Comparison, TimeChange, VerdictChange
+from plasmacloud.lab.report.html.labels import badge, scroll, table
 from plasmacloud.lab.report.html.scales import duration
-from plasmacloud.lab.report.html.words import badge, scroll, table
 from plasmacloud.lab.report.metrics import in_order, metric_words
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.statistics import Summary, summarize

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 from plasmacloud.base.markup import Markup, trusted
-from plasmacloud.lab.checks import Case
-from plasmacloud.lab.judgement import Judgement
-from plasmacloud.lab.recorder import load_record
-from plasmacloud.lab.report.html.words import name_of
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.recorder import load_record
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.report.html.labels import name_of
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.linearizability_html import fragment

@@ -4,12 +4,12 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.engine.result import Judgement
 from plasmacloud.lab.report.html.counterexample import CHECK as COUNTEREXAMPLE_CHECK
 from plasmacloud.lab.report.html.frame import Scene
-from plasmacloud.lab.report.html.moments import operations
+from plasmacloud.lab.report.html.labels import anchor, badge, name_of
 from plasmacloud.lab.report.html.source import Attempt
-from plasmacloud.lab.report.html.words import anchor, badge, name_of
+from plasmacloud.lab.report.html.trial_events import operations
 from plasmacloud.verify.checks import Check, Verdict
 
 SHOWN = 5

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from plasmacloud.lab.evidence import RunInfo
+from plasmacloud.lab.engine.evidence import RunInfo
 
 MAX_LINE = 280
 _SEARCHED = 120

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.lab.judgement import Judgement
-from plasmacloud.lab.report.html.words import MEANINGS, anchor, in_words, name_of, scroll, sign
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.report.html.labels import MEANINGS, anchor, in_words, name_of, scroll, sign
 from plasmacloud.verify.checks import Check, Verdict
 
 

@@ -10,14 +10,16 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el, join, trusted
-from plasmacloud.lab.evidence import MANIFEST, RunInfo
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.engine.evidence import MANIFEST, RunInfo
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.registry.suites import headlines
 from plasmacloud.lab.report.comparison import Comparison
 from plasmacloud.lab.report.html.comparison import baseline as baseline_section
 from plasmacloud.lab.report.html.comparison import side_by_side
 from plasmacloud.lab.report.html.counterexample import counterexample
 from plasmacloud.lab.report.html.findings import wrong
 from plasmacloud.lab.report.html.frame import Scene
+from plasmacloud.lab.report.html.labels import anchor, drawing, name_of, sign
 from plasmacloud.lab.report.html.limits import limit_ms
 from plasmacloud.lab.report.html.matrix import matrix
 from plasmacloud.lab.report.html.scenario import (
@@ -32,9 +34,7 @@ from plasmacloud.lab.report.html.source import load_view
 from plasmacloud.lab.report.html.strips import Strip, draw_strips, standalone
 from plasmacloud.lab.report.html.style import PAGE_STYLE, SCRIPT, policy
 from plasmacloud.lab.report.html.tiles import OUTAGE, tiles
-from plasmacloud.lab.report.html.words import anchor, drawing, name_of, sign
 from plasmacloud.lab.report.metrics import metric_words
-from plasmacloud.lab.suites import headlines
 from plasmacloud.verify.checks import Verdict
 
 TRIAL_BYTES = 1_900_000

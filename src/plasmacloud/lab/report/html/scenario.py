@@ -5,16 +5,16 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el, join, trusted
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.engine.result import Judgement
 from plasmacloud.lab.report.html.chart import Chart, draw
 from plasmacloud.lab.report.html.findings import finding_list, trials_named
 from plasmacloud.lab.report.html.frame import NARROW, WIDTH, Scene, Stretch
+from plasmacloud.lab.report.html.labels import anchor, badge, drawing, name_of, table
 from plasmacloud.lab.report.html.limits import limit_ms
-from plasmacloud.lab.report.html.moments import expandable, moment_anchor, told
 from plasmacloud.lab.report.html.scales import duration
 from plasmacloud.lab.report.html.source import View
 from plasmacloud.lab.report.html.timeline import Round, lives, reigns, rounds, telling, windows
-from plasmacloud.lab.report.html.words import anchor, badge, drawing, name_of, table
+from plasmacloud.lab.report.html.trial_events import expandable, moment_anchor, told
 from plasmacloud.lab.report.metrics import in_order, metric_words
 from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
 from plasmacloud.verify.checks import Check, Verdict

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from plasmacloud.lab.evidence import RunInfo
-from plasmacloud.lab.recorder import EVENTS, PLAN, STATUSES
+from plasmacloud.lab.engine.evidence import RunInfo
+from plasmacloud.lab.engine.recorder import EVENTS, PLAN, STATUSES
 from plasmacloud.lab.report.html.logs import LogLine, WallClock, read_log
 
 T = TypeVar("T")

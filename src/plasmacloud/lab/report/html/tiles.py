@@ -6,15 +6,15 @@ from itertools import pairwise
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.lab.judgement import Judgement
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.registry.suites import SUITES, is_of_vms
 from plasmacloud.lab.report.html.frame import Scene
+from plasmacloud.lab.report.html.labels import name_of, sign
 from plasmacloud.lab.report.html.limits import limit_ms
 from plasmacloud.lab.report.html.scales import duration
 from plasmacloud.lab.report.html.source import Attempt
 from plasmacloud.lab.report.html.timeline import acknowledged_ns
-from plasmacloud.lab.report.html.words import name_of, sign
 from plasmacloud.lab.report.metrics import PARTS, metric_words
-from plasmacloud.lab.suites import SUITES, is_of_vms
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.statistics import max_coverage, summarize
 

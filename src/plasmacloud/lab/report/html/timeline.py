@@ -10,9 +10,9 @@ from itertools import pairwise
 
 import msgspec
 
-from plasmacloud.lab.disks.orders import Dropped
-from plasmacloud.lab.disks.power_cuts import describe as describe_dropped
 from plasmacloud.lab.report.html.source import Attempt, Moment, Sample, View
+from plasmacloud.lab.sandbox.disks.power_cuts import describe as describe_dropped
+from plasmacloud.lab.sandbox.disks.protocol import Dropped
 from plasmacloud.verify.availability import Gap, longest_gap
 
 _CLOSING = ("window-closed", "service-resumed", "caught-up")

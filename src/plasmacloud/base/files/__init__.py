@@ -1,0 +1,1 @@
+"""Helpers for files and directories: durable writes, sparse files, free space and text encodings."""

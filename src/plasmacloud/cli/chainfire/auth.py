@@ -1,0 +1,110 @@
+"""`plasma chainfire auth`: enable, disable, status."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.user_options import new_password
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+NEW_PASSWORD = click.option(
+    "--new-password-file",
+    type=click.Path(path_type=Path, dir_okay=False, allow_dash=True),
+    metavar="FILE",
+    help="The new password, in a line; - is standard input. Else it is asked for.",
+)
+
+
+@click.group(
+    cls=LazyGroup,
+    epilog=examples(
+        "plasma chainfire auth enable                       # asks for a password of root, who may do everything",
+        "plasma chainfire user add ann --user root",
+        "plasma chainfire role add jobs --user root",
+        "plasma chainfire role grant jobs readwrite /jobs/ --prefix --user root",
+        "plasma chainfire user grant ann jobs --user root",
+        "plasma --user ann kv put /jobs/1 begun",
+    ),
+)
+def auth() -> None:
+    """Switch users on and off.
+
+    While they are on, each request needs a user, and his roles say which keys he may read and write. Works with etcd as
+    well.
+    """
+
+
+@auth.command(
+    epilog=examples("plasma chainfire auth enable", "plasma chainfire auth enable --new-password-file pw.txt")
+)
+@NEW_PASSWORD
+@cluster_command
+def enable(settings: Settings, new_password_file: Path | None) -> None:
+    """From now on every request needs a user.
+
+    Makes the user root first, who may do everything, if there is none: for that it needs a password.
+    """
+    from plasmacloud.client import RequestRefused
+
+    async def switch_on(client: "Client") -> str:
+        try:
+            await client.auth.enable()
+        except RequestRefused as refused:
+            return refused.reason
+        return ""
+
+    refused = settings.run(switch_on)
+    if "root user does not" in refused:
+        password = None if "have" in refused else new_password("root", new_password_file)
+        refused = settings.run(lambda client: _make_root(client, password)) or settings.run(switch_on)
+    if refused:
+        raise click.ClickException(refused)
+    if settings.output != "table":
+        emit({"enabled": True}, settings.output)
+    else:
+        click.echo("users are on")
+        errors.say("from now on: plasma --user root …")
+
+
+async def _make_root(client: "Client", password: str | None) -> str:
+    """``password`` None: he is there already."""
+    from plasmacloud.client import RequestRefused
+
+    if password is not None:
+        await client.auth.user_add("root", password)
+    try:
+        await client.auth.role_add("root")
+    except RequestRefused as refused:
+        if "exists" not in refused.reason:
+            raise
+    await client.auth.user_grant_role("root", "root")
+    return ""
+
+
+@auth.command(epilog=examples("plasma chainfire auth disable --user root"))
+@cluster_command
+def disable(settings: Settings) -> None:
+    """Whoever reaches the cluster may do everything again. Users and roles stay."""
+    settings.run(lambda client: client.auth.disable())
+    if settings.output != "table":
+        emit({"enabled": False}, settings.output)
+    else:
+        click.echo("users are off")
+
+
+@auth.command(epilog=examples("plasma chainfire auth status -o json --user root"))
+@cluster_command
+def status(settings: Settings) -> None:
+    """Show whether users are on."""
+    found = settings.run(lambda client: client.auth.status())
+    if settings.output != "table":
+        emit({"enabled": found.enabled, "revision": found.revision}, settings.output)
+    else:
+        click.echo(f"users are {'on' if found.enabled else 'off'} (revision {found.revision})")

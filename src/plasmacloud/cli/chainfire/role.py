@@ -1,0 +1,153 @@
+"""`plasma chainfire role`: add, delete, grant, revoke, list, show."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from plasmacloud.cli.chainfire.user import done
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, plain, printable, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.kv.formatting import KEY
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client, Permission
+
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+_TO_THE_END = b"\0"
+
+
+@click.group(
+    cls=LazyGroup,
+    epilog=examples(
+        "plasma chainfire role add jobs --user root",
+        "plasma chainfire role grant jobs readwrite /jobs/ --prefix --user root",
+        "plasma chainfire role grant jobs read /config --user root",
+        "plasma chainfire role show jobs --user root",
+    ),
+)
+def role() -> None:
+    """Say what users may do.
+
+    A role permits to read or to write keys and ranges of keys. Users have any number of roles (`plasma chainfire user
+    grant`).
+    """
+
+
+def _range_options(command: Command) -> Command:
+    """A key, or a range of keys."""
+    for option in (
+        click.option("--from-key", is_flag=True, help="All keys from KEY on."),
+        click.option("--prefix", is_flag=True, help="All keys that begin with KEY; '' is all there are."),
+        click.argument("range_end", type=KEY, required=False),
+        click.argument("key", type=KEY),
+    ):
+        command = option(command)
+    return command
+
+
+def _range(range_end: bytes | None, prefix: bool, from_key: bool) -> dict[str, Any]:
+    if (range_end is not None) + prefix + from_key > 1:
+        raise click.UsageError("RANGE_END, --prefix and --from-key exclude each other")
+    return {"range_end": range_end, "prefix": prefix, "from_key": from_key}
+
+
+@role.command(epilog=examples("plasma chainfire role add jobs"))
+@click.argument("name")
+@cluster_command
+def add(settings: Settings, name: str) -> None:
+    """Make a role that permits nothing yet."""
+    done(settings, lambda client: client.auth.role_add(name), f"role {name} added", role=name)
+
+
+@role.command(epilog=examples("plasma chainfire role delete jobs"))
+@click.argument("name")
+@cluster_command
+def delete(settings: Settings, name: str) -> None:
+    """Remove a role, from all who have it, too."""
+    done(settings, lambda client: client.auth.role_delete(name), f"role {name} deleted", role=name)
+
+
+@role.command(
+    epilog=examples(
+        "plasma chainfire role grant jobs readwrite /jobs/ --prefix",
+        "plasma chainfire role grant jobs read /config                 # this key alone",
+        "plasma chainfire role grant backup read '' --prefix           # all keys",
+    )
+)
+@click.argument("name")
+@click.argument("access", type=click.Choice(["read", "write", "readwrite"]))
+@_range_options
+@cluster_command
+def grant(
+    settings: Settings, name: str, access: str, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool
+) -> None:
+    """Permit to read or write KEY, or the keys up to, not including, RANGE_END.
+
+    Replaces what was permitted with exactly the same range.
+    """
+    from plasmacloud.client import Access
+
+    where = _range(range_end, prefix, from_key)
+    text = f"role {name} permits: {access} {printable(key) or 'all keys'}"
+    work: Callable[[Client], Any] = lambda client: client.auth.role_grant_permission(  # noqa: E731
+        name, Access(access), key, **where
+    )
+    done(settings, work, text, role=name, access=access, key=plain(key))
+
+
+@role.command(epilog=examples("plasma chainfire role revoke jobs /jobs/ --prefix"))
+@click.argument("name")
+@_range_options
+@cluster_command
+def revoke(settings: Settings, name: str, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool) -> None:
+    """Take back what was permitted with exactly this key or range. That counts from the next request on."""
+    where = _range(range_end, prefix, from_key)
+    text = f"role {name} no longer permits anything with exactly this range"
+    done(settings, lambda client: client.auth.role_revoke_permission(name, key, **where), text, role=name)
+
+
+@role.command("list", epilog=examples("plasma chainfire role list"))
+@cluster_command
+def list_roles(settings: Settings) -> None:
+    """List the roles."""
+    found = settings.run(lambda client: client.auth.role_list())
+    if settings.output != "table":
+        emit(list(found), settings.output)
+    else:
+        table(["ROLE"], [[name] for name in found])
+
+
+@role.command(epilog=examples("plasma chainfire role show jobs", "plasma chainfire role show jobs -o json"))
+@click.argument("name")
+@cluster_command
+def show(settings: Settings, name: str) -> None:
+    """Show what a role permits."""
+    found = settings.run(lambda client: client.auth.role_get(name))
+    if settings.output != "table":
+        emit([_fields(one) for one in found], settings.output)
+    else:
+        table(["ACCESS", "KEYS"], [[one.access.value, _keys(one)] for one in found])
+
+
+def _fields(permission: "Permission") -> dict[str, Any]:
+    return {
+        "access": permission.access.value,
+        "key": plain(permission.key),
+        "range_end": plain(permission.range_end),
+    }
+
+
+def _keys(permission: "Permission") -> str:
+    from plasmacloud.base.keys import prefix_end
+
+    key, end = permission.key, permission.range_end
+    if not end:
+        return printable(key)
+    if end == _TO_THE_END:
+        return "all" if key == _TO_THE_END else f"{printable(key)} and all behind it"
+    if end == prefix_end(key):
+        return f"{printable(key)}…"
+    return f"{printable(key)} up to {printable(end)}"

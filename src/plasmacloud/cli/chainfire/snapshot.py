@@ -1,0 +1,268 @@
+"""`plasma chainfire snapshot`: a cluster's data as one file: take it, check it, begin a new cluster with it."""
+
+import shlex
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.named_file import is_standard_output, private_file
+from plasmacloud.cli.common.output import emit, hex_id, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+if TYPE_CHECKING:
+    from plasmacloud.storage.snapshot import SnapshotInfo
+
+FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+@click.group(
+    epilog=examples(
+        "plasma chainfire snapshot save backup.snapshot",
+        "plasma chainfire snapshot status backup.snapshot",
+        "plasma chainfire snapshot restore backup.snapshot --name n1 --data-dir /var/lib/chainfire",
+    )
+)
+def snapshot() -> None:
+    """Save, check and restore snapshots. `etcdctl snapshot save` makes the same file."""
+
+
+@snapshot.command(
+    epilog=examples(
+        "plasma chainfire snapshot save backup.snapshot",
+        "plasma chainfire snapshot save backup.snapshot --endpoints 10.0.0.2:2379   # from that member",
+    )
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--endpoint", metavar="HOST:PORT", help="The member to take it from. [default: the first of --endpoints]")
+@cluster_command
+def save(settings: Settings, file: Path, endpoint: str | None) -> None:
+    """Take a snapshot of the cluster's data and write it to FILE, whole or not at all, readable by its owner only.
+
+    It has everything that was applied on the member when it began. Serving goes on meanwhile.
+    """
+    from plasmacloud.client.transfer.snapshot_file import receive_snapshot
+
+    source = endpoint or settings.endpoint_list[0]
+    with private_file(file) as output:
+        size_bytes = settings.run(lambda client: receive_snapshot(client, source, output))
+        details = _describe_saved(Path(output.name))
+    body = {"file": str(file), "endpoint": source, "size_bytes": size_bytes, **details}
+    to_itself = is_standard_output(file)
+    if settings.output != "table" and not to_itself:
+        emit(body, settings.output)
+        return
+    revision = f", revision {details['revision']}" if "revision" in details else ""
+    click.echo(f"{file}: {format_size(size_bytes)} from {source}{revision}, verified", err=to_itself)
+
+
+def _describe_saved(part: Path) -> dict[str, Any]:
+    """What is in it; nothing for a snapshot of etcd."""
+    from plasmacloud.storage.snapshot import DamagedSnapshot, read_info
+
+    try:
+        return _plain(read_info(part))
+    except DamagedSnapshot:
+        with part.open("rb") as file:
+            if file.read(8) == b"PLASMSNP":
+                raise
+        return {}
+
+
+@snapshot.command(
+    epilog=examples(
+        "plasma chainfire snapshot status backup.snapshot",
+        "plasma chainfire snapshot status backup.snapshot -o json | jq .revision",
+    )
+)
+@click.argument("file", type=FILE)
+@cluster_command
+def status(settings: Settings, file: Path) -> None:
+    """Read FILE completely, check it, and say what it holds. Exit code 7 when it is damaged.
+
+    It may also be a database of etcd.
+    """
+    from plasmacloud.client.transfer.etcd_file import is_etcd_file
+    from plasmacloud.storage.snapshot import verify
+
+    if is_etcd_file(file):
+        _tell_etcd(settings, file)
+        return
+    info = verify(file)
+    body = {"file": str(file), "size_bytes": info.size_bytes, **_plain(info)}
+    if settings.output != "table":
+        emit(body, settings.output)
+        return
+    table(
+        ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "CLUSTER", "INDEX", "TERM"],
+        [
+            [
+                info.sha256[:4].hex(),
+                body["revision"],
+                info.records,
+                format_size(info.size_bytes),
+                hex_id(info.cluster_id),
+                info.index,
+                info.term,
+            ]
+        ],
+    )
+
+
+def _plain(info: "SnapshotInfo") -> dict[str, Any]:
+    from plasmacloud.chainfire.state.state_meta import decode_state_meta
+
+    state = decode_state_meta(info.meta)
+    return {
+        "hash": info.sha256[:4].hex(),
+        "sha256": info.sha256.hex(),
+        "revision": state.revision,
+        "compact_revision": max(state.compact_revision, 0),
+        "total_keys": info.records,
+        "cluster_id": hex_id(info.cluster_id),
+        "index": info.index,
+        "term": info.term,
+    }
+
+
+def _tell_etcd(settings: Settings, path: Path) -> None:
+    """What etcd has left, and what can be done with it."""
+    from plasmacloud.client.transfer.etcd_file import EtcdFile
+
+    size_bytes = path.stat().st_size
+    with EtcdFile(path) as file:
+        body = {
+            "file": str(path),
+            "kind": "etcd",
+            "size_bytes": size_bytes,
+            "revision": file.revision,
+            "total_keys": len(file),
+            "leases": len(file.leases),
+            "has_hash": file.has_hash,
+        }
+    if settings.output != "table":
+        emit(body, settings.output)
+        return
+    table(
+        ["KIND", "REVISION", "TOTAL KEYS", "LEASES", "TOTAL SIZE"],
+        [["etcd", body["revision"], body["total_keys"], body["leases"], format_size(size_bytes)]],
+    )
+    errors.say(f"a database of etcd: `plasma chainfire import {shlex.quote(str(path))}` copies it into a cluster,")
+    errors.say("and `plasma chainfire snapshot restore` begins a new one that goes on with its revisions")
+
+
+@snapshot.command(
+    epilog=examples(
+        "plasma chainfire snapshot restore backup.snapshot --name n1 --data-dir n1 \\",
+        "  --initial-cluster n1=10.0.0.1:2380,n2=10.0.0.2:2380,n3=10.0.0.3:2380 --cluster-token restored-1 \\",
+        "  --bump-revision 1000000000",
+    )
+)
+@click.argument("file", type=FILE)
+@click.option("--name", required=True, help="Name of the member, as in --initial-cluster.")
+@click.option(
+    "--data-dir",
+    required=True,
+    type=click.Path(path_type=Path, file_okay=False),
+    help="The directory to make. It must be empty or not exist.",
+)
+@click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
+@click.option(
+    "--initial-cluster",
+    default="",
+    help="All members of the new cluster: n1=host:port,… Without it: this member alone, at --listen-peer.",
+)
+@click.option(
+    "--cluster-token",
+    required=True,
+    help="A word never used before: it makes the new cluster another one than the old.",
+)
+@click.option(
+    "--bump-revision",
+    type=click.IntRange(min=0),
+    default=0,
+    metavar="N",
+    help="Begin N revisions above the snapshot's, with everything up to there compacted.",
+)
+@cluster_command
+def restore(
+    settings: Settings,
+    file: Path,
+    name: str,
+    data_dir: Path,
+    listen_peer: str,
+    initial_cluster: str,
+    cluster_token: str,
+    bump_revision: int,
+) -> None:
+    """Make the data directory of one member of a NEW cluster that begins with the data in FILE.
+
+    Run it with the same file and the same --initial-cluster and --cluster-token for each member; then start all of them
+    with these flags. Members of the cluster that the snapshot is from cannot talk to the new one.
+
+    Clients that watch or cache the old cluster may have seen more revisions than the snapshot has, and the new cluster
+    would give them out again for other changes. With --bump-revision (say 1000000000, the same for each member) it
+    begins above all of them, and such clients are told that what they know is compacted and read everything anew.
+
+    FILE may also be a database of etcd, as `etcdctl snapshot save` writes it. Keys keep their revisions and versions,
+    and their past back to the last compaction; leases keep their IDs. Users and roles are left out.
+    """
+    from plasmacloud.base.address import parse_address
+    from plasmacloud.chainfire.recovery import restore_member
+    from plasmacloud.chainfire.state.members import found_cluster
+
+    peer = parse_address(listen_peer, what="--listen-peer")
+    members = initial_cluster or f"{name}={peer}"
+    cluster = found_cluster(members, cluster_token)
+    own = cluster.member(name)
+    with _own_snapshot(file, data_dir) as snapshot:
+        info = restore_member(snapshot, data_dir, name=name, cluster=cluster, bump_revision=bump_revision)
+    words = [
+        "plasma",
+        "chainfire",
+        "serve",
+        "--name",
+        name,
+        "--data-dir",
+        str(data_dir),
+        "--listen-peer",
+        str(own.peer),
+    ]
+    command = shlex.join([*words, "--initial-cluster", members, "--cluster-token", cluster_token])
+    body = {
+        "data_dir": str(data_dir),
+        "cluster_id": hex_id(cluster.cluster_id),
+        "member_id": hex_id(own.id),
+        **{key: value for key, value in _plain(info).items() if key in ("total_keys", "index", "term")},
+        "revision": _plain(info)["revision"] + bump_revision,
+        "start": command,
+    }
+    if settings.output != "table":
+        emit(body, settings.output)
+        return
+    click.echo(f"{data_dir}: member {name} of the new cluster {body['cluster_id']}, revision {body['revision']}")
+    errors.say("start it, when the other members are restored too, with:")
+    click.echo(f"  {command} --listen-client HOST:PORT")
+
+
+@contextmanager
+def _own_snapshot(file: Path, data_dir: Path) -> Iterator[Path]:
+    """The file, or a snapshot made of it for the time being, on the disk that the data are for."""
+    from plasmacloud.client.transfer.etcd_file import is_etcd_file
+
+    if not is_etcd_file(file):
+        yield file
+        return
+    from plasmacloud.chainfire.snapshots.etcd_records import convert_etcd
+
+    place = next(directory for directory in data_dir.absolute().parents if directory.is_dir())
+    with tempfile.TemporaryDirectory(dir=place, prefix=f".{data_dir.name}-") as scratch:
+        converted = Path(scratch) / "snapshot"
+        convert_etcd(file, converted)
+        yield converted

@@ -1,0 +1,123 @@
+"""`plasma chainfire user`: add, delete, passwd, grant, revoke, list, show."""
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.cli.chainfire.auth import NEW_PASSWORD
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.user_options import new_password
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+@click.group(
+    cls=LazyGroup,
+    epilog=examples(
+        "plasma chainfire user add ann --user root            # asks for her password",
+        "plasma chainfire user grant ann jobs --user root     # she may do what the role jobs permits",
+        "plasma chainfire user list --user root",
+    ),
+)
+def user() -> None:
+    """Add and change users.
+
+    Users count from `plasma chainfire auth enable` on. What they may do, their roles say (`plasma chainfire role`).
+    """
+
+
+def done(settings: Settings, work: "Callable[[Client], Awaitable[Any]]", text: str, **fields: Any) -> None:
+    """Do it, and say so."""
+    settings.run(work)
+    if settings.output != "table":
+        emit(fields, settings.output)
+    else:
+        click.echo(text)
+
+
+@user.command(
+    epilog=examples(
+        "plasma chainfire user add ann",
+        "plasma chainfire user add ann --new-password-file ann.txt",
+        "plasma chainfire user add n7 --no-password           # logs in with a certificate whose common name is n7",
+    )
+)
+@click.argument("name")
+@click.option("--no-password", is_flag=True, help="Only a client certificate with this common name will do.")
+@NEW_PASSWORD
+@cluster_command
+def add(settings: Settings, name: str, no_password: bool, new_password_file: Path | None) -> None:
+    """Make a user, who may do nothing yet."""
+    password = None if no_password else new_password(name, new_password_file)
+    done(settings, lambda client: client.auth.user_add(name, password), f"user {name} added", user=name, roles=[])
+
+
+@user.command(epilog=examples("plasma chainfire user delete ann"))
+@click.argument("name")
+@cluster_command
+def delete(settings: Settings, name: str) -> None:
+    """Remove a user. Whoever is logged in as him is not any more."""
+    done(settings, lambda client: client.auth.user_delete(name), f"user {name} deleted", user=name)
+
+
+@user.command(epilog=examples("plasma chainfire user passwd ann"))
+@click.argument("name")
+@NEW_PASSWORD
+@cluster_command
+def passwd(settings: Settings, name: str, new_password_file: Path | None) -> None:
+    """Change a user's password. Whoever is logged in as him has to log in again."""
+    password = new_password(name, new_password_file)
+    text = f"password of {name} changed"
+    done(settings, lambda client: client.auth.user_change_password(name, password), text, user=name)
+
+
+@user.command(epilog=examples("plasma chainfire user grant ann jobs", "plasma chainfire user grant ann root"))
+@click.argument("name")
+@click.argument("role")
+@cluster_command
+def grant(settings: Settings, name: str, role: str) -> None:
+    """Let a user do what ROLE permits, too. The role root permits everything."""
+    text = f"{name} has the role {role}"
+    done(settings, lambda client: client.auth.user_grant_role(name, role), text, user=name, role=role)
+
+
+@user.command(epilog=examples("plasma chainfire user revoke ann jobs"))
+@click.argument("name")
+@click.argument("role")
+@cluster_command
+def revoke(settings: Settings, name: str, role: str) -> None:
+    """Take a role from a user. That counts from his next request on, and ends his watches."""
+    text = f"{name} no longer has the role {role}"
+    done(settings, lambda client: client.auth.user_revoke_role(name, role), text, user=name, role=role)
+
+
+@user.command("list", epilog=examples("plasma chainfire user list", "plasma chainfire user list -o json"))
+@cluster_command
+def list_users(settings: Settings) -> None:
+    """List the users and their roles."""
+
+    async def ask(client: "Client") -> dict[str, tuple[str, ...]]:
+        return {name: await client.auth.user_get(name) for name in await client.auth.user_list()}
+
+    found = settings.run(ask)
+    if settings.output != "table":
+        emit([{"user": name, "roles": list(roles)} for name, roles in found.items()], settings.output)
+    else:
+        table(["USER", "ROLES"], [[name, ", ".join(roles) or "-"] for name, roles in found.items()])
+
+
+@user.command(epilog=examples("plasma chainfire user show ann --user ann"))
+@click.argument("name")
+@cluster_command
+def show(settings: Settings, name: str) -> None:
+    """Show a user's roles. Everybody may look at himself."""
+    roles = settings.run(lambda client: client.auth.user_get(name))
+    if settings.output != "table":
+        emit({"user": name, "roles": list(roles)}, settings.output)
+    else:
+        click.echo(f"{name}: {', '.join(roles) or 'no roles'}")

@@ -1,0 +1,1 @@
+"""`plasma cluster`, `plasma server`, `plasma upgrade` and `plasma pki`."""

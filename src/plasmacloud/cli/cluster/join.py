@@ -1,0 +1,75 @@
+"""`plasma cluster join`: one more machine of a cloud."""
+
+import asyncio
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.cluster.startup import check_machine, machine_options, own_name, parse_roles, start
+from plasmacloud.cli.common.lazy import examples
+
+if TYPE_CHECKING:
+    from plasmacloud.cluster.machine_config import MachineConfig
+
+
+@click.command(
+    epilog=examples(
+        "plasma cluster join TOKEN --systemd",
+        "plasma cluster join TOKEN --name n2 --address 10.0.0.2    # in the foreground, until Ctrl-C",
+        "plasma cluster join TOKEN --roles host                    # for guests only",
+    )
+)
+@click.argument("token")
+@machine_options
+def join(
+    *,
+    token: str,
+    name: str | None,
+    address: str | None,
+    roles: str | None,
+    config: Path,
+    data_dir: Path,
+    systemd: bool,
+) -> None:
+    """Bring this machine into the cloud that has made TOKEN, and start it.
+
+    The first three machines keep the store; what joins later runs guests and keeps disks. A join that was interrupted
+    is finished by the same command; one that was refused leaves nothing behind.
+    """
+    from plasmacloud.base import pki
+    from plasmacloud.cli.cluster.roles import PORTS
+    from plasmacloud.cluster.join.client import Newcomer, ask_to_join
+    from plasmacloud.cluster.join.token import decode_token
+    from plasmacloud.cluster.machine_config import MachineConfig
+    from plasmacloud.cluster.machine_file import render, write_machine
+
+    known, directory = decode_token(token), config.absolute().parent / "pki"
+    if config.exists():
+        if pki.fingerprint((directory / "ca.crt").read_bytes()) != known.authority:
+            raise ConfigError("this machine belongs to another cluster", hint="plasma cluster leave")
+    else:
+        if (data_dir / "store").exists():
+            raise ConfigError(
+                f"{data_dir} has the store of an earlier cluster", hint="remove it, or name another --data-dir"
+            )
+        own, wanted = name or own_name(), parse_roles(roles)
+        check_machine(wanted, (config.parent, data_dir), systemd=systemd)
+        newcomer = Newcomer(own, address or "", PORTS, directory, wanted)
+        answer, found = asyncio.run(ask_to_join(known, newcomer))
+        machine = MachineConfig(
+            name=own,
+            address=found,
+            data_dir=str(data_dir.absolute()),
+            pki=str(directory),
+            endpoints=answer.endpoints,
+            insecure=answer.insecure,
+        )
+        joins = {"store": {"join": answer.endpoints}}
+        write_machine(config, render(machine, {role: joins.get(role, {}) for role in answer.roles}))
+
+    async def when_ready(machine: "MachineConfig") -> None:
+        click.echo(f"{machine.name} at {machine.address} is a machine of the cloud: plasma cluster members")
+
+    start(config, when_ready, systemd=systemd)

@@ -1,0 +1,131 @@
+"""`plasma cluster leave`: one machine less."""
+
+import contextlib
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.cluster.machine_config import MachineConfig
+
+
+@click.command(
+    epilog=examples(
+        "plasma host drain n3 && plasma cluster leave       # on n3",
+        "plasma cluster leave n3                            # on another machine: n3 is gone for good",
+    )
+)
+@click.argument("name", required=False)
+@click.option(
+    "--config",
+    envvar="PLASMA_SERVER_CONFIG",
+    type=click.Path(path_type=Path, dir_okay=False),
+    default=Path("/etc/plasma/server.toml"),
+    show_default=True,
+    metavar="FILE",
+    help="The file of `plasma server`.",
+)
+@cluster_command
+def leave(settings: Settings, name: str | None, config: Path) -> None:
+    """Take this machine out of the cloud; or NAME, which does not come back.
+
+    Refused while VMs run on it, or while it has the only good copy of a disk. It is stopped; what it kept stays in its
+    data directory. Interrupted, it is finished by the same command.
+    """
+    from plasmacloud.cluster.machine_config import read_machine
+
+    own = read_machine(config, lambda _roles: ())[0] if config.exists() else None
+    if own is not None and name in (None, own.name):
+        settings.run(lambda client: _leave(client, own))
+        _stop(own)
+        settings.run(lambda client: _forget(client, own.name))
+        from plasmacloud.cluster.leave import put_away
+
+        put_away(own, config)
+        say(f"what it kept is in {own.data_dir}: remove that before it joins again")
+        _done(settings, own.name)
+        return
+    if name is None:
+        raise ConfigError("this machine belongs to no cloud", hint="plasma cluster leave NAME, for one that is gone")
+    settings.run(lambda client: _bury(client, name))
+    _done(settings, name)
+
+
+def _done(settings: Settings, name: str) -> None:
+    if settings.output == "table":
+        click.echo(f"{name} is no machine of the cloud any more")
+    else:
+        emit({"name": name, "state": "left"}, settings.output)
+
+
+async def _leave(client: "Client", machine: "MachineConfig") -> None:
+    """Everything that has to be done while the machine still runs."""
+    from plasmacloud.base.address import parse_address
+    from plasmacloud.cluster.leave import leave_store
+    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.service.vms import read_inventory
+
+    inventory = await read_inventory(client)
+    vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == machine.name]
+    if vms:
+        raise PlasmaError(f"{machine.name} has VMs: {', '.join(vms)}", hint=f"plasma host drain {machine.name}")
+    places = await read_places(client)
+    here = {server.name for server in places.servers.values() if parse_address(server.address).host == machine.address}
+    alone = [disk for disk, copies in places.copies.items() if copies.server in here and not places.is_safe(copies)]
+    if alone:
+        raise PlasmaError(
+            f"{machine.name} has the only good copy of {', '.join(sorted(alone))}",
+            hint="wait until `plasma pool list` says that all disks are in sync",
+        )
+    if await leave_store(client, machine.name):
+        say(f"{machine.name} keeps the store no more")
+
+
+def _stop(machine: "MachineConfig") -> None:
+    from plasmacloud.cluster.leave import stop_server
+
+    say(f"stopping {machine.name}")
+    stop_server(machine)
+
+
+async def _forget(client: "Client", name: str) -> None:
+    """The machine is stopped."""
+    from plasmacloud.cluster.leave import forget
+    from plasmacloud.common.network_model.changes import remove_host
+    from plasmacloud.common.network_model.errors import UnknownName
+    from plasmacloud.vmc.service import hosts
+
+    try:
+        await hosts.remove(client, name)
+    except hosts.NoSuchHost:
+        pass  # it was none, or has been forgotten already
+    with contextlib.suppress(UnknownName):
+        await remove_host(client, name)
+    await forget(client, name)
+
+
+async def _bury(client: "Client", name: str) -> None:
+    """A machine that does not come back."""
+    from plasmacloud.cluster.leave import leave_store
+    from plasmacloud.cluster.members import list_machines
+    from plasmacloud.vmc.model.replica_status import read_places
+
+    found = {machine.name: machine for machine in await list_machines(client)}
+    if name not in found:
+        raise ConfigError(f"there is no machine {name!r}", hint=f"there are {', '.join(found)}")
+    if found[name].status is not None:
+        raise PlasmaError(f"{name} is alive", hint="enter `plasma cluster leave` there")
+    await _forget(client, name)
+    await leave_store(client, name)
+    places = await read_places(client)
+    for disk, copies in sorted(places.copies.items()):
+        if copies.server not in places.servers and not copies.in_sync:
+            say(f"{disk}: {places.say(copies)}", color="yellow")

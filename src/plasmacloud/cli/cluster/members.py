@@ -1,0 +1,48 @@
+"""`plasma cluster members`: the machines of a cloud."""
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+if TYPE_CHECKING:
+    from plasmacloud.cluster.members import ListedMachine
+
+_WARN_DAYS = 30
+
+
+@click.command(epilog=examples("plasma cluster members", "plasma cluster members -o json"))
+@cluster_command
+def members(settings: Settings) -> None:
+    """List the machines, with what they run.
+
+    \b
+    STATE        ready; the roles that are not; silent: not heard of for ten seconds
+    RUNS         roles, and in brackets how often one was started again
+    PROGRAM      its release of plasmacloud
+    CERTIFICATE  the day on which it ends; it is renewed by itself long before
+    """
+    from plasmacloud.cluster.members import list_machines
+
+    machines = settings.run(list_machines)
+    if settings.output == "table":
+        table(("NAME", "ADDRESS", "STATE", "RUNS", "PROGRAM", "CERTIFICATE"), map(_cells, machines))
+    else:
+        emit([msgspec.to_builtins(machine) for machine in machines], settings.output)
+
+
+def _cells(machine: "ListedMachine") -> tuple[str, ...]:
+    status = machine.status
+    if status is None:
+        return machine.name, machine.address, machine.state, ", ".join(machine.roles), "-", "-"
+    runs = [f"{role.name} ({role.restarts})" if role.restarts else role.name for role in status.roles]
+    until = datetime.fromtimestamp(status.certificate_until_ns / 1e9, UTC)
+    left = (until - datetime.now(UTC)).days
+    soon = f" (in {left} days)" if left < _WARN_DAYS else ""
+    certificate = f"{until:%F}{soon}" if status.certificate_until_ns else "-"
+    return machine.name, machine.address, machine.state, ", ".join(runs), status.program, certificate

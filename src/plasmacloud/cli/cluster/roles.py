@@ -1,0 +1,301 @@
+"""The roles that a machine can have: for each the command that it runs, the flags that follow from the machine's
+address and certificates, and how to tell that it is ready. What the machine's file says goes before that.
+"""
+
+import sys
+from collections.abc import Callable, Collection, Mapping
+from itertools import chain, starmap
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import click
+import msgspec
+
+from plasmacloud.base.address import Address, is_loopback, parse_address
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.units import parse_duration
+from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_environment, to_words
+from plasmacloud.cli.common.lazy import Lazy
+from plasmacloud.cluster.endpoint_list import read_endpoints
+from plasmacloud.cluster.machine_config import MachineConfig, Mistake, Roles, read_machine, unknown
+from plasmacloud.cluster.supervisor.readiness import Test, answers, listens, registered
+from plasmacloud.cluster.supervisor.supervisor import Role
+
+STORE_PORT, PEER_PORT, DISK_PORT, IMAGE_PORT = 2379, 2380, 10809, 10810
+CLUSTER_PORT, CONSOLE_PORT, IDENTITY_PORT, API_PORT, HOST_PORT = 7350, 7360, 7370, 7380, 7390
+OBJECTS_PORT, METRICS_PORT = 9000, 7400
+"""Their peers use the next ones."""
+PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT, IDENTITY_PORT, API_PORT, HOST_PORT, DISK_PORT, IMAGE_PORT)
+"""That machines have to reach on each other."""
+
+Flags = Mapping[str, Any]
+
+
+class RoleKind(NamedTuple):
+    """``words``, ``path``: its command, as it is entered and where it is. ``flags``: what follows from the machine and
+    from what its file says. ``test``, ``stops_within_s``: from all its flags. ``page``: the flag that says where it
+    has /metrics. ``secret``: flags that no list of processes may show."""
+
+    words: tuple[str, ...]
+    path: str
+    flags: Callable[[MachineConfig, Flags], Flags]
+    test: Callable[[MachineConfig, Flags], Test]
+    stops_within_s: Callable[[Flags], float] = lambda _flags: 10.0
+    page: str = ""
+    secret: Collection[str] = ()
+
+    def command(self) -> click.Command:
+        """Imported when it is needed."""
+        return Lazy(self.path, "").load()
+
+
+def _at(machine: MachineConfig, port: int) -> str:
+    return str(Address(machine.address, port))
+
+
+def _as_client(machine: MachineConfig) -> Flags:
+    """Of every role that uses the store."""
+    tls = machine.tls
+    files = {} if tls is None else {"cacert": tls.authority, "cert": tls.certificate, "key": tls.key}
+    return {"endpoints": f"@{machine.endpoints_file}", **files}
+
+
+def _as_server(machine: MachineConfig) -> Flags:
+    """Of every HTTP API."""
+    tls = machine.tls
+    return {"insecure": machine.insecure} if tls is None else {"tls-cert": tls.certificate, "tls-key": tls.key}
+
+
+def _asks_for_certificates(machine: MachineConfig) -> Flags:
+    return {} if machine.tls is None else {"client-ca": machine.tls.authority}
+
+
+def _store(machine: MachineConfig, _given: Flags) -> Flags:
+    secure = {"tls": machine.pki, "client-auth": True} if machine.pki else {"insecure": machine.insecure}
+    return {
+        "name": machine.name,
+        "data-dir": machine.directory / "store",
+        "listen-client": _at(machine, STORE_PORT),
+        "listen-peer": _at(machine, PEER_PORT),
+        **secure,
+    }
+
+
+def _cluster(machine: MachineConfig, _given: Flags) -> Flags:
+    return {
+        "name": machine.name,
+        "run-dir": machine.run_dir,
+        "listen": _at(machine, CLUSTER_PORT),
+        "insecure": machine.insecure,
+        **({"pki": machine.pki} if machine.pki else {}),
+        **_as_client(machine),
+    }
+
+
+def _pool(machine: MachineConfig, _given: Flags) -> Flags:
+    return {
+        "data-dir": machine.directory / "pool",
+        "listen": _at(machine, DISK_PORT),
+        "host": machine.name,
+        "image-port": IMAGE_PORT,
+        "insecure": machine.insecure,
+        **_as_client(machine),
+    }
+
+
+def _network(machine: MachineConfig, _given: Flags) -> Flags:
+    own = {"name": machine.name, "address": machine.address, "data-dir": machine.directory / "network"}
+    return {**own, "insecure": machine.insecure, **_as_client(machine)}
+
+
+def _host(machine: MachineConfig, _given: Flags) -> Flags:
+    return {
+        "name": machine.name,
+        "data-dir": machine.directory / "host",
+        "listen": _at(machine, HOST_PORT),
+        "insecure": machine.insecure,
+        **_as_client(machine),
+    }
+
+
+def _api(machine: MachineConfig, given: Flags) -> Flags:
+    proof = {} if "token-file" in given else _asks_for_certificates(machine)
+    return {"listen": _at(machine, API_PORT), **_as_server(machine), **proof, **_as_client(machine)}
+
+
+def _identity(machine: MachineConfig, _given: Flags) -> Flags:
+    proof = _asks_for_certificates(machine)
+    return {"listen": _at(machine, IDENTITY_PORT), **_as_server(machine), **proof, **_as_client(machine)}
+
+
+def _console(machine: MachineConfig, given: Flags) -> Flags:
+    """Where nobody has to sign in, it is for this machine only."""
+    if not given.get("iam"):
+        here = machine.address if is_loopback(machine.address) else "127.0.0.1"
+        return {"listen": str(Address(here, CONSOLE_PORT)), **_as_client(machine)}
+    signs_in = {"iam-server": f"{machine.scheme}://{_at(machine, IDENTITY_PORT)}"}
+    if machine.tls is not None:
+        signs_in["iam-ca"] = str(machine.tls.authority)
+    return {"listen": _at(machine, CONSOLE_PORT), **_as_server(machine), **signs_in, **_as_client(machine)}
+
+
+def _data_service(machine: MachineConfig, port: int) -> Flags:
+    places = {"listen": _at(machine, port), "listen-peer": _at(machine, port + 1)}
+    return {"name": machine.name, **places, **_as_server(machine), **_as_client(machine)}
+
+
+def _objects(machine: MachineConfig, _given: Flags) -> Flags:
+    return {"data-dir": [str(machine.directory / "objects")], **_data_service(machine, OBJECTS_PORT)}
+
+
+def _metrics(machine: MachineConfig, _given: Flags) -> Flags:
+    return {
+        "data-dir": machine.directory / "metrics",
+        **_data_service(machine, METRICS_PORT),
+        **_asks_for_certificates(machine),
+    }
+
+
+def _backup(machine: MachineConfig, _given: Flags) -> Flags:
+    return {"to": machine.directory / "backup", "machine": machine.name, **_as_client(machine)}
+
+
+def _notify(machine: MachineConfig, _given: Flags) -> Flags:
+    return _as_client(machine)
+
+
+def _page(name: str) -> Callable[[MachineConfig, Flags], Test]:
+    return lambda machine, flags: answers(f"{_url(flags, 'listen')}{name}", machine.tls)
+
+
+def _url(flags: Flags, listen: str) -> str:
+    """Of a server with these flags."""
+    secure = any(flags.get(flag) for flag in ("tls", "tls-cert", "pki"))
+    return f"{'https' if secure else 'http'}://{flags[listen]}"
+
+
+def _store_test(machine: MachineConfig, flags: Flags) -> Test:
+    return answers(f"{_url(flags, 'listen-client')}/health", machine.tls)
+
+
+def _no_test(_machine: MachineConfig, _flags: Flags) -> Test:
+    """Of a role that serves nobody: it is ready while it runs."""
+
+    async def test() -> str:
+        return ""
+
+    return test
+
+
+def _port_test(_machine: MachineConfig, flags: Flags) -> Test:
+    return listens(parse_address(str(flags["listen"])))
+
+
+def _host_test(machine: MachineConfig, flags: Flags) -> Test:
+    from plasmacloud.vmc.model.records import ALIVE, HOSTS
+
+    return _registered(machine, [f"{prefix}{flags['name']}" for prefix in (ALIVE, HOSTS)], "the host")
+
+
+def _network_test(machine: MachineConfig, flags: Flags) -> Test:
+    from plasmacloud.common.network_model.records import STATUS
+
+    return _registered(machine, [f"{STATUS}{flags['name']}"], "the network's supervisor")
+
+
+def _registered(machine: MachineConfig, keys: list[str], who: str) -> Test:
+    def members() -> list[str]:
+        return [f"{machine.scheme}://{endpoint}" for endpoint in read_endpoints(machine.endpoints_file)]
+
+    return registered(keys, members, machine.tls, who)
+
+
+def _host_stops(flags: Flags) -> float:
+    """Guests power down first."""
+    return parse_duration(str(flags.get("stop-timeout", "30s"))) + 10.0
+
+
+KINDS: Final[Mapping[str, RoleKind]] = {
+    "store": RoleKind(
+        ("chainfire", "serve"), "plasmacloud.cli.chainfire.serve:serve", _store, _store_test, page="listen-client"
+    ),
+    "cluster": RoleKind(("cluster", "serve"), "plasmacloud.cli.cluster.serve:serve", _cluster, _page("/livez")),
+    "pool": RoleKind(("pool", "serve"), "plasmacloud.cli.storage.pool:serve", _pool, _port_test),
+    "network": RoleKind(("network", "serve"), "plasmacloud.cli.network.serve:serve", _network, _network_test),
+    "host": RoleKind(("host", "run"), "plasmacloud.cli.host.commands:run", _host, _host_test, _host_stops),
+    "api": RoleKind(("vm", "serve"), "plasmacloud.cli.vm.serve:serve", _api, _page("/readyz"), page="listen"),
+    "identity": RoleKind(
+        ("iam", "serve"), "plasmacloud.cli.iam.serve:serve", _identity, _page("/readyz"), page="listen"
+    ),
+    "objects": RoleKind(("s3", "serve"), "plasmacloud.cli.s3.commands:serve", _objects, _page("/livez"), page="listen"),
+    "metrics": RoleKind(
+        ("flaredb", "serve"),
+        "plasmacloud.cli.flaredb.commands:serve",
+        _metrics,
+        _page("/livez"),
+        page="listen",
+        secret={"alert-url"},
+    ),
+    "console": RoleKind(("console", "serve"), "plasmacloud.cli.status.console:serve", _console, _page("/readyz")),
+    "backup": RoleKind(
+        ("backup", "serve"), "plasmacloud.cli.backup.commands:serve", _backup, _no_test, secret={"election"}
+    ),
+    "notify": RoleKind(("notify",), "plasmacloud.cli.status.notify:notify", _notify, _no_test, secret={"webhook"}),
+}
+"""In the order in which they start. To stop, each needs those before it."""
+_EVERYWHERE: Final = "cluster"
+"""What every machine runs, whether its file has a table for it or not."""
+
+
+def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
+    """What the machine of this file runs. Raises `ConfigError` that names every mistake with its line."""
+    machine, given = read_machine(file, lambda roles: chain.from_iterable(starmap(_find, roles.items())))
+    if not given:
+        raise ConfigError(f"{file}: this machine has no role", hint=f"a table for each: [{'], ['.join(KINDS)}]")
+    if not machine.endpoints:
+        own = given.get("store", {}).get("listen-client") or _at(machine, STORE_PORT)
+        machine = msgspec.structs.replace(machine, endpoints=(own,))
+    return machine, make_roles(machine, {_EVERYWHERE: {}, **given})
+
+
+def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
+    """Those that the machine has, in the order in which they start."""
+    roles = []
+    for name, kind in KINDS.items():
+        if name not in given:
+            continue
+        flags = {**kind.flags(machine, given[name]), **given[name]}
+        shown = {flag: value for flag, value in flags.items() if flag not in kind.secret}
+        hidden = {flag: value for flag, value in flags.items() if flag in kind.secret}
+        words = [sys.executable, "-m", "plasmacloud", *kind.words, *to_words(kind.command(), shown)]
+        roles.append(
+            Role(
+                name=name,
+                argv=tuple(words),
+                environment=to_environment(kind.words, kind.command(), hidden),
+                test=kind.test(machine, flags),
+                stops_within_s=kind.stops_within_s(flags),
+                has_guests=name == "host",
+                trial_flags=("--hold-cluster-version",) if name == "store" else (),
+                metrics=f"{_url(flags, kind.page)}/metrics" if kind.page else "",
+            )
+        )
+    return roles
+
+
+def _find(name: str, given: Flags) -> list[Mistake]:
+    """What is wrong with one table."""
+    if name not in KINDS:
+        return [Mistake((name,), unknown(name, [*KINDS]))]
+    command = KINDS[name].command()
+    known = [key for key in flags_of(command) if key not in ("config", "help")]
+    mistakes = [Mistake((name, key), f"{name}: {unknown(key, known)}") for key in given if key not in known]
+    there = {key: value for key, value in given.items() if key in known}
+    mistakes += [Mistake((name, key), f"{name}: {key}: {what}") for key, what in find_mistakes(command, there)]
+    for key, value in there.items():
+        if key.startswith("listen") and isinstance(value, str):
+            try:
+                parse_address(value, what=f"{name}: {key}:")
+            except ConfigError as error:
+                mistakes.append(Mistake((name, key), str(error)))
+    return mistakes

@@ -1,0 +1,1 @@
+"""What all commands share: settings, options, output, errors and lazy loading."""

@@ -1,0 +1,274 @@
+"""What `plasma login` leaves on this machine, and calls to identity servers with it.
+
+The file is the user's alone. Several commands may run at once: one of them renews the tokens, the others wait for it.
+"""
+
+import asyncio
+import fcntl
+import functools
+import os
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, TypeVar
+from urllib.parse import quote
+
+import click
+import msgspec
+
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.settings import FORMATS, Settings
+from plasmacloud.cli.ha.client import Refused, Unanswered
+from plasmacloud.common.authorization.records import BadName
+from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
+from plasmacloud.common.http_api.http_client import HttpFailed, client_tls, fetch, parse_url
+
+DEFAULT_SERVER: Final = "http://127.0.0.1:7370"
+_ROUNDS: Final = 3
+_PAUSE_S: Final = 0.3
+_AWAY: Final = "what runs goes on without it; only changes and new logins wait"
+_REFUSED_CERTIFICATE: Final = (
+    "it may not accept the certificate of --cert: has it expired, or is it of another authority than --client-ca there?"
+)
+"""TLS 1.3 refuses a client's certificate when the request has been sent, and often by hanging up."""
+_EARLY_S: Final = 60.0
+"""An access token is renewed so long before it expires."""
+
+_STORE_AWAY: Final = "store-unavailable"
+"""Not executed, because of the one server's way to the store: others may have another."""
+
+_ANSWER_S: Final = 1.0
+"""A server that waits for the store as long as we do needs a moment to say that it was in vain."""
+
+FILE: Final = click.Path(dir_okay=False, path_type=Path)
+SERVER_OPTION: Final = click.option(
+    "--server",
+    default=DEFAULT_SERVER,
+    show_default=True,
+    show_envvar=True,
+    metavar="URL,…",
+    help="Identity servers; one will do.",
+)
+CA_OPTION: Final = click.option(
+    "--ca", type=FILE, show_envvar=True, help="Authority that signed the servers' certificates."
+)
+
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+
+class NotLoggedIn(PlasmaError):
+    """There is nothing to prove who calls."""
+
+    exit_code = ExitCode.NOT_EXECUTED
+
+
+class Credentials(msgspec.Struct, frozen=True, kw_only=True):
+    """Of one login. ``servers``: one will do. ``ca``: a file; empty: the system's authorities.
+
+    ``expires_s``: when the access token does; ``ends_s``: when the whole login does; 0: not known.
+    """
+
+    servers: tuple[str, ...]
+    ca: str
+    user: str
+    access_token: str
+    refresh_token: str
+    expires_s: float
+    ends_s: float = 0.0
+
+    def __repr__(self) -> str:
+        return f"Credentials({self.user})"
+
+
+def credentials_path() -> Path:
+    """In the user's folder for configuration."""
+    folder = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
+    return Path(folder) / "plasma" / "credentials.json"
+
+
+def read_credentials() -> Credentials:
+    """Raises `NotLoggedIn`."""
+    try:
+        return msgspec.json.decode(credentials_path().read_bytes(), type=Credentials)
+    except FileNotFoundError:
+        raise NotLoggedIn("nobody is logged in here", hint="plasma login NAME") from None
+    except (OSError, msgspec.MsgspecError) as error:
+        raise NotLoggedIn(f"{credentials_path()} cannot be read: {error}", hint="plasma login NAME") from None
+
+
+def write_credentials(credentials: Credentials) -> None:
+    """Whole or not at all, and for nobody else to read. Raises `ConfigError`."""
+    path = credentials_path()
+    new = path.with_suffix(f".{os.getpid()}")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        new.unlink(missing_ok=True)
+        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(msgspec.json.encode(credentials))
+        new.replace(path)
+    except OSError as error:
+        raise ConfigError(f"cannot write {path}: {error.strerror}") from None
+
+
+def forget_credentials() -> None:
+    """There are none any more."""
+    credentials_path().unlink(missing_ok=True)
+
+
+def split_servers(text: str) -> tuple[str, ...]:
+    """As `--server` has them."""
+    return tuple(part.strip() for part in text.split(",") if part.strip())
+
+
+async def ask(
+    servers: tuple[str, ...],
+    ca: str,
+    method: str,
+    path: str,
+    body: object = None,
+    *,
+    token: str = "",
+    cert: Path | None = None,
+    key: Path | None = None,
+    timeout_s: float,
+    twice: bool = False,
+) -> Any:
+    """What the first server says that can be reached, and reaches the store. Raises `Refused` and `Unanswered`.
+
+    Only what has certainly not been executed is sent again, or what may be done ``twice``.
+    """
+    headers = {"authorization": f"Bearer {token}"} if token else {}
+    data = None if body is None else msgspec.json.encode(body)
+    urls = [parse_url(server, what="--server") for server in servers]
+    tls = client_tls(ca=Path(ca) if ca else None, cert=cert, key=key) if any(url.secure for url in urls) else None
+    breaker = CircuitBreaker(urls, tls)
+    problem: HttpFailed | None = None
+    began_s = time.monotonic()
+    for turn in range(_ROUNDS):
+        refused: Refused | None = None
+        for server in await breaker.in_order():
+            url = server.below(path)
+            try:
+                answer = await fetch(method, url, body=data, headers=headers, timeout_s=timeout_s + _ANSWER_S, tls=tls)
+            except HttpFailed as failed:
+                problem = failed
+                if failed.sent and not (twice or method == "GET"):
+                    raise Unanswered(str(failed), unknown=True, hint="it may have been executed: look first") from None
+                continue
+            said = answer.json() if answer.body else None
+            if answer.status < 400:
+                return said
+            refused = Refused(url.netloc, answer.status, said if isinstance(said, dict) else {})
+            if refused.kind != _STORE_AWAY:
+                raise refused
+        if refused is not None:
+            raise refused
+        if turn == _ROUNDS - 1 or time.monotonic() - began_s > timeout_s:
+            break
+        await asyncio.sleep(_PAUSE_S * random.uniform(0.5, 1.5))
+    assert problem is not None, "there is always a server"
+    hint = problem.hint or (_REFUSED_CERTIFICATE if cert and problem.sent else _AWAY)
+    raise Unanswered(f"no identity server answers: {problem}", unknown=False, hint=hint)
+
+
+def keep_tokens(servers: tuple[str, ...], ca: str, said: Any) -> Credentials:
+    """Write down what a server has answered to a login."""
+    now_s = time.time()
+    credentials = Credentials(
+        servers=servers,
+        ca=ca,
+        user=said["user"],
+        access_token=said["access_token"],
+        refresh_token=said["refresh_token"],
+        expires_s=now_s + said["expires_in"],
+        ends_s=now_s + said["refresh_expires_in"] if "refresh_expires_in" in said else 0.0,
+    )
+    write_credentials(credentials)
+    return credentials
+
+
+async def good_credentials(timeout_s: float, *, refused: str = "") -> Credentials:
+    """With an access token that is good for a while. ``refused``: one that is not, whatever its time.
+
+    Where no identity server answers, it is the last one: services take it as long as nobody can renew it. Raises
+    `NotLoggedIn` and `Refused`.
+    """
+
+    def is_good(found: Credentials) -> bool:
+        return found.access_token != refused and found.expires_s - _EARLY_S > time.time()
+
+    found = read_credentials()
+    if is_good(found):
+        return found
+    with _alone():
+        found = read_credentials()  # somebody else may have renewed them
+        if is_good(found):
+            return found
+        request = {"grant_type": "refresh_token", "refresh_token": found.refresh_token}
+        try:
+            said = await ask(found.servers, found.ca, "POST", "/v1/token", request, timeout_s=timeout_s, twice=True)
+        except Unanswered:
+            return found
+        if not credentials_path().exists():
+            raise NotLoggedIn("nobody is logged in here any more", hint="plasma login NAME")
+        return keep_tokens(found.servers, found.ca, said)
+
+
+@contextmanager
+def _alone() -> Iterator[None]:
+    with open(credentials_path().with_suffix(".lock"), "w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def at(*parts: str) -> str:
+    """The path of something by its names, none of which can lead elsewhere. Raises `BadName`."""
+    for part in parts:
+        if "/" in part or part in ("", ".", ".."):
+            raise BadName(f"{part!r} cannot be a name here")
+    return "/v1/" + "/".join(quote(part, safe="") for part in parts)
+
+
+class IamClient:
+    """Asks as the user who is logged in here. ``output``: how to print what comes back."""
+
+    def __init__(self, output: str, timeout_s: float) -> None:
+        self.output = output
+        self._timeout_s = timeout_s
+
+    def call(self, method: str, path: str, body: object = None) -> Any:
+        """The JSON of the answer. Raises `PlasmaError`."""
+
+        async def calling() -> Any:
+            own = await good_credentials(self._timeout_s)
+            try:
+                return await self._ask(own, method, path, body)
+            except Refused as refused:
+                if refused.kind != "unauthenticated":
+                    raise
+            own = await good_credentials(self._timeout_s, refused=own.access_token)  # the keys may have been replaced
+            return await self._ask(own, method, path, body)
+
+        return asyncio.run(calling())
+
+    async def _ask(self, own: Credentials, method: str, path: str, body: object) -> Any:
+        return await ask(own.servers, own.ca, method, path, body, token=own.access_token, timeout_s=self._timeout_s)
+
+
+def iam_command(command: Command) -> Command:
+    """Give a command an `IamClient` as its first argument, and ``-o`` behind its own options."""
+
+    @functools.wraps(command)
+    def with_client(*args: Any, output: str | None, **kwargs: Any) -> Any:
+        root = click.get_current_context().find_object(Settings)
+        assert root is not None, "the root command makes the settings"
+        errors.use_json((output or root.output) == "json")
+        return command(IamClient(output or root.output, root.timeout_s), *args, **kwargs)
+
+    option = click.option(
+        "-o", "--output", type=click.Choice(FORMATS), help="Form of the output.", allow_from_autoenv=False, default=None
+    )
+    return option(with_client)  # type: ignore[return-value]

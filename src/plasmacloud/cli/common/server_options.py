@@ -1,0 +1,72 @@
+"""What the commands have in common that serve data: their addresses, their TLS, and their event loop."""
+
+import socket
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.cli.common.settings import Settings
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+FILE = click.Path(dir_okay=False, path_type=Path)
+FOLDER = click.Path(file_okay=False, path_type=Path)
+
+
+def server_options(port: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """``name``, ``listen``, ``listen_peer`` (on the next port), ``certificate``, ``private_key`` and ``insecure``."""
+    address: dict[str, Any] = {"show_default": True, "metavar": "HOST:PORT"}
+    options = (
+        click.option("--name", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
+        click.option("--listen", default=f"127.0.0.1:{port}", help="Address for clients.", **address),
+        click.option(
+            "--listen-peer",
+            default=f"127.0.0.1:{port + 1}",
+            help="Address for the other servers, which know this one by --cert as the store does.",
+            **address,
+        ),
+        click.option("--tls-cert", "certificate", type=FILE, help="Serve clients TLS with this certificate (PEM)."),
+        click.option("--tls-key", "private_key", type=FILE, help="The key of --tls-cert."),
+        click.option("--insecure", is_flag=True, help="Let other machines connect without TLS."),
+    )
+
+    def add(command: Callable[..., Any]) -> Callable[..., Any]:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return add
+
+
+def run_service(settings: Settings, component: str, serve: "Callable[[Client], Awaitable[None]]") -> None:
+    """Until a signal cancels it. Raises what it raises."""
+    import asyncio
+    import gc
+
+    import uvloop
+
+    from plasmacloud.base.descriptors import raise_descriptor_limit
+    from plasmacloud.base.logging import get_logger
+    from plasmacloud.base.memory.allocator import keep_large_buffers
+    from plasmacloud.base.memory.out_of_memory import crash_when_out_of_memory
+    from plasmacloud.base.signals import stop_on_signals
+
+    make_client = settings.client_maker(service=True)
+
+    async def main() -> None:
+        crash_when_out_of_memory(asyncio.get_running_loop())
+        async with make_client() as client:
+            task = asyncio.ensure_future(serve(client))
+            stop_on_signals(task.cancel, log=get_logger(component))
+            await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
+
+    raise_descriptor_limit()
+    keep_large_buffers()
+    gc.freeze()
+    gc.set_threshold(10_000)
+    uvloop.run(main())

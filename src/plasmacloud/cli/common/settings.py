@@ -1,0 +1,377 @@
+"""What every command that talks to a cluster needs to know, and the three places it can come from.
+
+A flag wins over its environment variable, which wins over the configuration file. The name is the same in all three:
+``--data-dir`` of `plasma up` is ``PLASMA_UP_DATA_DIR`` and ``data-dir`` under ``[up]``. The shared flags may stand
+behind any command as well as behind `plasma`.
+"""
+
+import functools
+import os
+from collections.abc import Callable
+from copy import copy
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.units import parse_duration, parse_size
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.command_flags import flags_of
+from plasmacloud.cli.common.param_type import ParamType
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+DEFAULT_ENDPOINTS = "127.0.0.1:2379"
+_FILE = click.Path(dir_okay=False, path_type=Path)
+_NO_SETTINGS = frozenset({"config", "help", "version"})  # flags that make no sense in a configuration file
+FORMATS = ("table", "json", "yaml")
+
+T = TypeVar("T")
+Command = TypeVar("Command", bound=Callable[..., Any])
+
+
+class Settings:
+    """The shared settings of one invocation. ``timeout_s``: seconds for each request."""
+
+    def __init__(
+        self,
+        *,
+        endpoints: str,
+        timeout_s: float,
+        output: str,
+        tls: "TlsFiles | None" = None,
+        user: str | None = None,
+        password_file: Path | None = None,
+        own_cluster: bool = False,
+    ) -> None:
+        """``own_cluster``: nobody has named one, and this machine belongs to it."""
+        self.own_cluster = own_cluster
+        self.endpoints = endpoints
+        self.tls = tls
+        self.user = user
+        self.password_file = password_file
+        self.timeout_s = timeout_s
+        self.output = output
+
+    def with_changes(
+        self,
+        *,
+        endpoints: str | None,
+        timeout: float | None,
+        output: str | None,
+        no_color: bool,
+        cacert: Path | None = None,
+        cert: Path | None = None,
+        key: Path | None = None,
+        user: str | None = None,
+        password_file: Path | None = None,
+    ) -> "Settings":
+        """These settings with what was said behind the command."""
+        if no_color:
+            errors.use_color(False)
+        errors.use_json((output or self.output) == "json")
+        elsewhere = self.own_cluster and endpoints is not None
+        return Settings(
+            endpoints=endpoints or self.endpoints,
+            timeout_s=self.timeout_s if timeout is None else timeout,
+            output=output or self.output,
+            tls=_tls_files(cacert, cert, key, None if elsewhere else self.tls),
+            own_cluster=self.own_cluster and not elsewhere,
+            user=user or self.user,
+            password_file=password_file or self.password_file,
+        )
+
+    def with_endpoints(self, endpoints: str | None) -> "Settings":
+        """These settings for another cluster, if one is named."""
+        changed = copy(self)
+        changed.endpoints = endpoints or self.endpoints
+        return changed
+
+    @property
+    def endpoint_list(self) -> tuple[str, ...]:
+        """The endpoints, one by one."""
+        return tuple(text.strip() for text in self.endpoints.split(",") if text.strip())
+
+    def client_maker(self, *, service: bool = False) -> "Callable[[], Client]":
+        """Makes a client of the cluster, on an event loop. The password is asked for at once. Raises `ConfigError`.
+
+        ``service``: it runs on when whoever started it has logged out, so it does not use his login.
+        """
+        from plasmacloud.base.tls import ClientTls
+        from plasmacloud.cli.common.user_options import read_user
+        from plasmacloud.client import Client
+
+        tls = None if self.tls is None else ClientTls(self.tls)
+        user = read_user(self.user, self.password_file)
+        token = None if service else _own_token()
+        return lambda: Client(self.endpoint_list, timeout=self.timeout_s, tls=tls, user=user, token=token)
+
+    def run(self, work: "Callable[[Client], Awaitable[T]]", *, service: bool = False) -> T:
+        """Run something with a client of the cluster, made by `client_maker`. Raises what it raises."""
+        import asyncio
+
+        make_client = self.client_maker(service=service)
+
+        async def main() -> T:
+            async with make_client() as client:
+                return await work(client)
+
+        return asyncio.run(main())
+
+
+def _own_token() -> "Callable[[float], Awaitable[str]]":
+    """Gets the token of `plasma login`; another one each time, for the last one was refused."""
+    last = ""
+
+    async def get(timeout_s: float) -> str:
+        nonlocal last
+        from plasmacloud.cli.common.iam_session import NotLoggedIn, good_credentials
+
+        try:
+            last = (await good_credentials(timeout_s, refused=last)).access_token
+        except NotLoggedIn:
+            return ""
+        return last
+
+    return get
+
+
+class Duration(ParamType[float]):
+    """A time with its unit, in seconds."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Seconds; refuses zero."""
+        if isinstance(value, float):
+            return value
+        try:
+            seconds = parse_duration(str(value))
+        except ConfigError as error:
+            self.fail(f"{error}: {error.hint}", param, ctx)
+        if seconds <= 0:
+            self.fail(f"{value!r} is not longer than zero", param, ctx)
+        return seconds
+
+
+class Size(ParamType[int]):
+    """A size with its unit, in bytes; ``0`` needs none."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Bytes."""
+        if isinstance(value, int):
+            return value
+        if str(value).strip() == "0":
+            return 0
+        try:
+            return parse_size(str(value))
+        except ConfigError as error:
+            self.fail(f"{error}: {error.hint}", param, ctx)
+
+
+def root_options(command: Command) -> Command:
+    """The shared options, as `plasma` itself takes them."""
+    options = (
+        click.option(
+            "--endpoints",
+            metavar="HOST:PORT,…",
+            default=DEFAULT_ENDPOINTS,
+            show_default=True,
+            show_envvar=True,
+            help="Members of the cluster to talk to.",
+        ),
+        click.option(
+            "--timeout",
+            type=Duration(),
+            metavar="TIME",
+            default="5s",
+            show_default=True,
+            show_envvar=True,
+            help="Time for each request, over all attempts.",
+        ),
+        click.option(
+            "-o",
+            "--output",
+            type=click.Choice(FORMATS),
+            default="table",
+            show_default=True,
+            show_envvar=True,
+            help="Form of what goes to standard output.",
+        ),
+        *(
+            click.option(f"--{name}", type=_FILE, metavar="FILE", show_envvar=True, help=text)
+            for name, text in (
+                ("cacert", "TLS: the authority (ca.crt) that servers must have a certificate of."),
+                ("cert", "TLS: this client's certificate."),
+                ("key", "TLS: the key of --cert."),
+            )
+        ),
+        click.option(
+            "--user",
+            metavar="NAME[:PASSWORD]",
+            show_envvar=True,
+            help="Who asks, where the cluster has users. Others on this machine can read a password that stands here: "
+            "put it into --password-file or PLASMA_PASSWORD, or type it in.",
+        ),
+        click.option(
+            "--password-file", type=_FILE, metavar="FILE", show_envvar=True, help="The password of --user, in a line."
+        ),
+        click.option("--no-color", is_flag=True, show_envvar=True, help="Plain text; also when NO_COLOR is set."),
+        click.option(
+            "--config",
+            type=click.Path(dir_okay=False, path_type=Path),
+            is_eager=True,
+            expose_value=False,
+            show_envvar=True,
+            callback=_read_config,
+            help="TOML file with settings; its keys are named as the flags.",
+        ),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def print_version(ctx: click.Context, _param: click.Parameter, asked: bool) -> None:
+    """What ``plasma --version`` does; `plasma version` says more."""
+    if asked and not ctx.resilient_parsing:
+        from plasmacloud import __version__
+
+        click.echo(f"plasma {__version__}")
+        ctx.exit()
+
+
+def make_settings(
+    *,
+    endpoints: str,
+    timeout: float,
+    output: str,
+    no_color: bool,
+    cacert: Path | None = None,
+    cert: Path | None = None,
+    key: Path | None = None,
+    user: str | None = None,
+    password_file: Path | None = None,
+) -> Settings:
+    """From the root's options."""
+    errors.use_color(not (no_color or os.environ.get("NO_COLOR")))
+    errors.use_json(output == "json")
+    tls = _tls_files(cacert, cert, key, None)
+    return Settings(
+        endpoints=endpoints, timeout_s=timeout, output=output, tls=tls, user=user, password_file=password_file
+    )
+
+
+def _tls_files(
+    cacert: Path | None, cert: Path | None, key: Path | None, before: "TlsFiles | None"
+) -> "TlsFiles | None":
+    """What is said here goes before what was said before, file by file."""
+    if not (cacert or cert or key):
+        return before
+    from plasmacloud.base.tls import TlsFiles
+
+    old = before or TlsFiles()
+    return TlsFiles(cert or old.certificate, key or old.key, cacert or old.authority)
+
+
+def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
+    """Give a command ``settings`` as its first argument, and the shared options again behind its own.
+
+    ``own_timeout``: but for ``--timeout``, which is the command's and means something else.
+    """
+
+    @functools.wraps(command)
+    def with_settings(
+        *args: Any,
+        endpoints: str | None,
+        output: str | None,
+        no_color: bool,
+        timeout: float | None = None,
+        tls_cacert: Path | None,
+        tls_cert: Path | None,
+        tls_key: Path | None,
+        as_user: str | None,
+        as_user_file: Path | None,
+        **kwargs: Any,
+    ) -> Any:
+        root = click.get_current_context().find_object(Settings)
+        assert root is not None, "the root command makes the settings"
+        settings = root.with_changes(
+            endpoints=endpoints,
+            timeout=timeout,
+            output=output,
+            no_color=no_color,
+            cacert=tls_cacert,
+            cert=tls_cert,
+            key=tls_key,
+            user=as_user,
+            password_file=as_user_file,
+        )
+        return command(settings, *args, **kwargs)
+
+    shared: dict[str, Any] = {"allow_from_autoenv": False, "default": None}
+    timeout_option = click.option("--timeout", type=Duration(), metavar="TIME", help="Time for each request.", **shared)
+    options = (
+        click.option("--endpoints", metavar="HOST:PORT,…", help="Members of the cluster to talk to.", **shared),
+        *(() if own_timeout else (timeout_option,)),
+        click.option("-o", "--output", type=click.Choice(FORMATS), help="Form of the output.", **shared),
+        click.option("--no-color", is_flag=True, allow_from_autoenv=False, hidden=True),
+        *(
+            click.option(f"--{name}", f"tls_{name}", type=_FILE, hidden=True, **shared)
+            for name in ("cacert", "cert", "key")
+        ),
+        click.option("--user", "as_user", metavar="NAME[:PASSWORD]", help="Who asks.", **shared),
+        click.option("--password-file", "as_user_file", type=_FILE, hidden=True, **shared),
+    )
+    wrapped: Any = with_settings
+    for option in reversed(options):
+        wrapped = option(wrapped)
+    return wrapped  # type: ignore[no-any-return]
+
+
+def _read_config(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
+    """Load the file into click's defaults. Raises `ConfigError` for a file that cannot be used as it is."""
+    if path is None or ctx.resilient_parsing:
+        return
+    import tomllib
+
+    try:
+        values = tomllib.loads(decode_text(path.read_bytes()))
+    except OSError as error:
+        raise ConfigError(f"configuration file {path}: {error.strerror}") from error
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"configuration file {path}: {error}") from error
+    assert isinstance(ctx.command, click.Group)
+    ctx.default_map = _defaults(ctx.command, values, ctx, f"configuration file {path}", ())
+
+
+def _defaults(
+    command: click.Command, values: dict[str, Any], ctx: click.Context, file: str, section: tuple[str, ...]
+) -> dict[str, Any]:
+    """Values by parameter name, checked against the flags that exist. Imports only commands the file names."""
+    flags = flags_of(command)
+    place = f"{file}, [{'.'.join(section)}]" if section else file
+    defaults: dict[str, Any] = {}
+    for key, value in values.items():
+        if isinstance(value, dict):
+            child = command.get_command(ctx, key) if isinstance(command, click.Group) else None
+            if child is None:
+                raise ConfigError(f"{place}: there is no command {key!r}")
+            defaults[key] = _defaults(child, value, ctx, file, (*section, key))
+        elif key not in flags or key in _NO_SETTINGS:
+            known = ", ".join(sorted(set(flags) - _NO_SETTINGS))
+            raise ConfigError(f"{place}: there is no flag --{key}", hint=f"known here: {known}" if known else None)
+        else:
+            option = flags[key]
+            assert option.name is not None
+            many = isinstance(value, list) and not option.multiple
+            defaults[option.name] = ",".join(map(str, value)) if many else value
+    return defaults

@@ -1,0 +1,192 @@
+"""`plasma flaredb`: serve metrics, and look after their stores."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.base.extras import need_flaredb
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
+from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.flaredb.server import Monitoring
+
+_TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "TIME"}
+
+
+@click.group(
+    cls=LazyGroup,
+    lazy={
+        "tenant": Lazy("plasmacloud.cli.flaredb.tenant:tenant", "Retention, limits, rollups, rules and forwarding."),
+        "query": Lazy("plasmacloud.cli.flaredb.samples:query", "Ask in PromQL."),
+        "sql": Lazy("plasmacloud.cli.flaredb.samples:sql", "Ask in SQL."),
+        "import": Lazy("plasmacloud.cli.flaredb.samples:import_samples", "Bring in the samples of a file."),
+        "export": Lazy("plasmacloud.cli.flaredb.samples:export", "Write samples to a file of Parquet."),
+        "delete": Lazy("plasmacloud.cli.flaredb.samples:delete", "Delete samples for good."),
+    },
+    epilog=examples(
+        "plasma up --flaredb          # three stores on this machine",
+        "plasma flaredb query up",
+        "plasma flaredb status",
+    ),
+)
+def flaredb() -> None:
+    """FlareDB: metrics behind the API of Prometheus, each sample on three machines."""
+
+
+@flaredb.command(
+    epilog=examples(
+        "plasma flaredb serve --data-dir metrics --copies 1      # alone, to try it",
+        "plasma flaredb serve --data-dir /var/lib/flaredb --insecure \\",
+        "    --listen 10.0.0.1:7400 --listen-peer 10.0.0.1:7401",
+    )
+)
+@click.option("--data-dir", type=FOLDER, required=True, help="Where its replicas are kept.")
+@server_options(7400)
+@click.option("--token-file", type=FILE, help="Whoever sends this token may do everything.")
+@click.option("--client-ca", type=FILE, help="So may whoever shows a certificate of this authority.")
+@click.option("--iam", is_flag=True, help="Let in users of IAM, by their roles in the project of the tenant's name.")
+@click.option("--copies", type=click.IntRange(1, 3), default=3, show_default=True, help="If this is the first store.")
+@click.option("--rebuild-after", "rebuild_after_s", default="5m", help="A store that is away so long is lost.", **_TIME)
+@click.option("--seal-every", "seal_every_s", default="30m", help="Samples become Parquet at least so often.", **_TIME)
+@click.option(
+    "--alert-url", "alert_urls", multiple=True, metavar="URL", help="Alertmanager's /api/v2/alerts, or a webhook."
+)
+@click.option("--no-monitoring", is_flag=True, help="Do not scrape the platform itself, nor evaluate its alerts.")
+@log_options
+@cluster_command
+def serve(
+    settings: Settings,
+    *,
+    listen: str,
+    listen_peer: str,
+    certificate: Path | None,
+    private_key: Path | None,
+    token_file: Path | None,
+    client_ca: Path | None,
+    insecure: bool,
+    alert_urls: tuple[str, ...],
+    no_monitoring: bool,
+    log_level: str,
+    log_format: str,
+    **given: Any,
+) -> None:
+    """Keep and serve metrics, in the foreground. The log goes to stderr.
+
+    Run one on each machine: they find each other in ChainFire, and each answers for all. The first start on a machine
+    compiles its kernels, which takes some seconds.
+    """
+    from plasmacloud.base.logging import configure_logging
+    from plasmacloud.common.http_api.access import make_access
+    from plasmacloud.common.http_api.http_client import parse_url
+    from plasmacloud.common.http_api.peer_access import make_peer_access
+
+    configure_logging(log_level, log_format)
+    access = make_access(
+        listen=listen,
+        token_file=token_file,
+        tls_cert=certificate,
+        tls_key=private_key,
+        client_ca=client_ca,
+        insecure=insecure,
+        identified=given["iam"],
+    )
+    peer = make_peer_access(listen_peer, settings.tls, insecure=insecure)
+    urls = tuple(parse_url(each, what="--alert-url") for each in alert_urls)
+    need_flaredb()
+    from plasmacloud.flaredb import server
+
+    monitoring = None if no_monitoring else _monitoring(settings)
+    config = server.FlareConfig(access=access, peer=peer, alert_urls=urls, monitoring=monitoring, **given)
+    run_service(settings, "flaredb", lambda client: server.serve(client, config))
+
+
+def _monitoring(settings: Settings) -> "Monitoring":
+    import json
+
+    from plasmacloud.base.tls import ClientTls
+    from plasmacloud.cluster.members import list_machines
+    from plasmacloud.cluster.monitoring import rules
+    from plasmacloud.flaredb.server import Monitoring
+
+    async def discover(client: "Client") -> dict[str, str]:
+        return {each.name: "" if each.status is None else each.status.url for each in await list_machines(client)}
+
+    tls = None if settings.tls is None else ClientTls(settings.tls, protocols=("http/1.1",))
+    return Monitoring(discover=discover, rules=json.dumps(rules()), tls=tls)
+
+
+@flaredb.command(epilog=examples("plasma flaredb status", "plasma flaredb status -o json"))
+@cluster_command
+def status(settings: Settings) -> None:
+    """Show the regions; a star marks each one's leader. Exit code 0 only if any one machine may die."""
+    import msgspec
+
+    from plasmacloud.flaredb.health import judge_metrics, region_rows
+    from plasmacloud.flaredb.operations import read_map
+
+    now = settings.run(read_map)
+    health = judge_metrics(now)
+    if settings.output == "table":
+        click.echo(health.sentence)
+        table(["TENANT", "REGION", "STORES", "SERIES", "SEALED", "STATE"], region_rows(now))
+    else:
+        facts = {"stores": list(now.stores.values()), "tenants": list(now.tenants.values())}
+        emit(msgspec.json.decode(msgspec.json.encode(health._asdict() | facts)), settings.output)
+    if not health.safe:
+        raise click.exceptions.Exit(ExitCode.FAILED)
+
+
+@flaredb.command(epilog=examples("plasma flaredb drain n4", "plasma flaredb drain n4 --undo"))
+@click.argument("name")
+@click.option("--undo", is_flag=True, help="Let it have regions again.")
+@cluster_command
+def drain(settings: Settings, name: str, *, undo: bool) -> None:
+    """Move all regions off a store, under load. It is empty when `plasma flaredb status` no longer names it."""
+    from plasmacloud.flaredb.operations import read_map
+    from plasmacloud.flaredb.records import DRAINED
+
+    async def work(client: "Client") -> None:
+        now = await read_map(client)
+        names = {store.name for store in now.stores.values()} | now.drained
+        if name not in names:
+            raise ConfigError(f"no store {name} is there", hint="one that is lost is replaced by itself")
+        needed = max((tenant.copies for tenant in now.tenants.values()), default=0)
+        if not undo and len(names - now.drained - {name}) < needed:
+            raise ConfigError(f"regions need {needed} stores, and fewer would be left", hint="add one first")
+        await (client.delete(DRAINED + name) if undo else client.put(DRAINED + name))
+
+    settings.run(work)
+    click.echo(f"{name} may have regions" if undo else f"{name} is being emptied")
+
+
+@flaredb.command(epilog=examples("plasma flaredb salvage /var/lib/plasma/metrics saved.parquet"))
+@click.argument("data_dir", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("file", type=FILE)
+@click.option("--tenant", default="default", show_default=True, help="Whose samples.")
+@cluster_command
+def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str) -> None:
+    """Export what one stopped store has, when the others of its regions are lost for good.
+
+    Do that on every store that is left. Then delete the tenant, make it anew on three stores, and import the files.
+    """
+    need_flaredb()
+    from plasmacloud.cli.common.named_file import private_file
+    from plasmacloud.flaredb.errors import NoSuchTenant
+    from plasmacloud.flaredb.operations import read_map
+    from plasmacloud.flaredb.salvage import salvage as read_store
+    from plasmacloud.flaredb.sample_files import export_file
+
+    async def work(client: "Client") -> int:
+        if (found := (await read_map(client)).tenants.get(tenant)) is None:
+            raise NoSuchTenant(tenant)
+        with private_file(file) as output:
+            return await export_file(read_store(data_dir, found), output)
+
+    click.echo(f"{file}: {settings.run(work)} samples", err=True)

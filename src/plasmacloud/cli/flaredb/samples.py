@@ -1,0 +1,176 @@
+"""`plasma flaredb query | sql | import | export | delete`: clients of a store's HTTP API."""
+
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.extras import need_flaredb
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.named_file import private_file
+from plasmacloud.cli.common.output import emit, printable, table
+from plasmacloud.cli.common.server_options import FILE
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.flaredb.remote import MetricsRemote
+
+T = TypeVar("T")
+
+
+def _where(command: Callable[..., Any]) -> Callable[..., Any]:
+    command = click.option("--token-file", type=FILE, help="If the stores ask for a token.")(command)
+    command = click.option("--url", help="Of a store.  [default: one that ChainFire knows]")(command)
+    return click.option("--tenant", default="default", show_default=True, help="Whose samples.")(command)
+
+
+def _which(command: Callable[..., Any]) -> Callable[..., Any]:
+    command = click.option("--end", metavar="TIME", help="Only samples up to then.")(command)
+    command = click.option("--start", metavar="TIME", help="Only samples from then on: 2026-01-31T12:00Z.")(command)
+    return click.option("--match", multiple=True, metavar="SELECTOR", help="Only these series.")(command)
+
+
+def _chosen(given: dict[str, Any]) -> list[tuple[str, str]]:
+    return [("match[]", each) for each in given["match"]] + [
+        (name, given[name]) for name in ("start", "end") if given[name]
+    ]
+
+
+def _run(settings: Settings, given: dict[str, Any], work: "Callable[[MetricsRemote], Awaitable[T]]") -> T:
+    need_flaredb()
+    from plasmacloud.flaredb.remote import own_store
+
+    async def connected(client: "Client") -> T:
+        async with await own_store(client, given["tenant"], settings.tls, given["token_file"], given["url"]) as remote:
+            return await work(remote)
+
+    return settings.run(connected)
+
+
+def _show(settings: Settings, answer: Any, header: list[str], rows: list[list[Any]]) -> None:
+    for warning in answer.get("warnings", ()):
+        say(warning, color="yellow")
+    if settings.output != "table":
+        emit(answer["data"], settings.output)
+        return
+    cells = [[each if isinstance(each, int | float) else printable(str(each).encode()) for each in row] for row in rows]
+    table(header, cells)
+
+
+@click.command(epilog=examples("plasma flaredb query 'sum by (instance) (rate(process_cpu_seconds_total[5m]))'"))
+@click.argument("expression")
+@click.option("--at", default="", metavar="TIME", help="Then, not now: 2026-01-31T12:00Z.")
+@_where
+@cluster_command
+def query(settings: Settings, expression: str, at: str, **given: Any) -> None:
+    """Ask in PromQL."""
+    from plasmacloud.flaredb.labels import describe, make_key
+
+    answer = _run(settings, given, lambda remote: remote.ask("query", [("query", expression), ("time", at)]))
+    found = answer["data"]["result"]
+    series = found if answer["data"]["resultType"] in ("vector", "matrix") else [{"metric": {}, "value": found}]
+    rows = [
+        [describe(make_key(each["metric"])), time.strftime("%FT%TZ", time.gmtime(at_s)), value]
+        for each in series
+        for at_s, value in each.get("values") or [each["value"]]
+    ]
+    _show(settings, answer, ["SERIES", "TIME", "VALUE"], rows)
+
+
+@click.command(
+    epilog=examples("""plasma flaredb sql --match up "SELECT labels->>'job', avg(value) FROM samples GROUP BY 1\"""")
+)
+@click.argument("statement")
+@_which
+@_where
+@cluster_command
+def sql(settings: Settings, statement: str, **given: Any) -> None:
+    """Ask in SQL, as DuckDB has it. The table `samples` has name, labels (JSON), time (UTC) and value."""
+    answer = _run(settings, given, lambda remote: remote.ask("sql", [("query", statement), *_chosen(given)]))
+    _show(settings, answer, answer["data"]["columns"], answer["data"]["rows"])
+
+
+@click.command(
+    "import",
+    epilog=examples("plasma flaredb import all.parquet", "plasma flaredb import dump.txt.gz --format openmetrics"),
+)
+@click.argument("file", type=FILE)
+@click.option(
+    "--format",
+    "kind",
+    type=click.Choice(["lines", "prometheus", "openmetrics"]),
+    default="lines",
+    show_default=True,
+    help="Of a text: InfluxDB's line protocol, a /metrics page, or what `promtool tsdb dump-openmetrics` writes.",
+)
+@click.option(
+    "--precision",
+    type=click.Choice(["ns", "us", "ms", "s"]),
+    default="ns",
+    show_default=True,
+    help="Of times in lines.",
+)
+@_where
+@cluster_command
+def import_samples(settings: Settings, file: Path, kind: str, precision: str, **given: Any) -> None:
+    """Bring in the samples of a file: Parquet as `export` writes it, or text, also in gzip.
+
+    Exit code 9: some were refused. Importing again writes no sample twice that has its time with it.
+    """
+    need_flaredb()
+    from plasmacloud.flaredb.sample_files import import_batches, read_file
+
+    told_s = time.monotonic()
+
+    def tell(count: int) -> None:
+        nonlocal told_s
+        if time.monotonic() - told_s > 5:
+            told_s = time.monotonic()
+            say(f"{count} samples so far")
+
+    count, refusal = _run(
+        settings, given, lambda remote: import_batches(remote, read_file(file, kind, precision), tell)
+    )
+    click.echo(f"{count} samples were sent" + (f", and some refused: {printable(refusal.encode())}" if refusal else ""))
+    if refusal:
+        raise click.exceptions.Exit(ExitCode.INCOMPLETE)
+
+
+@click.command(
+    epilog=examples(
+        "plasma flaredb export all.parquet", "plasma flaredb export up.parquet --match up --start 2026-01-01"
+    )
+)
+@click.argument("file", type=FILE)
+@_which
+@_where
+@cluster_command
+def export(settings: Settings, file: Path, **given: Any) -> None:
+    """Write samples to a file of Parquet, whole or not at all: name, labels (JSON), time (UTC) and value."""
+    need_flaredb()
+    from plasmacloud.flaredb.sample_files import export_file
+
+    with private_file(file) as output:
+        count = _run(settings, given, lambda remote: export_file(remote.export(_chosen(given)), output))
+    say(f"{file}: {count} samples")
+
+
+@click.command(epilog=examples("""plasma flaredb delete --match '{job="old"}' --end 2026-01-01"""))
+@_which
+@_where
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@cluster_command
+def delete(settings: Settings, *, yes: bool, **given: Any) -> None:
+    """Delete samples for good. Rollups, backups and what was forwarded keep them."""
+    if not given["match"]:
+        raise click.UsageError("say which series: --match")
+    count = len(_run(settings, given, lambda remote: remote.ask("series", _chosen(given)))["data"])
+    if count and not yes:
+        click.confirm(f"Samples of {count} series will be deleted. Go on?", abort=True)
+    _run(settings, given, lambda remote: remote.ask("admin/tsdb/delete_series", _chosen(given)))
+    click.echo(f"samples of {count} series are deleted")

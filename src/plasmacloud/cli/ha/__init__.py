@@ -1,0 +1,1 @@
+"""`plasma ha` and `plasma election`."""

@@ -1,0 +1,199 @@
+"""`plasma host drain`: empty a host before it is touched, and say beforehand how."""
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.units import format_duration
+from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.host.what_if import choice_cells, choices_plain
+from plasmacloud.cli.vm.commands import NotYet, safe
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.controller.drain import Progress
+    from plasmacloud.vmc.model.inventory import Inventory
+
+
+class VmsLeft(PlasmaError):
+    """The drain has come as far as it can."""
+
+    exit_code = ExitCode.INCOMPLETE
+
+
+class Undrained(PlasmaError):
+    """Somebody else has ended the drain."""
+
+
+class _Wait(Duration):
+    """Also a bare number of seconds, and 0."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Seconds."""
+        if isinstance(value, str) and value.isdecimal():
+            return float(value)
+        return super().convert(value, param, ctx)
+
+
+@click.command(
+    epilog=examples(
+        "plasma host drain h1 --dry-run",
+        "plasma host drain h1 --reason 'new memory'",
+        "plasma host drain h1 --wait 0      # order it, and return",
+    )
+)
+@click.argument("name", shell_complete=completion.hosts)
+@click.option("--reason", default="", metavar="TEXT", help="Why, for everybody who looks at the host.")
+@click.option("--keep-disks", is_flag=True, help="For a short absence: copy no disks elsewhere beforehand.")
+@click.option("--dry-run", is_flag=True, help="Only say where each VM would go.")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=_Wait(),
+    default="1h",
+    show_default=True,
+    metavar="SECONDS",
+    help="How long to wait until it is empty.",
+)
+@cluster_command
+def drain(settings: Settings, name: str, reason: str, keep_disks: bool, dry_run: bool, wait_s: float) -> int:
+    """Empty a host: it gets no VMs any more, and those that it has go elsewhere.
+
+    One after the other moves while it runs; one that cannot is shut down, and starts anew on another host.
+    Then the disks leave that it serves. A VM that no other host has room for
+    stays and runs on; the exit code is then 9. The drain is in force until `plasma host undrain`, also when this
+    command is interrupted.
+    """
+    if dry_run:
+        return _say_plan(settings, name, keep_disks=keep_disks)
+    if wait_s == 0:
+        settings.run(lambda client: _order(client, name, reason, keep_disks=keep_disks))
+        if settings.output == "table":
+            click.echo(f"{name}: ordered")
+        else:
+            emit({"name": name, "state": "ordered"}, settings.output)
+        return ExitCode.OK
+    following = _Following(name)
+    try:
+        progress = settings.run(lambda client: following.run(client, reason, wait_s, keep_disks=keep_disks))
+    except KeyboardInterrupt:
+        if following.ordered:
+            errors.say(f"{name} stays drained, and its VMs go on leaving; `plasma host undrain {name}` ends that")
+        raise
+    return _say_end(settings, name, progress, following.passed_s)
+
+
+async def _order(client: "Client", name: str, reason: str, *, keep_disks: bool) -> None:
+    from plasmacloud.vmc.service import hosts
+
+    await hosts.drain(client, name, reason=reason, disks=not keep_disks)
+
+
+def _say_plan(settings: Settings, name: str, *, keep_disks: bool) -> int:
+    from plasmacloud.vmc.controller.drain import departures
+    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.service.hosts import no_such_host
+    from plasmacloud.vmc.service.vms import read_inventory
+    from plasmacloud.vmc.storage.replication.relocation import DiskMoves
+
+    inventory = settings.run(read_inventory)
+    if name not in inventory.hosts:
+        raise no_such_host(name, inventory.hosts)
+    choices = departures(inventory, name)
+    disks = sorted(DiskMoves(inventory, settings.run(read_places)).on_host(name))
+    staying = sum(not choice.host for choice in choices.values())
+    if settings.output != "table":
+        emit({"name": name, "empty": not staying, "vms": choices_plain(choices)}, settings.output)
+    elif not choices:
+        click.echo(f"{name} has no VMs")
+    else:
+        table(["VM", "GOES TO", "WHY"], choice_cells(choices, nowhere="stays"))
+    if disks and not keep_disks and settings.output == "table":
+        click.echo(f"these disks leave it as far as their pools have other servers: {', '.join(map(safe, disks))}")
+    return ExitCode.INCOMPLETE if staying else ExitCode.OK
+
+
+def _say_end(settings: Settings, name: str, progress: "Progress", took_s: float) -> int:
+    """What has become of the host's VMs."""
+    incomplete = bool(progress.staying or progress.down)
+    if settings.output != "table":
+        state = "draining" if progress.staying else "drained"
+        facts = {"moved": progress.moved, "staying": progress.staying, "down": progress.down}
+        emit({"name": name, "state": state, "seconds": round(took_s, 3), **facts}, settings.output)
+        return ExitCode.INCOMPLETE if incomplete else ExitCode.OK
+    if progress.moved:
+        table(["VM", "RUNS ON"], [[safe(vm), safe(host)] for vm, host in progress.moved.items()])
+    if not incomplete:
+        click.echo(f"{name} is drained after {format_duration(took_s)}")
+        return ExitCode.OK
+    parts = [f"{safe(vm)} stays on {name} and runs on: {safe(why)}" for vm, why in progress.staying.items()]
+    parts += [f"{safe(vm)} does not run: {safe(why)}" for vm, why in progress.down.items()]
+    hint = f"each of them goes as soon as there is room; `plasma host undrain {name}` ends the drain"
+    raise VmsLeft("\n  ".join([f"{name} could not hand over all its VMs", *parts]), hint=hint)
+
+
+class _Following:
+    """Orders the drain, and says what happens to the host's VMs until there is nothing left to wait for."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._began_with: set[str] = set()
+        self.ordered = False
+        self.passed_s = 0.0
+
+    async def run(self, client: "Client", reason: str, wait_s: float, *, keep_disks: bool) -> "Progress":
+        """How it ends. Raises `NotYet`."""
+        from plasmacloud.cli.vm.disk_wait import empty_of_disks
+        from plasmacloud.vmc.controller.drain import progress
+        from plasmacloud.vmc.model.inventory import InventoryReader
+        from plasmacloud.vmc.service.vms import PREFIXES
+
+        clock = asyncio.get_running_loop().time
+        began_s = clock()
+        reader = InventoryReader()
+        in_force = False
+        async with client.mirror(PREFIXES) as mirror:
+            before = reader.read(mirror.view)
+            self.ordered = True  # it may be, from here on
+            await _order(client, self._name, reason, keep_disks=keep_disks)
+            while True:
+                revision, now = mirror.revision, reader.read(mirror.view)
+                self.passed_s = clock() - began_s
+                self._tell(before, now)
+                before = now
+                drained = self._name in now.hosts and now.hosts[self._name].closed
+                if in_force and not drained:
+                    raise Undrained(f"{self._name} takes VMs again: somebody has ended the drain")
+                so_far = progress(now, self._name, self._began_with)
+                if drained and not in_force:
+                    self._say(self._name, f"gets no VMs any more; to leave: {', '.join(so_far.leaving) or 'none'}")
+                in_force = drained
+                if in_force and not so_far.leaving:
+                    if needed := await empty_of_disks(client, self._name, wait_s - self.passed_s):
+                        self._say(self._name, f"must stay on: only it can serve the disks of {', '.join(needed)}")
+                    self.passed_s = clock() - began_s
+                    return so_far
+                if self.passed_s >= wait_s:
+                    raise NotYet(
+                        f"{self._name} is not empty after {format_duration(wait_s)}: "
+                        f"{', '.join(map(safe, so_far.leaving))} still to go",
+                        hint=f"the drain goes on; see `plasma vm list --host {self._name}`",
+                    )
+                await mirror.changed(revision, wait_s - self.passed_s)
+
+    def _tell(self, before: "Inventory", now: "Inventory") -> None:
+        from plasmacloud.vmc.service.events import news
+
+        self._began_with |= {vm.name for vm in now.vms.values() if vm.owner and vm.owner.host == self._name}
+        for each in news(before, now):
+            lost = each.kind == "host" and (each.name not in now.hosts or now.hosts[each.name].lease is None)
+            if lost or (each.kind == "vm" and each.name in self._began_with):
+                self._say(each.name, each.what)
+
+    def _say(self, name: str, what: str) -> None:
+        errors.say(f"{format_duration(self.passed_s):>8}  {safe(name)}  {safe(what)}")

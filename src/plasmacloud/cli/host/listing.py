@@ -1,0 +1,72 @@
+"""`plasma host list`: hosts, whether they are alive, and what VMs take of them."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.commands import safe
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.service.host_status import HostStatus
+
+_MIB = 1 << 20
+
+
+@click.command(
+    epilog=examples("plasma host list", "plasma host list -o json | jq -r '.[] | select(.state == \"lost\").name'")
+)
+@cluster_command
+def list_hosts(settings: Settings) -> None:
+    """List the hosts.
+
+    \b
+    STATE   ready; starting: alive, but its agent has not registered yet; lost: it
+            has no lease, and its VMs go elsewhere; dead: lost, and an operator has
+            confirmed it; draining: it is alive, gets no VMs, and still has some;
+            drained: it has none any more
+    VMS     that belong to it
+    MEMORY  taken by VMs, of all that it has for them; CPUS: the same
+    BRIDGES on which cards of VMs can be; if there are any
+    """
+    import msgspec
+
+    from plasmacloud.vmc.service.host_status import host_statuses
+    from plasmacloud.vmc.service.vms import read_inventory
+
+    hosts = host_statuses(settings.run(read_inventory))
+    if settings.output != "table":
+        emit(msgspec.to_builtins(hosts), settings.output)
+        return
+    header = ["NAME", "STATE", "VMS", "CPUS", "MEMORY", "ACCELERATOR", "QEMU"]
+    if any(host.bridges for host in hosts):
+        table([*header, "BRIDGES"], ([*_cells(host), safe(" ".join(host.bridges)) or "-"] for host in hosts))
+    else:
+        table(header, map(_cells, hosts))
+
+
+def share(taken: int | None, whole: int | None, unit: int = 0) -> str:
+    """``2 of 4``; with ``unit``, the bytes of one, as sizes."""
+    if whole is None:
+        return "-"
+    return " of ".join(format_size(number * unit) if unit else str(number) for number in (taken or 0, whole))
+
+
+def memory_share(host: "HostStatus") -> str:
+    """What VMs take of it."""
+    return share(host.memory_taken_mib, host.memory_mib, _MIB)
+
+
+def _cells(host: "HostStatus") -> list[object]:
+    return [
+        safe(host.name),
+        host.state,
+        len(host.vms),
+        share(host.cpus_taken, host.cpus),
+        memory_share(host),
+        safe(host.accelerator or "-"),
+        safe(host.qemu or "-"),
+    ]

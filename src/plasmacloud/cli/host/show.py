@@ -1,0 +1,61 @@
+"""`plasma host show`: one host, what it can do, what it has, and what would happen if it died."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.host.listing import memory_share, share
+from plasmacloud.cli.vm.commands import safe
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.service.host_details import HostDetails
+
+
+@click.command(epilog=examples("plasma host show h1", "plasma host show h1 -o json | jq .pools"))
+@click.argument("name", shell_complete=completion.hosts)
+@cluster_command
+def show(settings: Settings, name: str) -> None:
+    """Show a host: what it can do, the pools and networks that it reaches, and its VMs.
+
+    The accelerator is the one with which it has booted a guest. For each VM: where it would go if the host died now.
+    """
+    import msgspec
+
+    from plasmacloud.vmc.service.host_details import read_host
+
+    host = settings.run(lambda client: read_host(client, name))
+    if settings.output != "table":
+        emit(msgspec.to_builtins(host), settings.output)
+        return
+    for label, value in _facts(host):
+        if value:
+            click.echo(f"{label:<11} {safe(value)}")
+    if host.if_it_died:
+        click.echo()
+        rows = [[safe(vm.name), safe(vm.to or "nowhere"), safe(vm.why)] for vm in host.if_it_died]
+        table(["VM", "WOULD GO TO", "WHY"], rows)
+
+
+def _facts(host: "HostDetails") -> list[tuple[str, str | None]]:
+    """Without a value: it is not so, or not known."""
+    pools = [f"{way.pool} at {way.address}{'' if way.reached else ' (does not answer it)'}" for way in host.pools]
+    return [
+        ("name", host.name),
+        ("state", host.state),
+        ("drained for", host.drain.reason if host.drain else None),
+        ("dead, says", f"{host.death.operator}: {host.death.reason}" if host.death else None),
+        ("accelerator", host.accelerator),
+        ("QEMU", host.qemu),
+        ("hardware", f"up to version {host.hardware}" if host.hardware else None),
+        ("processor", host.cpu),
+        ("CPUs", share(host.cpus_taken, host.cpus)),
+        ("memory", memory_share(host)),
+        ("pools", ", ".join(pools)),
+        ("networks", ", ".join(host.networks)),
+        ("consoles", host.console),
+        ("VMs", ", ".join(host.vms) or "none"),
+    ]

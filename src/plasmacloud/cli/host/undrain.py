@@ -1,0 +1,83 @@
+"""`plasma host undrain`: take a drained host back, and with --bring-back its VMs as well."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.commands import NotYet, follow, safe
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.model.inventory import Vm
+    from plasmacloud.vmc.model.records import VmSpec
+
+_EACH_S = 3600.0
+"""The controller gives up a copy that does not come to an end long before."""
+
+
+class _NotBack(PlasmaError):
+    """Some VMs have stayed where they were."""
+
+    exit_code = ExitCode.INCOMPLETE
+
+
+@click.command(epilog=examples("plasma host undrain h1", "plasma host undrain h1 --bring-back"))
+@click.argument("name", shell_complete=completion.hosts)
+@click.option("--bring-back", is_flag=True, help="Move the VMs back that the drain has moved away, while they run.")
+@cluster_command
+def undrain(settings: Settings, name: str, bring_back: bool) -> None:
+    """Let a drained host take VMs again. Those that have left go back with --bring-back only.
+
+    They move one after the other. After Ctrl-C those that have not moved yet stay where they are. The exit code is 9 if
+    one could not move.
+    """
+
+    async def work(client: "Client") -> tuple[bool, tuple[str, ...]]:
+        from plasmacloud.vmc.service import hosts
+        from plasmacloud.vmc.service.evacuated_vms import read_drained_away
+
+        away = await read_drained_away(client, name) if bring_back else ()
+        return await hosts.undrain(client, name), away
+
+    was_drained, away = settings.run(work)
+    if settings.output == "table":
+        click.echo(f"{name} takes VMs again" if was_drained else f"{name} was not drained")
+    stayed = _bring_back(settings, name, away)
+    if settings.output != "table":
+        back = {"back": [vm for vm in away if vm not in stayed], "stayed": stayed} if bring_back else {}
+        emit({"name": name, "was_drained": was_drained, **back}, settings.output)
+    elif bring_back:
+        click.echo(f"VMs that are back: {', '.join(safe(vm) for vm in away if vm not in stayed) or 'none'}")
+    if stayed:
+        raise _NotBack("\n  ".join(["not all VMs could move back", *map(safe, stayed.values())]))
+
+
+def _bring_back(settings: Settings, host: str, away: tuple[str, ...]) -> dict[str, str]:
+    """One after the other. Returns those that stay where they are, and why."""
+    from plasmacloud.vmc.service.vms import VmError
+
+    stayed: dict[str, str] = {}
+    for vm in away:
+        errors.say(f"{safe(vm)} goes back to {host}")
+        try:
+            _move(settings, vm, host)
+        except (NotYet, VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
+            stayed[vm] = str(error)
+    return stayed
+
+
+def _move(settings: Settings, vm: str, host: str) -> None:
+    from plasmacloud.vmc.service import vms
+    from plasmacloud.vmc.service.convergence import has_moved, has_stayed
+
+    def is_back(now: "Vm | None", ordered: "VmSpec") -> bool:
+        """One that was just leaving has not moved: it has stayed."""
+        here = now is not None and now.owner is not None and now.owner.host == host
+        return (here and has_stayed(now, ordered)) or has_moved(now, ordered)
+
+    settings.run(lambda client: follow(client, vm, lambda client: vms.migrate(client, vm, host), _EACH_S, is_back))

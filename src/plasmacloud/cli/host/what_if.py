@@ -1,0 +1,72 @@
+"""`plasma host what-if`: where the VMs of a host would go if it died now, and which would have no room."""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.errors import ExitCode
+from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.commands import safe
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.controller.placement import Choice
+    from plasmacloud.vmc.service.what_if import Outlook
+
+
+@click.command(epilog=examples("plasma host what-if", "plasma host what-if h1", "plasma host what-if -o json"))
+@click.argument("name", required=False, shell_complete=completion.hosts)
+@cluster_command
+def what_if(settings: Settings, name: str | None) -> int:
+    """Say what would happen if a host died now: any one of them, or the one with this NAME.
+
+    Worked out as in a real failover. The exit code is 1 if a VM would have no room, or the
+    store no majority.
+    """
+    import msgspec
+
+    from plasmacloud.vmc.service.what_if import look_ahead
+
+    outlook = settings.run(lambda client: look_ahead(client, name))
+    code = ExitCode.OK if outlook.may_die else ExitCode.FAILED
+    if settings.output != "table":
+        emit(msgspec.to_builtins(outlook), settings.output)
+        return code
+    rows = [
+        [safe(host.name), safe(vm.name), safe(vm.to or "nowhere"), safe(vm.why)]
+        for host in outlook.hosts
+        for vm in host.vms
+    ]
+    if rows:
+        table(["HOST", "VM", "GOES TO", "WHY"], rows)
+        click.echo()
+    subject = "any one of the hosts may die"
+    if name is not None:
+        alive = outlook.hosts[0].alive
+        subject = f"{safe(name)} may die" if alive else f"{safe(name)} is lost, and its VMs can run elsewhere"
+    click.echo(f"{subject}: {'yes' if outlook.may_die else f'no, {_why_not(outlook)}'}")
+    return code
+
+
+def _why_not(outlook: "Outlook") -> str:
+    reasons = []
+    for host in outlook.hosts:
+        if not host.may_die:
+            homeless = sum(not vm.to for vm in host.vms)
+            reasons.append(f"{homeless} VM{'s' if homeless > 1 else ''} of {safe(host.name)} would have no room")
+    if outlook.store_waits_for:
+        reasons.append(f"the store has no member to spare while {safe(', '.join(outlook.store_waits_for))} is missing")
+    return "; ".join(reasons) or "none is alive"
+
+
+def choice_cells(choices: "Mapping[str, Choice]", *, nowhere: str) -> list[list[object]]:
+    """VM, host and reason of each, for a table."""
+    return [[safe(vm), safe(choice.host) or nowhere, safe(choice.why)] for vm, choice in choices.items()]
+
+
+def choices_plain(choices: "Mapping[str, Choice]") -> list[dict[str, Any]]:
+    """The same for JSON and YAML."""
+    return [{"name": vm, "to": choice.host or None, "why": choice.why} for vm, choice in choices.items()]

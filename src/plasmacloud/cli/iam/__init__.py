@@ -1,0 +1,1 @@
+"""`plasma iam`, `plasma token`, `plasma audit` and the login commands."""

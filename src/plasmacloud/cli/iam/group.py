@@ -1,0 +1,79 @@
+"""`plasma iam group` and `plasma iam project`."""
+
+import click
+
+from plasmacloud.cli.common.iam_session import IamClient, at, iam_command
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.iam.commands import done
+
+
+@click.group(
+    cls=LazyGroup, epilog=examples("plasma iam group put ops ann bob", "plasma iam bind group:ops viewer default")
+)
+def group() -> None:
+    """Put users into groups, which have roles as users do."""
+
+
+@group.command("put", epilog=examples("plasma iam group put ops ann bob"))
+@click.argument("name")
+@click.argument("members", nargs=-1)
+@iam_command
+def put_group(client: IamClient, name: str, members: tuple[str, ...]) -> None:
+    """Make a group, or say anew who is in it: all MEMBERS."""
+    said = client.call("PUT", at("groups", name), {"members": members})
+    done(client, f"group {name}: {', '.join(said['members']) or 'nobody'}", said)
+
+
+@group.command("delete", epilog=examples("plasma iam group delete ops"))
+@click.argument("name")
+@iam_command
+def delete_group(client: IamClient, name: str) -> None:
+    """Delete a group with its roles. Its members stay."""
+    client.call("DELETE", at("groups", name))
+    done(client, f"group {name} deleted", {"name": name})
+
+
+@group.command("list", epilog=examples("plasma iam group list"))
+@iam_command
+def list_groups(client: IamClient) -> None:
+    """List the groups and who is in them."""
+    said = client.call("GET", "/v1/groups")
+    if client.output != "table":
+        emit(said, client.output)
+    else:
+        table(["GROUP", "MEMBERS"], [[each["name"], ", ".join(each["members"]) or "-"] for each in said])
+
+
+@click.group(cls=LazyGroup, epilog=examples("plasma iam project put shop --description 'the web shop'"))
+def project() -> None:
+    """Make and delete projects, in which users have roles."""
+
+
+@project.command("put", epilog=examples("plasma iam project put shop --description 'the web shop'"))
+@click.argument("name")
+@click.option("--description", default="", metavar="TEXT", help="For everybody who looks.")
+@iam_command
+def put_project(client: IamClient, name: str, description: str) -> None:
+    """Make a project, or describe it anew."""
+    done(client, f"project {name}", client.call("PUT", at("projects", name), {"description": description}))
+
+
+@project.command("delete", epilog=examples("plasma iam project delete shop"))
+@click.argument("name")
+@iam_command
+def delete_project(client: IamClient, name: str) -> None:
+    """Delete a project with all roles in it."""
+    client.call("DELETE", at("projects", name))
+    done(client, f"project {name} deleted", {"name": name})
+
+
+@project.command("list", epilog=examples("plasma iam project list"))
+@iam_command
+def list_projects(client: IamClient) -> None:
+    """List the projects."""
+    said = client.call("GET", "/v1/projects")
+    if client.output != "table":
+        emit(said, client.output)
+    else:
+        table(["PROJECT", "DESCRIPTION"], [[each["name"], each["description"] or "-"] for each in said])

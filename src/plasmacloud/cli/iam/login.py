@@ -1,0 +1,180 @@
+"""`plasma login`, `plasma logout` and `plasma whoami`."""
+
+import asyncio
+import sys
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.cli.common.iam_session import (
+    CA_OPTION,
+    FILE,
+    SERVER_OPTION,
+    Credentials,
+    IamClient,
+    ask,
+    at,
+    forget_credentials,
+    iam_command,
+    keep_tokens,
+    read_credentials,
+    split_servers,
+)
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Duration, Settings
+from plasmacloud.cli.common.user_options import read_password
+from plasmacloud.cli.iam.login_provider import log_in_by_browser, log_in_by_device
+
+_PROVIDER_S: Final = 20.0
+"""For a server that has to ask a provider, several times perhaps."""
+_END_ALL: Final = "if there is one: log in again once a server answers, and `plasma logout --everywhere`"
+
+
+class StillGood(PlasmaError):
+    """This machine has forgotten a login; the identity service has not."""
+
+    exit_code = ExitCode.INCOMPLETE
+
+
+@click.command(
+    epilog=examples(
+        "plasma login ann",
+        "plasma login ann --server https://iam1:7370,https://iam2:7370 --ca ca.crt",
+        "plasma login --cert ann.crt --key ann.key --server https://iam1:7370 --ca ca.crt",
+        "plasma login --provider corp",
+        "plasma login --provider corp --device       # where there is no browser",
+    )
+)
+@click.argument("name", required=False)
+@SERVER_OPTION
+@CA_OPTION
+@click.option("--cert", type=FILE, help="Log in as the holder of this certificate (PEM).")
+@click.option("--key", type=FILE, help="The key of --cert.")
+@click.option("--password-file", type=FILE, metavar="FILE", help="The password, in a line; - is standard input.")
+@click.option("--provider", metavar="NAME", help="Log in at an OpenID provider (plasma iam provider).")
+@click.option("--device", is_flag=True, help="With --provider: with the browser of another machine.")
+@click.option(
+    "--callback-port", type=click.IntRange(1, 65535), help="With --provider: where the browser comes back to."
+)
+@click.option(
+    "--wait", type=Duration(), default="5m", show_default=True, metavar="TIME", help="With --provider: for the browser."
+)
+@click.pass_obj
+def login(
+    settings: Settings,
+    *,
+    name: str | None,
+    server: str,
+    ca: Path | None,
+    cert: Path | None,
+    key: Path | None,
+    password_file: Path | None,
+    provider: str | None,
+    device: bool,
+    callback_port: int | None,
+    wait: float,
+) -> None:
+    """Log in, for all commands that ask the identity service.
+
+    It lasts 30 days, on this machine; at an OpenID provider, as long as an administrator has said.
+    """
+    if [name, provider, cert].count(None) != 2:
+        raise click.UsageError("who logs in? NAME; or --provider or --cert, which know")
+    if (cert is None) != (key is None):
+        raise click.UsageError("--cert and --key belong together")
+    if provider is None and (device or callback_port):
+        raise click.UsageError("--device and --callback-port belong to --provider")
+    servers = split_servers(server)
+    authority = str(ca.absolute()) if ca else ""
+
+    async def post(path: str, body: object, *, timeout_s: float = settings.timeout_s, twice: bool = False) -> Any:
+        return await ask(servers, authority, "POST", path, body, timeout_s=timeout_s, twice=twice, cert=cert, key=key)
+
+    async def post_about_provider(what: str, body: object) -> Any:
+        path, timeout_s = at("providers", provider or "", what), max(settings.timeout_s, _PROVIDER_S)
+        return await post(path, body, timeout_s=timeout_s, twice=not what.endswith("token"))  # codes are good once
+
+    if name is not None:
+        request = {"grant_type": "password", "username": name, "password": _own_password(name, password_file)}
+        said = asyncio.run(post("/v1/token", request, twice=True))
+    elif cert is not None:
+        said = asyncio.run(post("/v1/token", {"grant_type": "certificate"}, twice=True))
+    elif device:
+        said = asyncio.run(log_in_by_device(post_about_provider, wait))
+    else:
+        said = asyncio.run(log_in_by_browser(post_about_provider, callback_port or 0, wait))
+    own = keep_tokens(servers, authority, said)
+    click.echo(f"logged in as {own.user}")
+
+
+def _own_password(name: str, file: Path | None) -> str:
+    if file is not None:
+        return read_password(file)
+    if sys.stdin.isatty():
+        return str(click.prompt(f"password of {name}", hide_input=True, err=True))
+    raise ConfigError(f"there is no password for {name}", hint="--password-file FILE, or a terminal to ask at")
+
+
+@click.command(epilog=examples("plasma logout", "plasma logout --everywhere"))
+@click.option("--everywhere", is_flag=True, help="End all your logins, on other machines, too.")
+@click.pass_obj
+def logout(settings: Settings, everywhere: bool) -> None:
+    """End the login that this machine has.
+
+    This machine forgets it at once. Where no identity server can be told, it says what stays good, and until when.
+    """
+    if everywhere:
+        IamClient(settings.output, settings.timeout_s).call("POST", "/v1/logout-everywhere")
+        forget_credentials()
+        click.echo("you are logged out everywhere")
+        return
+    try:
+        own = read_credentials()
+    finally:
+        forget_credentials()  # also a file that cannot be read
+    try:
+        asyncio.run(_end_login(own, settings.timeout_s))
+    except (PlasmaError, TimeoutError) as problem:
+        why = str(problem) or f"no identity server answers within {settings.timeout_s:g} s"
+        raise StillGood(what_stays_good(own, why, time.time()), hint=_END_ALL) from None
+    click.echo(f"{own.user} is logged out")
+
+
+async def _end_login(own: Credentials, timeout_s: float) -> None:
+    each_s = timeout_s / max(len(own.servers), 1)  # so that one which hangs leaves time for the next
+    async with asyncio.timeout(timeout_s):
+        request = {"refresh_token": own.refresh_token}
+        await ask(own.servers, own.ca, "POST", "/v1/logout", request, timeout_s=each_s, twice=True)
+
+
+def what_stays_good(own: Credentials, why: str, now_s: float) -> str:
+    """For a login that only this machine has forgotten."""
+    login = f"until {_moment(own.ends_s)}" if own.ends_s else "for 30 days at most"
+    token = f"until {_moment(own.expires_s)}, or" if own.expires_s > now_s else "only"
+    return (
+        f"{own.user} is logged out on this machine, but the identity service does not know: {why}. "
+        f"A copy of the credentials, if there is one, still brings new tokens {login}; "
+        f"the last access token is good {token} while no identity server runs, for 24 hours at most"
+    )
+
+
+def _moment(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%MZ")
+
+
+@click.command(epilog=examples("plasma whoami", "plasma whoami -o json"))
+@iam_command
+def whoami(iam: IamClient) -> None:
+    """Say who is logged in, and what he is where."""
+    said = iam.call("GET", "/v1/whoami")
+    if iam.output != "table":
+        emit(said, iam.output)
+        return
+    click.echo(said["name"])
+    for project, role in said["roles"].items():
+        click.echo(f"  {role} of {'everything' if project == '*' else project}")

@@ -1,0 +1,60 @@
+"""`plasma iam policy`: put, delete, list."""
+
+import sys
+from pathlib import Path
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.iam_session import IamClient, at, iam_command
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.iam.commands import done
+
+
+@click.group(
+    cls=LazyGroup, epilog=examples("plasma iam policy put keep-prod keep-prod.cedar", "plasma iam policy list")
+)
+def policy() -> None:
+    """Permit and forbid more exactly than roles do.
+
+    A policy is one statement in Cedar. `plasma iam can` says what it changes.
+    """
+
+
+@policy.command(
+    epilog=examples(
+        "plasma iam policy put keep-prod keep-prod.cedar",
+        "echo 'forbid(principal, action == Action::\"vm.delete\", resource);' | plasma iam policy put keep-all -",
+    )
+)
+@click.argument("name")
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@iam_command
+def put(client: IamClient, name: str, file: Path) -> None:
+    """Make a policy of what is in FILE, or change it; - is standard input."""
+    try:
+        text = sys.stdin.read() if str(file) == "-" else file.read_text()
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"cannot read {file}: {error}") from error
+    done(client, f"policy {name} counts", client.call("PUT", at("policies", name), {"text": text}))
+
+
+@policy.command(epilog=examples("plasma iam policy delete keep-prod"))
+@click.argument("name")
+@iam_command
+def delete(client: IamClient, name: str) -> None:
+    """Delete a policy."""
+    client.call("DELETE", at("policies", name))
+    done(client, f"policy {name} deleted", {"name": name})
+
+
+@policy.command("list", epilog=examples("plasma iam policy list", "plasma iam policy list -o json"))
+@iam_command
+def list_policies(client: IamClient) -> None:
+    """List the policies and what they say."""
+    said = client.call("GET", "/v1/policies")
+    if client.output != "table":
+        emit(said, client.output)
+    else:
+        table(["POLICY", "TEXT"], [[each["name"], " ".join(each["text"].split())] for each in said])

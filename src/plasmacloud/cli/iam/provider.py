@@ -1,0 +1,138 @@
+"""`plasma iam provider`: put, delete, list."""
+
+from pathlib import Path
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.iam_session import IamClient, at, iam_command
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.user_options import read_password
+from plasmacloud.cli.iam.commands import done
+
+_FILE = click.Path(dir_okay=False, path_type=Path)
+_PUT = "plasma iam provider put corp --issuer https://login.example --client-id plasma --client-secret-file secret"
+
+
+@click.group(cls=LazyGroup, epilog=examples(_PUT, "plasma login --provider corp"))
+def provider() -> None:
+    """Let users log in at an OpenID provider, such as Keycloak, Entra ID or Google.
+
+    There, register a client that may use the code flow with the redirect URI http://127.0.0.1/callback, at any port.
+    """
+
+
+@provider.command(epilog=examples(_PUT, f"{_PUT} --make-users --group 'Cloud Team=ops'"))
+@click.argument("name")
+@click.option("--issuer", required=True, metavar="URL", help="What stands before /.well-known/openid-configuration.")
+@click.option("--client-id", required=True, metavar="ID", help="Under which the provider knows this service.")
+@click.option(
+    "--client-secret-file",
+    type=_FILE,
+    metavar="FILE",
+    help="In a line; - is standard input. Without it, the secret stays.",
+)
+@click.option(
+    "--user-claim",
+    default="preferred_username",
+    show_default=True,
+    metavar="CLAIM",
+    help="What is the user's name here.",
+)
+@click.option("--make-users", is_flag=True, help="Whoever logs in there becomes a user, who may do nothing yet.")
+@click.option(
+    "--groups-claim", default="groups", show_default=True, metavar="CLAIM", help="Where the provider lists groups."
+)
+@click.option(
+    "--group",
+    "groups",
+    multiple=True,
+    metavar="THEIRS=OURS",
+    help="Who is in THEIRS is in our group OURS from his next login on; who is not, is not. Repeatable.",
+)
+@click.option(
+    "--scope", default="openid profile email", show_default=True, metavar="TEXT", help="What to ask the provider for."
+)
+@click.option(
+    "--lifetime", type=Duration(), default="24h", show_default=True, metavar="TIME", help="How long logins last."
+)
+@click.option("--ca", type=_FILE, help="Authority that signed the provider's certificate; without it, the system's.")
+@iam_command
+def put(
+    client: IamClient,
+    name: str,
+    *,
+    issuer: str,
+    client_id: str,
+    client_secret_file: Path | None,
+    user_claim: str,
+    make_users: bool,
+    groups_claim: str,
+    groups: tuple[str, ...],
+    scope: str,
+    lifetime: float,
+    ca: Path | None,
+) -> None:
+    """Make a provider, or say anew how it is used. It has to answer."""
+    body = {
+        "issuer": issuer,
+        "client_id": client_id,
+        "client_secret": None if client_secret_file is None else read_password(client_secret_file),
+        "scope": scope,
+        "user_claim": user_claim,
+        "groups_claim": groups_claim,
+        "groups": dict(map(_pair, groups)),
+        "make_users": make_users,
+        "login_s": lifetime,
+        "ca": "" if ca is None else _read(ca),
+    }
+    done(client, f"users log in with: plasma login --provider {name}", client.call("PUT", at("providers", name), body))
+
+
+@provider.command(epilog=examples("plasma iam provider delete corp"))
+@click.argument("name")
+@iam_command
+def delete(client: IamClient, name: str) -> None:
+    """Delete a provider. Its users stay; their logins go on until they are over."""
+    client.call("DELETE", at("providers", name))
+    done(client, f"provider {name} deleted", {"name": name})
+
+
+@provider.command("list", epilog=examples("plasma iam provider list", "plasma iam provider list -o json"))
+@iam_command
+def list_providers(client: IamClient) -> None:
+    """List the providers, without their secrets."""
+    said = client.call("GET", "/v1/providers")
+    if client.output != "table":
+        emit(said, client.output)
+        return
+    table(
+        ["PROVIDER", "ISSUER", "CLIENT", "NAME FROM", "MAKES USERS", "GROUPS"],
+        [
+            [
+                each["name"],
+                each["issuer"],
+                each["client_id"],
+                each["user_claim"],
+                "yes" if each["make_users"] else "no",
+                ", ".join(f"{theirs}={ours}" for theirs, ours in each["groups"].items()) or "-",
+            ]
+            for each in said
+        ],
+    )
+
+
+def _pair(text: str) -> tuple[str, str]:
+    theirs, equals, ours = text.rpartition("=")
+    if not (theirs and equals and ours):
+        raise ConfigError(f"--group {text!r} is not of the form THEIRS=OURS")
+    return theirs, ours
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text()
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"cannot read {file}: {error}") from error

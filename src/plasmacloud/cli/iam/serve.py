@@ -1,0 +1,84 @@
+"""`plasma iam serve` and `plasma iam init`: the two commands that need the store, not a login."""
+
+from pathlib import Path
+
+import click
+
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.user_options import new_password
+
+_FILE = click.Path(dir_okay=False, path_type=Path)
+
+
+@click.command(
+    epilog=examples(
+        "plasma iam serve",
+        "plasma iam serve --listen 10.0.0.1:7370 --tls-cert n1.crt --tls-key n1.key --client-ca ca.crt",
+    )
+)
+@click.option("--listen", default="127.0.0.1:7370", show_default=True, metavar="HOST:PORT", help="Address for HTTP.")
+@click.option("--tls-cert", "certificate", type=_FILE, help="Serve TLS with this certificate (PEM).")
+@click.option("--tls-key", "private_key", type=_FILE, help="The key of --tls-cert.")
+@click.option(
+    "--client-ca", type=_FILE, help="Believe certificates of this authority: each is good for a login as its holder."
+)
+@click.option("--insecure", is_flag=True, help="Let other machines send their passwords without TLS.")
+@click.option(
+    "--audit-days",
+    type=click.IntRange(min=1),
+    default=90,
+    show_default=True,
+    help="How long entries of the audit log are kept. The same for all identity servers.",
+)
+@log_options
+@cluster_command
+def serve(
+    settings: Settings,
+    *,
+    listen: str,
+    certificate: Path | None,
+    private_key: Path | None,
+    client_ca: Path | None,
+    insecure: bool,
+    audit_days: int,
+    log_level: str,
+    log_format: str,
+) -> None:
+    """Serve the HTTP API of users, roles and tokens, in the foreground.
+
+    It keeps nothing: any number of them may run, on any machine that reaches the store. /schema/openapi.json
+    describes the API. The log goes to stderr.
+    """
+    from plasmacloud.base.logging import configure_logging
+    from plasmacloud.common.http_api.access import make_access
+    from plasmacloud.iam import server
+
+    configure_logging(log_level, log_format)
+    access = make_access(
+        listen=listen,
+        tls_cert=certificate,
+        tls_key=private_key,
+        client_ca=client_ca,
+        insecure=insecure,
+        identified=True,
+    )
+    settings.run(lambda client: server.serve(client, access, audit_days=audit_days), service=True)
+
+
+@click.command(epilog=examples("plasma iam init ann", "plasma iam init ann --new-password-file - < password"))
+@click.argument("name")
+@click.option("--new-password-file", type=_FILE, metavar="FILE", help="His password, in a line; - is standard input.")
+@click.option("--again", is_flag=True, help="Also where there is an administrator: for those who have lost theirs.")
+@cluster_command
+def init(settings: Settings, name: str, new_password_file: Path | None, again: bool) -> None:
+    """Make NAME an administrator of everything, and the keys that tokens are signed with.
+
+    It writes to the store: whoever may do that needs no login.
+    """
+    from plasmacloud.iam import server
+
+    password = new_password(name, new_password_file)
+    settings.run(lambda client: server.initialize(client, name, password, again=again))
+    click.echo(f"{name} is administrator of everything")

@@ -1,0 +1,1 @@
+"""`plasma kv` and `plasma lock`."""

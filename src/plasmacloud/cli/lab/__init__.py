@@ -1,0 +1,1 @@
+"""`plasma lab` and `plasma sim`."""

@@ -1,0 +1,458 @@
+"""`plasma lab`: run scenarios, list them, and check the evidence of an old run, or a single history, again."""
+
+import random
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+from click.core import ParameterSource
+
+from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.base.units import parse_duration
+from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.named_file import write_page
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rich.console import Console
+
+    from plasmacloud.lab.engine.plan import ScenarioPlan
+    from plasmacloud.lab.engine.suite import Suite
+    from plasmacloud.lab.report.baseline import Baseline
+    from plasmacloud.lab.report.report import Report
+    from plasmacloud.lab.scenarios.base import Scenario
+
+PRESET_NAMES = ("full", "quick", "demo", "resilience", "faults")
+
+
+@click.group(
+    cls=LazyGroup,
+    lazy={
+        "init": Lazy("plasmacloud.cli.lab.target:init", "Describe a service of your own in a file."),
+        "check": Lazy("plasmacloud.cli.lab.target:check", "Find the mistakes in such a file, and try it."),
+        "replay": Lazy("plasmacloud.cli.lab.storm:replay", "Run the schedule of a storm again."),
+        "shrink": Lazy("plasmacloud.cli.lab.storm:shrink", "Find a shorter schedule that still fails."),
+        "drill": Lazy(
+            "plasmacloud.cli.cluster.maintenance:drill", "Kill this machine of a running cloud, and record it."
+        ),
+        "docs": Lazy("plasmacloud.cli.lab.docs:docs", "Write what survives what, as a page made of a run."),
+        "check-history": Lazy(
+            "plasmacloud.cli.lab.check_history:check_history", "Judge a history for linearizability."
+        ),
+    },
+    epilog=examples(
+        "plasma lab run",
+        "plasma lab run leader-kill --target chainfire --target etcd",
+        "plasma lab init                # describe a service of your own, and test that",
+        "plasma lab list",
+    ),
+)
+def lab() -> None:
+    """Prove high availability: break real clusters, measure, and keep the evidence."""
+
+
+@lab.command(
+    epilog=examples(
+        "plasma lab run                                            # all scenarios on ChainFire",
+        "plasma lab run leader-kill --target chainfire --target etcd --trials 50",
+        "plasma lab run --preset demo                              # under two minutes",
+        "plasma lab run --preset resilience --target chainfire --target etcd",
+        "plasma lab run vm-power-cut                               # does a Linux VM survive a power cut?",
+        "plasma lab run val13 --trials 20                          # leader election on PostgreSQL",
+        "plasma lab run val13x --only partition_leader             # and where VAL13 stops",
+        "plasma lab run power-loss --target canary                 # a broken store: must FAIL",
+        "plasma lab run storm --minutes 5 --seed 7                 # faults drawn from a seed",
+        "plasma lab run --target target.toml                       # your own service: see plasma lab init",
+        "plasma lab run --target target.toml --budget 5m           # what fits into five minutes",
+        "plasma lab run leader-kill --threshold leader-kill.rto_max_ms=500",
+        "plasma lab run --baseline plasma-lab/20260101-120000       # with the differences in report.html",
+    )
+)
+@click.argument("scenarios", nargs=-1, metavar="[SCENARIO]...", shell_complete=completion.scenarios)
+@click.option(
+    "--target",
+    "targets",
+    multiple=True,
+    metavar="NAME",
+    shell_complete=completion.targets,
+    help="System under test, or the file that describes your own; repeatable. [default: chainfire]",
+)
+@click.option("--preset", type=click.Choice(PRESET_NAMES), default="full", show_default=True, help="How thorough.")
+@click.option("--quick", is_flag=True, help="Short for --preset quick.")
+@click.option(
+    "--trials", type=click.IntRange(1, 10_000), help="Repetitions of each fault. [default: 20, or the scenario's]"
+)
+@click.option("--budget", metavar="DURATION", help="Choose scenarios and trials that fit into it, such as 5m.")
+@click.option("--minutes", type=click.FloatRange(0.1, 24 * 60), help="storm and soak: about how long.")
+@click.option("--seed", type=int, help="For everything that is drawn. [default: random]")
+@click.option(
+    "--out", type=click.Path(path_type=Path), help="New directory for the evidence. [default: plasma-lab/TIME]"
+)
+@click.option("--nodes", type=int, default=3, show_default=True, help="Size of the cluster.")
+@click.option(
+    "--rate",
+    type=click.IntRange(10, 20_000),
+    default=800,
+    show_default="800, or what the target's file says",
+    help="Writes per second, all clients.",
+)
+@click.option("--clients", type=click.IntRange(1, 5_000), help="Concurrent clients. [default: rate x op-timeout]")
+@click.option(
+    "--op-timeout",
+    default="250ms",
+    show_default="250ms, or what the target's file says",
+    help="How long a client waits for one write.",
+)
+@click.option(
+    "--threshold", "thresholds", multiple=True, metavar="SCENARIO.NAME=VALUE", help="Change a threshold; repeatable."
+)
+@click.option(
+    "--port-base",
+    type=click.IntRange(1024, 65_534),
+    metavar="PORT",
+    help="val13: use PORT and PORT+1 in place of 18997; val13x: PORT to PORT+3.",
+)
+@click.option(
+    "--postgres",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="val13 and val13x: directory of PostgreSQL's programs. [default: the wheel, or else Debian's]",
+)
+@click.option(
+    "--network",
+    type=click.Choice(["namespaces", "proxies"]),
+    help="val13x and services: how networks are cut. [default: namespaces where there can be any]",
+)
+@click.option("--only", multiple=True, metavar="NAME", help="val13x: this scenario, and no other; repeatable.")
+@click.option(
+    "--store",
+    type=click.Choice(["chainfire", "etcd"]),
+    default="chainfire",
+    show_default=True,
+    help="vm-*: the store under the hosts.",
+)
+@click.option(
+    "--released",
+    type=click.Path(exists=True, path_type=Path),
+    metavar="PATH",
+    help="rolling-upgrade: the program to upgrade from, its `plasma` command or a folder with its source. "
+    "[default: release 0.1.0 from this repository's history]",
+)
+@click.option(
+    "--baseline",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIRECTORY",
+    help="Evidence of an earlier run to compare with.",
+)
+@click.option("--fail-if-slower", is_flag=True, help="Exit with 1 if outages are provably longer than in --baseline.")
+@click.option("--live", is_flag=True, help="Serve the report on this machine while it grows.")
+@click.pass_context
+def run(
+    ctx: click.Context,
+    scenarios: tuple[str, ...],
+    targets: tuple[str, ...],
+    preset: str,
+    quick: bool,
+    trials: int | None,
+    budget: str | None,
+    minutes: float | None,
+    seed: int | None,
+    out: Path | None,
+    nodes: int,
+    rate: int,
+    clients: int | None,
+    op_timeout: str,
+    thresholds: tuple[str, ...],
+    baseline: Path | None,
+    fail_if_slower: bool,
+    port_base: int | None,
+    postgres: Path | None,
+    network: str | None,
+    only: tuple[str, ...],
+    store: str,
+    released: Path | None,
+    live: bool,
+) -> None:
+    """Run SCENARIOs (default: all) and write an evidence directory.
+
+    Exit status 0 only if everything passed; 1 if anything failed or proved nothing; 130 after Ctrl-C.
+    """
+    from plasmacloud.cli.lab.target import require_service
+    from plasmacloud.lab.budget import fit, too_slow
+    from plasmacloud.lab.engine.plan import BUDGETED, PRESETS
+    from plasmacloud.lab.engine.run_request import RunRequest
+    from plasmacloud.lab.planner import make_plans
+    from plasmacloud.lab.report.baseline import read_baseline
+
+    if quick and preset not in ("full", "quick"):
+        raise click.UsageError("--quick and --preset exclude each other")
+    if _given(ctx, "nodes") and any(name.endswith(".toml") for name in targets):
+        raise click.UsageError("--nodes is for the lab's own targets; a target's file says how many nodes it has")
+    if minutes is not None and not {"storm", "soak"} & {*scenarios}:
+        raise click.UsageError("--minutes is for storm and soak: plasma lab run storm --minutes 5")
+    chosen = "quick" if quick else preset
+    request = RunRequest(
+        scenarios=scenarios,
+        targets=targets,
+        preset=BUDGETED if budget is not None and chosen == "full" else PRESETS[chosen],
+        trials=trials,
+        seed=random.SystemRandom().randrange(2**31) if seed is None else seed,
+        nodes=nodes,
+        clients=clients,
+        rate_per_s=rate if _given(ctx, "rate") else None,
+        op_timeout_ms=max(1, round(parse_duration(op_timeout) * 1000)) if _given(ctx, "op_timeout") else None,
+        thresholds=dict(map(_threshold, thresholds)),
+        port_base=port_base,
+        postgres=postgres,
+        network=network,
+        only=only,
+        store=store,
+        released=released,
+        minutes=minutes,
+    )
+    plans, remarks = make_plans(request)
+    earlier = read_baseline(baseline) if baseline is not None else None
+    _check_baseline(earlier, needed=fail_if_slower)
+    ready_s = dict(require_service(name, plans) for name in dict.fromkeys(targets) if name.endswith(".toml"))
+    for plan in list(plans):
+        problem = too_slow(plan.scenario, ready_s.get(plan.target, 0.0))
+        if problem is not None and plan.scenario not in scenarios:
+            plans.remove(plan)
+            remarks.append(f"not run on {plan.target}: {plan.scenario}: {problem}")
+    if budget is not None:
+        plans, too_long = fit(plans, parse_duration(budget), ready_s)
+        remarks += too_long
+        if not plans:
+            raise ConfigError(f"nothing fits into {budget}", hint="half a minute is enough for one scenario")
+    for remark in remarks:
+        errors.say(remark)
+    root = evidence_directory(out)
+    if live:
+        from plasmacloud.lab.report.live_page import start_live_page
+
+        click.echo(f"live      {start_live_page(root)}")
+    run_and_exit(ctx, plans, root, request.seed, earlier, fail_if_slower=fail_if_slower)
+
+
+def evidence_directory(named: Path | None) -> Path:
+    """The one that was named, or one that is called after the time; made, and empty."""
+    from plasmacloud.lab.runner import prepare_directory
+
+    root = named if named is not None else Path("plasma-lab") / datetime.now().strftime("%Y%m%d-%H%M%S")
+    prepare_directory(root)
+    return root
+
+
+def run_and_exit(
+    ctx: click.Context,
+    plans: "Sequence[ScenarioPlan]",
+    root: Path,
+    seed: int,
+    earlier: "Baseline | None" = None,
+    *,
+    fail_if_slower: bool = False,
+) -> NoReturn:
+    """Run the plans, show what came out, and end with the status that says it. ``earlier``: to compare with."""
+    from rich.text import Text
+
+    from plasmacloud.lab.live_display import display_for
+    from plasmacloud.lab.report.baseline import keep_baseline
+    from plasmacloud.lab.report.tables import render_summary
+    from plasmacloud.lab.runner import run_plans
+
+    if earlier is not None:
+        keep_baseline(root, earlier)
+    console = lab_console()
+    outcome = run_plans(plans, root, seed, display_for(console))
+    report = outcome.report
+    console.print(render_summary(report.verdict, report.interrupted, report.not_run, report.results))
+    slower = earlier is not None and _print_comparison(console, report, earlier)
+    console.print(Text(f"page      {root}/report.html", style="bold"), soft_wrap=True)
+    console.print(Text(f"evidence  {root}/   check again: plasma lab report {root}", style="bold"), soft_wrap=True)
+    console.print(f"manifest  sha256 {outcome.manifest_sha256}", style="dim", soft_wrap=True)
+    ctx.exit(_exit_code(report, too_slow=slower and fail_if_slower))
+
+
+@lab.command(name="list", epilog=examples("plasma lab list", "plasma lab list -o json | jq -r '.scenarios[].name'"))
+@cluster_command
+def list_(settings: Settings) -> None:
+    """List scenarios with their thresholds, and targets."""
+    from rich import box
+    from rich.table import Table
+    from rich.text import Text
+
+    from plasmacloud.lab.registry.scenarios import SCENARIOS
+    from plasmacloud.lab.registry.suites import SUITES
+    from plasmacloud.lab.registry.targets import TARGET_NAMES, find_target
+
+    every: list[Scenario | Suite] = [*SCENARIOS.values(), *SUITES.values()]
+    if settings.output != "table":
+        emit(_listed(every), settings.output)
+        return
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
+    for name in ("scenario", "trials", "what must hold", "thresholds"):
+        table.add_column(name, no_wrap=name == "scenario")
+    for scenario in every:
+        limits = "\n".join(f"{name}={value:g}" for name, value in scenario.thresholds.items())
+        table.add_row(scenario.name, str(scenario.default_trials), scenario.must_hold, limits)
+    targets = Table(box=box.SIMPLE_HEAD, pad_edge=False)
+    for name in ("target", "what it is", "here"):
+        targets.add_column(name)
+    for target in map(find_target, TARGET_NAMES):
+        targets.add_row(target.name, target.describe, Text(target.missing() or "yes"))
+    for name in dict.fromkeys(suite.target for suite in SUITES.values()):
+        own = [suite for suite in SUITES.values() if suite.target == name]
+        only = ", ".join(suite.name for suite in own)
+        targets.add_row(name, f"{own[0].target_is}, for {only} only", Text(own[0].missing() or "yes"))
+    console = lab_console()
+    console.print(table)
+    console.print(targets)
+
+
+def _listed(every: "Sequence[Scenario | Suite]") -> dict[str, Any]:
+    """The same as plain values."""
+    from plasmacloud.lab.registry.targets import TARGET_NAMES, find_target
+
+    return {
+        "scenarios": [
+            {
+                "name": each.name,
+                "default_trials": each.default_trials,
+                "must_hold": each.must_hold,
+                "thresholds": dict(each.thresholds),
+            }
+            for each in every
+        ],
+        "targets": [
+            {"name": target.name, "what": target.describe, "missing": target.missing()}
+            for target in map(find_target, TARGET_NAMES)
+        ],
+    }
+
+
+@lab.command(
+    epilog=examples(
+        "plasma lab report plasma-lab/20260101-120000",
+        "plasma lab report plasma-lab/NEW --baseline plasma-lab/OLD --html compared.html",
+        "plasma lab report plasma-lab/20260101-120000 --svg outages.svg",
+    )
+)
+@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option(
+    "--baseline",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIRECTORY",
+    help="Evidence of an earlier run to compare with.",
+)
+@click.option("--fail-if-slower", is_flag=True, help="Exit with 1 if outages are provably longer than in --baseline.")
+@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the page there.")
+@click.option("--svg", type=click.Path(dir_okay=False, path_type=Path), help="Write a figure of all outages there.")
+@click.pass_context
+def report(
+    ctx: click.Context,
+    directory: Path,
+    baseline: Path | None,
+    fail_if_slower: bool,
+    html: Path | None,
+    svg: Path | None,
+) -> None:
+    """Judge the evidence in DIRECTORY again, from its files alone.
+
+    Verifies the manifest, computes every check anew, and says what differs from the report that is there.
+    Exit status 0 only if the evidence is intact and everything passed.
+    """
+    from rich.text import Text
+
+    from plasmacloud.lab.engine.evidence import manifest_sha256
+    from plasmacloud.lab.report.baseline import kept_baseline, read_baseline
+    from plasmacloud.lab.report.report import recheck, report_figure, report_page
+    from plasmacloud.lab.report.tables import environment, render_summary
+
+    for path in (html, svg):
+        _check_outside(path, directory)
+    earlier = read_baseline(baseline) if baseline is not None else kept_baseline(directory)
+    _check_baseline(earlier, needed=fail_if_slower)
+    again = recheck(directory)
+    found = again.report
+    console = lab_console()
+    console.print(*environment(found.run), sep="\n", soft_wrap=True)
+    console.print(render_summary(found.verdict, found.interrupted, found.not_run, found.results))
+    slower = earlier is not None and _print_comparison(console, found, earlier)
+    if html is not None:
+        write_page(html, report_page(directory, found, earlier))
+    if svg is not None:
+        write_page(svg, report_figure(directory, found))
+    console.print(f"manifest  sha256 {manifest_sha256(directory)}", style="dim", soft_wrap=True)
+    if again.altered:
+        console.print("DO NOT TRUST THIS: the files are not as they were recorded", style="bold red", soft_wrap=True)
+        for problem in again.altered:
+            console.print(Text(f"  {problem}"), soft_wrap=True)
+    if again.contradiction:
+        console.print("the report does not follow from the evidence", style="bold red", soft_wrap=True)
+        console.print(Text(f"  {again.contradiction}"), soft_wrap=True)
+        console.print(Text(f"  it was written by commit {found.run.commit}"), soft_wrap=True)
+    if not again.intact:
+        ctx.exit(ExitCode.FAILED)
+    console.print("the evidence is intact, and judging it again gives the same report", style="green")
+    ctx.exit(_exit_code(found, too_slow=slower and fail_if_slower))
+
+
+def _print_comparison(console: "Console", report: "Report", earlier: "Baseline") -> bool:
+    """Returns whether a failover has become slower."""
+    from plasmacloud.lab.report.comparison import compare, slower_failovers
+    from plasmacloud.lab.report.tables import render_comparison
+
+    comparison = compare(earlier.results, report.results, earlier.run, report.run)
+    console.print(render_comparison(comparison, earlier.described), soft_wrap=True)
+    slower = slower_failovers(comparison, report.results)
+    if slower:
+        said = f"SLOWER    {', '.join(slower)}: with --fail-if-slower the exit status is 1"
+        console.print(said, style="bold red", markup=False, soft_wrap=True)
+    return bool(slower)
+
+
+def _check_baseline(earlier: "Baseline | None", *, needed: bool) -> None:
+    if needed and earlier is None:
+        raise click.UsageError("--fail-if-slower needs --baseline, the evidence of an earlier run")
+
+
+def _check_outside(path: Path | None, directory: Path) -> None:
+    if path is not None and path.resolve().is_relative_to(directory.resolve()):
+        raise ConfigError(f"{path} is inside of {directory}", hint="evidence is not added to: name a file elsewhere")
+
+
+def _exit_code(report: "Report", *, too_slow: bool) -> int:
+    from plasmacloud.verify.checks import Verdict
+
+    if report.interrupted or report.not_run:
+        return ExitCode.INTERRUPTED
+    return ExitCode.OK if report.verdict is Verdict.PASS and not too_slow else ExitCode.FAILED
+
+
+def _given(ctx: click.Context, name: str) -> bool:
+    """Whether the user has set an option; the default is the target's business."""
+    return ctx.get_parameter_source(name) is not ParameterSource.DEFAULT
+
+
+def _threshold(text: str) -> tuple[str, float]:
+    name, equals, value = text.partition("=")
+    try:
+        return name, float(value)
+    except ValueError:
+        what = f"{value!r} is not a number" if equals else "there is no value"
+        raise ConfigError(f"--threshold {text}: {what}", hint="write SCENARIO.NAME=VALUE") from None
+
+
+def lab_console() -> "Console":
+    """Where the lab prints tables."""
+    from rich.console import Console
+
+    console = Console(no_color=not errors.color_wanted(), highlight=False)
+    if not console.is_terminal:
+        console = Console(no_color=True, highlight=False, width=110)
+    return console

@@ -1,0 +1,177 @@
+"""`plasma lab init` and `plasma lab check`: a service of your own as a target of the lab."""
+
+import re
+import shutil
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.base.printable import without_commands
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.named_file import write_page
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from plasmacloud.lab.engine.plan import ScenarioPlan
+    from plasmacloud.lab.targets.service.target import ServiceTarget
+
+_WAYS = ("http", "command", "sql", "redis", "python")
+_EXAMPLES = ("sqlite", "redis", "nats", "patroni", "replicated", "proxied", "broken")
+_START = "./my-service --port {port} --data {dir}"
+
+
+@click.command(
+    epilog=examples(
+        "plasma lab init                                   # asks five questions",
+        "plasma lab init --start './shop --port {port} --data {dir}' --nodes 3 --way http",
+        "plasma lab init --example replicated              # three nodes in Python, complete",
+    )
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default="target.toml")
+@click.option("--start", metavar="COMMAND", help=f"How a node is started. [default: {_START}]")
+@click.option("--nodes", type=click.IntRange(1, 9), help="How many there are. [default: 1]")
+@click.option("--way", type=click.Choice(_WAYS), help="How clients write and read. [default: http]")
+@click.option("--ready", metavar="REQUEST", help="What succeeds once a node serves: 'GET /health', or a command.")
+@click.option("--leader", metavar="REQUEST", help="What succeeds on the leader only: 'GET /primary', or a command.")
+@click.option("--example", type=click.Choice(_EXAMPLES), help="Copy one that works, with its service.")
+def init(
+    file: Path,
+    start: str | None,
+    nodes: int | None,
+    way: str | None,
+    ready: str | None,
+    leader: str | None,
+    example: str | None,
+) -> None:
+    """Write FILE, which tells the lab about your service, with an explanation of every line.
+
+    What no flag says is asked for on a terminal, and taken as the default elsewhere.
+    """
+    from plasmacloud.lab.targets.service.template import CLIENT, Answers, render
+
+    if example is not None:
+        _copy_example(example, file)
+    else:
+        asked = sys.stdin.isatty() and sys.stdout.isatty()
+        if start is None:
+            start = click.prompt("How is a node started?", default=_START) if asked else _START
+        if nodes is None:
+            nodes = click.prompt("How many nodes?", default=1, type=click.IntRange(1, 9)) if asked else 1
+        if way is None:
+            kind = click.Choice(_WAYS)
+            way = click.prompt("How do clients write and read?", default=_WAYS[0], type=kind) if asked else _WAYS[0]
+        if ready is None and asked:
+            ready = _optional("What succeeds once a node serves? (GET /health, a command, or nothing)")
+        if leader is None and asked and nodes > 1:
+            leader = _optional("What succeeds on the leader only? (GET /primary, a command, or nothing)")
+        client = file.with_name("client.py")
+        name = re.sub(r"[^a-z0-9]+", "-", file.absolute().parent.name.lower()).strip("-")[:40] or "service"
+        _refuse_existing(file, *([client] if way == "python" else []))
+        write_page(file, render(Answers(name, start, nodes, way, ready or "", leader or ""), str(file), client.name))
+        if way == "python":
+            write_page(client, CLIENT)
+    click.echo(f"{file} is written. Read it through, then: plasma lab check {file}")
+
+
+def _optional(question: str) -> str:
+    return str(click.prompt(question, default="", show_default=False)).strip()
+
+
+def _refuse_existing(*files: Path) -> None:
+    for file in files:
+        if file.exists():
+            raise ConfigError(f"{file} is there already", hint="name another file, or remove it")
+
+
+def _copy_example(name: str, file: Path) -> None:
+    """The file, and the programs that it names."""
+    from plasmacloud.lab import examples as shipped
+
+    folder = Path(shipped.__path__[0])
+    text = (folder / f"{name}.toml").read_text(encoding="utf-8")
+    programs = re.findall(r"\{here\}/([\w.]+)", text)
+    _refuse_existing(file, *(file.with_name(program) for program in programs))
+    write_page(file, text)
+    for program in programs:
+        shutil.copyfile(folder / program, file.with_name(program))
+
+
+@click.command(epilog=examples("plasma lab check target.toml", "plasma lab check target.toml --no-start"))
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option("--no-start", is_flag=True, help="Only read the file.")
+@click.pass_context
+def check(ctx: click.Context, file: Path, no_start: bool) -> None:
+    """Find the mistakes in a target's FILE, line by line; then start the service once, write, read and stop it.
+
+    Nothing is killed. Says which scenarios the file makes possible, and what the others would need.
+    """
+    from plasmacloud.lab.targets.service.target_file import BadTargetFile, open_target
+
+    try:
+        target = open_target(file)
+    except BadTargetFile as error:
+        for mistake in error.mistakes:
+            where = f"{file}:{mistake.line}" if mistake.line else f"{file}"
+            click.echo(without_commands(f"{where}: {mistake.what}"))
+        ctx.exit(ExitCode.CONFIG)
+    if problem := target.missing():
+        raise ConfigError(f"{file}: {problem}")
+    if not no_start and not _tried(target, file):
+        ctx.exit(ExitCode.FAILED)
+    _say_possible(target)
+
+
+def _tried(target: "ServiceTarget", file: Path) -> bool:
+    """Try it, and tell each step; whether all were good."""
+    from plasmacloud.lab.targets.service.smoke_test import Step, run_smoke_test
+    from plasmacloud.lab.targets.service.target_file import line_of
+
+    text = file.read_text(encoding="utf-8", errors="replace")
+
+    def tell(step: Step) -> None:
+        line = line_of(text, "", step.section)
+        where = f" ({file}:{line})" if line and not step.good else ""
+        click.echo(without_commands(f"{'ok ' if step.good else 'BAD'}  {step.section:<10}  {step.what}{where}"))
+
+    return run_smoke_test(target, tell, apart=target.uncuttable() is None) is None
+
+
+def require_service(file: str, plans: "Sequence[ScenarioPlan]") -> tuple[str, float]:
+    """The name of the target that ``file`` describes, and how many seconds it takes to get ready. Raises `PlasmaError`
+    when its ``plans`` could not even begin: one clear word in place of many scenarios that prove nothing."""
+    from plasmacloud.lab.engine.plan import NETWORK
+    from plasmacloud.lab.registry.scenarios import cuts_network
+    from plasmacloud.lab.targets.service.smoke_test import Step, run_smoke_test
+    from plasmacloud.lab.targets.service.target_file import open_target
+
+    target = open_target(Path(file))
+    steps: list[Step] = []
+    cut = [plan.options.get(NETWORK) for plan in plans if plan.target == target.name and cuts_network(plan)]
+    bad = run_smoke_test(target, steps.append, briefly=True, apart=bool(cut), network=cut[0] if cut else None)
+    if bad is not None:
+        hint = f"plasma lab check {file} tries it step by step"
+        raise PlasmaError(f"{target.name} cannot be tested: {bad.section}: {bad.what}", hint=hint)
+    return target.name, max(step.ready_s for step in steps)
+
+
+def _say_possible(target: "ServiceTarget") -> None:
+    from plasmacloud.lab.planner import by_default, lacking
+    from plasmacloud.lab.registry.scenarios import SCENARIOS
+    from plasmacloud.lab.sandbox.network import choose
+    from plasmacloud.lab.scenarios.requirements import why_not_here
+
+    fitting = [each for each in SCENARIOS.values() if target.lacks(each.name) is None and by_default(target, each)]
+    here = {each.name: why_not_here(each, target) for each in fitting}
+    click.echo(f"can run: {', '.join(name for name, problem in here.items() if problem is None)}")
+    if target.uncuttable() is None:
+        mechanism, why = choose()
+        click.echo(f"networks are cut by {mechanism}{f' ({why})' if why else ''}")
+    for name, problem in here.items():
+        if problem is not None:
+            click.echo(f"cannot run here: {name}: {problem}")
+    for line in lacking(target, [*SCENARIOS.values()]):
+        click.echo(line)

@@ -1,0 +1,113 @@
+"""`plasma network`: networks for VMs, and what belongs to them."""
+
+from pathlib import Path
+
+import click
+
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.network.changes import Edit, carry_out, changes_networks
+from plasmacloud.cli.network.resources import KINDS, commands_of, group_of, show_kinds
+
+
+@click.group(
+    cls=LazyGroup,
+    commands=[*commands_of("network"), *(group_of(kind) for kind in KINDS if kind != "network")],
+    lazy={
+        "status": Lazy("plasmacloud.cli.network.status:status", "Show OVN's processes, its quorum and its lag."),
+        "trace": Lazy("plasmacloud.cli.network.status:trace", "Explain why a packet arrives or not."),
+        "serve": Lazy("plasmacloud.cli.network.serve:serve", "Run OVN on this host, in the foreground."),
+        "remove-host": Lazy("plasmacloud.cli.network.serve:remove_host", "Forget a host that is gone for good."),
+        "rebuild": Lazy("plasmacloud.cli.network.serve:rebuild", "Make OVN's databases anew from the store."),
+    },
+    epilog=examples(
+        "plasma network create lan --subnet 10.0.0.0/24",
+        "plasma vm launch debian web1 --network lan",
+        "plasma network group create web --member web1 --allow tcp/22",
+        "plasma network trace web2 web1 tcp/443",
+    ),
+)
+def network() -> None:
+    """PrismNet: networks for VMs, which go on when their controller does not."""
+
+
+@network.command("list", epilog=examples("plasma network list"))
+@cluster_command
+def list_all(settings: Settings) -> None:
+    """List networks, and all that belongs to them."""
+    show_kinds(settings, [*KINDS])
+
+
+@network.command(epilog=examples("plasma network show lan"))
+@click.argument("name")
+@cluster_command
+def show(settings: Settings, name: str) -> None:
+    """Say who is on a network, and by which addresses."""
+    from plasmacloud.common.network_model.state import read_state
+
+    state = settings.run(read_state)
+    found = state.topology.find("network", name)
+    members = {
+        called: {
+            "address": member.address,
+            "mac": member.mac,
+            "host": " to ".join(member.hosts),
+            "interface": member.interface if found.backend == "ovn" else "",
+            "groups": ", ".join(state.topology.groups_of(called)),
+        }
+        for called, member in sorted(state.members.items())
+        if member.network == name
+    }
+    if settings.output != "table":
+        emit({"name": name, "subnet": found.subnet, "backend": found.backend, "members": members}, settings.output)
+        return
+    router = state.topology.router_of(name)
+    click.echo(
+        f"{name}: {found.subnet} ({found.backend}), {f'router {router} at {found.gateway}' if router else 'no router'}"
+    )
+    rows = [[called, *(cell or "-" for cell in facts.values())] for called, facts in members.items()]
+    table(["MEMBER", "ADDRESS", "MAC", "HOST", "INTERFACE", "GROUPS"], rows, details=("MAC", "INTERFACE"))
+
+
+@network.command(epilog=examples("plasma network apply shop.toml --dry-run"))
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option("--prune", is_flag=True, help="Delete all that the file does not name.")
+@changes_networks
+def apply(file: Path, *, prune: bool) -> Edit:
+    """Make it as a TOML file says, all of it or nothing. `export` shows the form."""
+    from plasmacloud.common.network_model.topology_file import read_topology
+
+    described = read_topology(file)
+    return lambda topology: described if prune else topology.with_all(described)
+
+
+@network.command(epilog=examples("plasma network export > shop.toml"))
+@cluster_command
+def export(settings: Settings) -> None:
+    """Print all of it as a file for `apply`."""
+    from plasmacloud.common.network_model.state import read_state
+    from plasmacloud.common.network_model.topology_file import format_topology
+
+    if settings.output == "table":
+        click.echo(format_topology(settings.run(read_state).topology), nl=False)
+    else:
+        show_kinds(settings, [*KINDS])
+
+
+@network.command(epilog=examples("ssh 192.0.2.20 true && plasma network confirm"))
+@cluster_command
+def confirm(settings: Settings) -> None:
+    """Keep the change that is on trial."""
+    from plasmacloud.common.network_model.changes import end_trial
+
+    carry_out(settings, lambda client: end_trial(client, keep=True), wait=False)
+
+
+@network.command(epilog=examples("plasma network revert"))
+@cluster_command
+def revert(settings: Settings) -> None:
+    """Take back the change that is on trial, now."""
+    from plasmacloud.common.network_model.changes import end_trial
+
+    carry_out(settings, lambda client: end_trial(client, keep=False))

@@ -1,0 +1,126 @@
+"""`plasma network serve`, and what an operator does about hosts that ran it."""
+
+import socket
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.server_options import FOLDER, run_service
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+
+@click.command(
+    epilog=examples(
+        "plasma network serve --data-dir ovn       # alone, to try it",
+        "plasma network serve --data-dir ovn --address 10.0.0.1 --insecure \\",
+        "    --tunnel-interface eth1 --tunnel-address 10.1.0.1/24 --uplink eth2",
+    )
+)
+@click.option("--data-dir", type=FOLDER, required=True, help="For OVN's databases, sockets and logs.")
+@click.option("--name", default=lambda: socket.gethostname().partition(".")[0], help="As in `plasma host run`.")
+@click.option("--address", default="127.0.0.1", show_default=True, help="Of its databases: TCP ports 6641 to 6644.")
+@click.option("--tunnel-address", metavar="ADDRESS/LENGTH", help="Of Geneve: UDP port 6081.  [default: --address]")
+@click.option("--tunnel-interface", default="", help="One without an address; it is given the --tunnel-address.")
+@click.option(
+    "--uplink",
+    "uplinks",
+    multiple=True,
+    metavar="[NAME=]INTERFACE",
+    help="One without an address that leads outside, for routers. Without a NAME: public.",
+)
+@click.option(
+    "--datapath",
+    type=click.Choice(["kernel", "userspace"]),
+    help="Who forwards packets.  [default: the kernel, if it has the module]",
+)
+@click.option("--insecure", is_flag=True, help="Let other machines change OVN's databases without a certificate.")
+@log_options
+@cluster_command
+def serve(
+    settings: Settings,
+    *,
+    data_dir: Path,
+    name: str,
+    address: str,
+    tunnel_address: str | None,
+    tunnel_interface: str,
+    uplinks: tuple[str, ...],
+    datapath: str | None,
+    insecure: bool,
+    log_level: str,
+    log_format: str,
+) -> None:
+    """Run OVN on this host, in the foreground.
+
+    One on each host of VMs, as root; the first three also keep OVN's databases. While VMs run here, the switch goes
+    on after this command has ended. The log goes to stderr.
+    """
+    from plasmacloud.base.address import is_loopback
+    from plasmacloud.base.logging import configure_logging
+    from plasmacloud.common.network_model.validation import check_name
+    from plasmacloud.prismnet import preflight, supervisor
+    from plasmacloud.prismnet.config import HostConfig
+
+    configure_logging(log_level, log_format)
+    preflight.check_machine()
+    address, files = preflight.own_address(address), settings.tls
+    tls = files if files is not None and files.certificate and files.authority else None
+    if tls is None and not insecure and not is_loopback(address):
+        hint = "give --cacert, --cert and --key, or say --insecure"
+        raise ConfigError(f"--address {address} can be reached from other machines, without TLS", hint=hint)
+    try:
+        tunnel = IPv4Interface(tunnel_address or address)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--tunnel-address") from None
+    named = {each.rpartition("=")[0] or "public": each.rpartition("=")[2] for each in uplinks}
+    if len(named) < len(uplinks):
+        raise click.BadParameter("two have the same name", param_hint="--uplink")
+    for uplink in named:
+        check_name(uplink)
+    config = HostConfig(
+        name=name,
+        directory=data_dir.absolute(),
+        address=address,
+        tunnel_address=tunnel,
+        tunnel_interface=tunnel_interface,
+        userspace=datapath == "userspace" or (datapath is None and not preflight.kernel_has_switch()),
+        uplinks=named,
+        tls=tls,
+    )
+    preflight.check_config(config)
+    run_service(settings, "network", lambda client: supervisor.serve(client, config))
+
+
+@click.command("remove-host", epilog=examples("plasma network remove-host h3"))
+@click.argument("name")
+@cluster_command
+def remove_host(settings: Settings, name: str) -> None:
+    """Forget a host that is gone for good.
+
+    If it kept OVN's databases, another host takes its place.
+    """
+    from plasmacloud.common.network_model import changes
+
+    settings.run(lambda client: changes.remove_host(client, name))
+    click.echo(f"{name} is no part of the networks any more")
+
+
+@click.command(epilog=examples("plasma network rebuild --yes"))
+@click.option("--yes", is_flag=True, help="Traffic may stop for some seconds.")
+@cluster_command
+def rebuild(settings: Settings, *, yes: bool) -> None:
+    """Make OVN's databases anew from the store.
+
+    For when two of their three copies are lost, and after all hosts have got another release of OVN. Rows that you
+    have made with ovn-nbctl are lost.
+    """
+    from plasmacloud.common.network_model.records import CENTRAL
+
+    if not yes:
+        raise click.UsageError("traffic stops for some seconds, and connections may break: say --yes")
+    settings.run(lambda client: client.delete(CENTRAL))
+    click.echo("the hosts make the databases anew: see `plasma network status`")

@@ -1,0 +1,181 @@
+"""`plasma s3 bucket`: what the API of S3 has no words for: owners, quotas, and a second site."""
+
+import secrets
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.server_options import FILE
+from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.lightningstor.metadata.catalog import Catalog
+
+_OWNER = "The user whose policy `own` covers it."
+_PROJECT = "The project of IAM whose roles count for it."
+_QUOTA = "The most that it holds, with all versions and parts; 0B: no limit."
+
+
+def _catalog(client: "Client") -> "Catalog":
+    from plasmacloud.lightningstor.metadata.catalog import Catalog
+
+    return Catalog(client, "(operator)")
+
+
+@click.group(cls=LazyGroup, epilog=examples("plasma s3 bucket create photos --owner ann", "plasma s3 bucket list"))
+def bucket() -> None:
+    """Make buckets; their quotas and their second site. For everything else, use any client of S3."""
+
+
+@bucket.command(epilog=examples("plasma s3 bucket create backups --owner restic --quota 2TiB --versioning"))
+@click.argument("name")
+@click.option("--owner", default="root", show_default=True, help=_OWNER)
+@click.option("--project", default="default", show_default=True, help=_PROJECT)
+@click.option("--quota", "quota_bytes", type=Size(), default="0B", help=_QUOTA)
+@click.option("--versioning", is_flag=True, help="Keep what is overwritten or deleted.")
+@cluster_command
+def create(settings: Settings, name: str, *, versioning: bool, **given: Any) -> None:
+    """Make a bucket."""
+    from plasmacloud.lightningstor.records import Bucket, now_ms
+
+    _check_names(given)
+    new = Bucket(name=name, created_ms=now_ms(), versioning="Enabled" if versioning else "", **given)
+    if ceph := ceph_account():
+        on_ceph(
+            ceph, lambda it: it.create_bucket(name, owner=new.owner, quota_bytes=new.quota_bytes, versioning=versioning)
+        )
+    else:
+        settings.run(lambda client: _catalog(client).create_bucket(new))
+    click.echo(f"s3://{name} belongs to {new.owner}")
+
+
+@bucket.command("list", epilog=examples("plasma s3 bucket list"))
+@cluster_command
+def list_buckets(settings: Settings) -> None:
+    """Show what each bucket holds, and by how many keys its second site is behind."""
+    from plasmacloud.lightningstor.records import outbox_key
+
+    async def work(client: "Client") -> list[dict[str, Any]]:
+        rows = []
+        for each in await _catalog(client).buckets():
+            usage, remote = await _catalog(client).usage(each.name), each.remote
+            waiting = (await client.get(outbox_key(each.name), prefix=True, count_only=True)).count
+            rows.append(
+                {name: getattr(each, name) for name in ("name", "owner", "project", "quota_bytes")}
+                | {"versions": usage.versions, "size_bytes": usage.size}
+                | {"second_site": remote and f"{remote.account.endpoint}/{remote.bucket}/{remote.prefix}"}
+                | {"behind": remote and (waiting if remote.seeded else usage.versions)}
+            )
+        return rows
+
+    if ceph := ceph_account():
+        lacking = {"project": "", "second_site": None, "behind": None}
+        found = [each._asdict() | lacking for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
+    else:
+        found = settings.run(work)
+    if settings.output != "table":
+        emit(found, settings.output)
+        return
+    rows = [
+        [
+            *(row[name] for name in ("name", "owner", "project", "versions")),
+            format_size(row["size_bytes"]) + (f" of {format_size(row['quota_bytes'])}" if row["quota_bytes"] else ""),
+            f"{row['second_site']}, {row['behind']} behind" if row["second_site"] else "",
+        ]
+        for row in found
+    ]
+    table(["BUCKET", "OWNER", "PROJECT", "VERSIONS", "SIZE", "SECOND SITE"], rows)
+
+
+@bucket.command("set", epilog=examples("plasma s3 bucket set photos --quota 500GiB"))
+@click.argument("name")
+@click.option("--owner", help=_OWNER)
+@click.option("--project", help=_PROJECT)
+@click.option("--quota", "quota_bytes", type=Size(), help=_QUOTA)
+@cluster_command
+def set_bucket(settings: Settings, name: str, **given: Any) -> None:
+    """Change its owner, its project or its quota."""
+    from msgspec.structs import replace
+
+    changes = {field: value for field, value in given.items() if value is not None}
+    if not changes:
+        raise click.UsageError("say what to change: --owner, --project or --quota")
+    _check_names(changes)
+    if ceph := ceph_account():
+        on_ceph(ceph, lambda it: it.change_bucket(name, owner=given["owner"], quota_bytes=given["quota_bytes"]))
+    else:
+        settings.run(lambda client: _catalog(client).update_bucket(name, lambda old: replace(old, **changes)))
+    click.echo(f"s3://{name} is changed")
+
+
+@bucket.command(epilog=examples("plasma s3 bucket delete photos"))
+@click.argument("name")
+@cluster_command
+def delete(settings: Settings, name: str) -> None:
+    """Delete a bucket that is empty."""
+    if ceph := ceph_account():
+        on_ceph(ceph, lambda gateway: gateway.delete_bucket(name))
+    else:
+        settings.run(lambda client: _catalog(client).delete_bucket(name))
+    click.echo(f"s3://{name} is deleted")
+
+
+@bucket.command(
+    epilog=examples(
+        "plasma s3 bucket replicate photos s3://offsite/photos --s3-credentials offsite.ini",
+        "plasma s3 bucket replicate photos --stop",
+    )
+)
+@click.argument("name")
+@click.argument("target", required=False, metavar="[s3://BUCKET/PREFIX]")
+@click.option("--s3-credentials", type=FILE, help="Endpoint and keys of the other S3.  [default: as `aws` finds them]")
+@click.option("--deletes", is_flag=True, help="Delete there what is deleted here. Without it that site is a backup.")
+@click.option("--stop", is_flag=True, help="Send nothing more.")
+@cluster_command
+def replicate(
+    settings: Settings, name: str, target: str | None, *, s3_credentials: Path | None, deletes: bool, stop: bool
+) -> None:
+    """Keep a bucket of any other S3 up to date with this one. Writes here never wait for it."""
+    from msgspec.structs import replace
+
+    from plasmacloud.common.s3_protocol.accounts import find_account, parse_path
+    from plasmacloud.common.s3_protocol.client import S3Client
+    from plasmacloud.lightningstor.records import RemoteBucket, head_key, outbox_key
+
+    not_for_ceph("`replicate`", "its zones")
+    if stop == (target is not None):
+        raise click.UsageError("say where to, or --stop")
+
+    async def work(client: "Client") -> None:
+        remote = None
+        if target is not None:
+            path, account = parse_path(target), find_account(s3_credentials)
+            probe, remote = path.below(f".plasma-{secrets.token_hex(8)}"), RemoteBucket(account, *path, deletes)
+            async with S3Client(account) as other:
+                await other.ask("PUT", probe)
+                itself = (await client.get(head_key(name, probe.key))).kvs
+                await other.ask("DELETE", probe)
+            if itself:
+                raise ConfigError(f"{target} at {account.endpoint} is this very bucket")
+        await _catalog(client).update_bucket(name, lambda old: replace(old, remote=remote))
+        if stop:
+            await client.delete(outbox_key(name), prefix=True)
+
+    settings.run(work)
+    click.echo(f"s3://{name} has no second site" if stop else f"s3://{name} goes to {target}")
+
+
+def _check_names(given: dict[str, Any]) -> None:
+    from plasmacloud.common.authorization.records import check_name
+
+    if given.get("project", "default") != "default":
+        not_for_ceph("--project", "--owner")
+    for field in given.keys() & {"owner", "project"}:
+        check_name(given[field], "user" if field == "owner" else field)

@@ -1,0 +1,191 @@
+"""`plasma s3`: serve objects, and look after their disks."""
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.output import emit, printable, table
+from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
+from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
+from plasmacloud.cli.s3.ceph import FILE_KEY, ceph_account, not_for_ceph, on_ceph
+
+if TYPE_CHECKING:
+    from plasmacloud.lightningstor.layout import DiskLayout
+
+_TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "TIME"}
+
+
+@click.group(
+    cls=LazyGroup,
+    lazy={
+        "user": Lazy("plasmacloud.cli.s3.user:user", "Give out access keys, and take them back."),
+        "bucket": Lazy("plasmacloud.cli.s3.bucket:bucket", "Make buckets; their quotas and their second site."),
+    },
+    epilog=examples(
+        "plasma up --s3                          # three servers on this machine",
+        'eval "$(plasma s3 user add ann)"        # for aws, boto3 and plasma backup',
+        "plasma s3 bucket create photos --owner ann",
+        "plasma s3 status",
+    ),
+)
+@click.option(
+    "--ceph",
+    type=FILE,
+    help="Endpoint and administrator's key of a Ceph gateway: `user`, `bucket` and `status` are for that.",
+)
+@click.pass_context
+def s3(context: click.Context, ceph: Path | None) -> None:
+    """LightningStor: objects behind the API of S3, each on three machines."""
+    context.meta[FILE_KEY] = ceph
+    if context.invoked_subcommand not in ("user", "bucket", "status"):
+        not_for_ceph(f"`{context.invoked_subcommand}`", "Ceph's own commands")
+
+
+@s3.command(
+    epilog=examples(
+        "plasma s3 serve --data-dir objects --copies 1      # alone, to try it",
+        "plasma s3 serve --data-dir /mnt/a --data-dir /mnt/b --insecure \\",
+        "    --listen 10.0.0.1:9000 --listen-peer 10.0.0.1:9001",
+    )
+)
+@click.option("--data-dir", "directories", type=FOLDER, multiple=True, required=True, help="One for each disk.")
+@server_options(9000)
+@click.option("--copies", type=click.IntRange(1, 5), default=3, show_default=True, help="The same for all servers.")
+@click.option("--region", help="What to call it.  [default: MINIO_REGION, or us-east-1]")
+@click.option("--domain", "domains", multiple=True, help="BUCKET.DOMAIN is that bucket.  [default: MINIO_DOMAIN]")
+@click.option("--heal-after", "heal_after_s", default="10m", help="A disk that is away so long is replaced.", **_TIME)
+@click.option(
+    "--heal-rate",
+    "heal_bytes_per_s",
+    type=Size(),
+    default="50MiB",
+    show_default=True,
+    help="The most that healing copies in a second, and that scrubbing reads of a disk.",
+)
+@click.option("--trash-for", "trash_s", default="15m", help="Who reads what is deleted has so long to finish.", **_TIME)
+@click.option("--log-objects", is_flag=True, help="A line in the log for every request.")
+@log_options
+@cluster_command
+def serve(
+    settings: Settings,
+    *,
+    listen: str,
+    listen_peer: str,
+    certificate: Path | None,
+    private_key: Path | None,
+    insecure: bool,
+    region: str | None,
+    domains: tuple[str, ...],
+    log_level: str,
+    log_format: str,
+    **given: Any,
+) -> None:
+    """Serve S3 and this machine's disks, in the foreground. The log goes to stderr.
+
+    Run one on each machine: they find each other in the store, and each answers for all. PLASMA_S3_ROOT_USER and
+    PLASMA_S3_ROOT_PASSWORD, or MINIO_ROOT_USER and MINIO_ROOT_PASSWORD, are a key that may do everything.
+    """
+    from plasmacloud.base import compiled
+
+    compiled.use_compiled(os.environ.get(compiled.VARIABLE))  # for its client of the store
+
+    from plasmacloud.base.logging import configure_logging
+    from plasmacloud.common.http_api.access import make_access
+    from plasmacloud.common.http_api.peer_access import make_peer_access
+    from plasmacloud.lightningstor import server
+
+    configure_logging(log_level, log_format)
+    if not given["heal_bytes_per_s"]:
+        raise click.BadParameter("must be more than nothing", param_hint="--heal-rate")
+    config = server.S3Config(
+        access=make_access(
+            listen=listen, tls_cert=certificate, tls_key=private_key, insecure=insecure, identified=True
+        ),
+        peer=make_peer_access(listen_peer, settings.tls, insecure=insecure),
+        root=server.root_from_environment(),
+        region=region or os.environ.get("MINIO_REGION") or os.environ.get("MINIO_REGION_NAME") or "us-east-1",
+        domains=tuple(each.lower() for each in domains or os.environ.get("MINIO_DOMAIN", "").split(",") if each),
+        **given,
+    )
+    run_service(settings, "s3", lambda client: server.serve(client, config))
+
+
+@s3.command(epilog=examples("plasma s3 status", "plasma s3 status -o json"))
+@cluster_command
+def status(settings: Settings) -> None:
+    """Show the disks, and how far healing is. Exit code 0 only if any one machine may die."""
+    from plasmacloud.lightningstor.operations import read_layout
+
+    if (ceph := ceph_account()) is None:
+        _show(settings, settings.run(read_layout))
+        return
+    sizes = [each.size_bytes for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
+    if settings.output == "table":
+        click.echo(
+            f"{ceph.endpoint} has {format_size(sum(sizes))} in {len(sizes)} buckets; `ceph status` knows its disks"
+        )
+    else:
+        emit({"endpoint": ceph.endpoint, "buckets": len(sizes), "size_bytes": sum(sizes)}, settings.output)
+
+
+@s3.command(epilog=examples("plasma s3 heal", "plasma s3 heal --scrub --within 48h"))
+@click.option("--scrub", is_flag=True, help="First read every piece, and compare it with its checksum.")
+@click.option("--within", "within_s", default="24h", help="How long to watch.", **_TIME)
+@cluster_command
+def heal(settings: Settings, *, scrub: bool, within_s: float) -> None:
+    """Check all objects now, and watch. Servers do it by themselves, too, and go on after Ctrl-C."""
+    from plasmacloud.lightningstor.operations import heal_now
+
+    _show(settings, settings.run(lambda client: heal_now(client, say, scrub=scrub, within_s=within_s)))
+
+
+@s3.command(epilog=examples("plasma s3 lost -o json"))
+@cluster_command
+def lost(settings: Settings) -> None:
+    """Name up to a hundred objects that no disk here can give. A disk that is away may still have them."""
+    from plasmacloud.lightningstor.operations import name_lost
+
+    rows = settings.run(name_lost)
+    if settings.output == "table":
+        table(["BUCKET", "KEY", "VERSION"], [[printable(cell.encode()) for cell in row] for row in rows])
+    else:
+        emit([{"bucket": bucket, "key": key, "version": version} for bucket, key, version in rows], settings.output)
+
+
+@s3.command(epilog=examples("plasma s3 remove n4", "plasma s3 remove 5be1c07a92d4 --undo"))
+@click.argument("name", metavar="DISK|MACHINE")
+@click.option("--undo", is_flag=True, help="Let it stay after all.")
+@cluster_command
+def remove(settings: Settings, name: str, *, undo: bool) -> None:
+    """Move all objects off a disk, or off a machine, dead or alive.
+
+    It can be taken out when `plasma s3 status` no longer lists it. To add one, name it in `plasma s3 serve`.
+    """
+    from plasmacloud.lightningstor.operations import set_leaving
+
+    for disk in settings.run(lambda client: set_leaving(client, name, leaving=not undo)):
+        click.echo(f"{disk.path} of {disk.server} {'stays' if undo else 'is being emptied'}")
+
+
+def _show(settings: Settings, layout: "DiskLayout") -> None:
+    import msgspec
+
+    from plasmacloud.lightningstor.health import describe_healing, disk_rows, disk_state, judge_objects
+
+    health = judge_objects(layout)
+    if settings.output == "table":
+        click.echo("\n".join(filter(None, (health.sentence, describe_healing(layout)))))
+        table(["DISK", "MACHINE", "PATH", "STATE", "SIZE", "FREE"], disk_rows(layout))
+    else:
+        disks = [msgspec.to_builtins(disk) | {"state": disk_state(layout, disk)} for disk in layout.disks.values()]
+        facts = {"disks": disks, "servers": list(layout.servers.values()), "healing": layout.healing}
+        emit(msgspec.to_builtins(health._asdict() | facts), settings.output)
+    if not health.safe:
+        raise click.exceptions.Exit(ExitCode.FAILED)

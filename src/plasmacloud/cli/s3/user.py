@@ -1,0 +1,134 @@
+"""`plasma s3 user`: access keys, and what they may do."""
+
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.server_options import FILE
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.user_options import new_password
+from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+_POLICY = "own, readonly, writeonly, readwrite, or a file in JSON as AWS and MinIO have it."
+
+
+@click.group(cls=LazyGroup, epilog=examples('eval "$(plasma s3 user add ann)"', "plasma s3 user list"))
+def user() -> None:
+    """Give out access keys, and take them back. A change holds for the very next request, on every server."""
+
+
+@user.command(
+    epilog=examples(
+        'eval "$(plasma s3 user add ann)"',
+        "plasma s3 user add ann --iam",
+        "plasma s3 user add loki --policy loki.json --access-key loki --secret-file secret   # as it was in MinIO",
+    )
+)
+@click.argument("name")
+@click.option("--policy", "policies", multiple=True, help=f"{_POLICY}  [default: own]")
+@click.option("--iam", is_flag=True, help="NAME is a user of IAM, and the key may do what he may.")
+@click.option("--access-key", default="", help="This one, not a random one.")
+@click.option("--secret-file", type=FILE, metavar="FILE", help="Its secret, in a line; - is standard input.")
+@cluster_command
+def add(
+    settings: Settings, name: str, *, policies: tuple[str, ...], iam: bool, access_key: str, secret_file: Path | None
+) -> None:
+    """Make an access key for NAME, and print it as lines for a shell. The secret is shown this once.
+
+    With the policy `own` he may make buckets, and do everything with those that are his.
+    """
+    from plasmacloud.lightningstor.operations import add_key, read_layout
+
+    texts = _read_policies(policies or (() if iam else ("own",)))
+    secret = "" if secret_file is None else new_password(name, secret_file)
+
+    async def work(client: "Client") -> dict[str, str]:
+        url = next((server.url for server in (await read_layout(client)).servers.values()), "http://127.0.0.1:9000")
+        key = await add_key(client, name, texts, iam=iam, access_key=access_key, secret=secret)
+        made = {"endpoint_url": url, "access_key_id": key.id, "secret_access_key": key.secret}
+        authority = settings.tls and settings.tls.authority
+        return made | ({"ca_bundle": str(authority.absolute())} if authority and url.startswith("https") else {})
+
+    if iam or texts.keys() != {"own"}:
+        not_for_ceph("--iam, and no --policy but `own`", "policies of buckets")
+    if ceph := ceph_account():
+        access_key, secret = on_ceph(ceph, lambda gateway: gateway.add_key(name, access_key, secret))
+        made = {"endpoint_url": ceph.endpoint, "access_key_id": access_key, "secret_access_key": secret}
+    else:
+        made = settings.run(work)
+    if settings.output != "table":
+        emit(made, settings.output)
+        return
+    for variable, value in made.items():
+        click.echo(f"export AWS_{variable.upper()}={shlex.quote(value)}")
+
+
+@user.command("list", epilog=examples("plasma s3 user list"))
+@cluster_command
+def list_users(settings: Settings) -> None:
+    """Show all access keys, without their secrets."""
+    from plasmacloud.lightningstor.operations import list_keys
+
+    if ceph := ceph_account():
+        rows = [(key.user, key.access_key, list[str](), False) for key in on_ceph(ceph, lambda gateway: gateway.keys())]
+    else:
+        rows = [(key.user, key.id, [*key.policies], key.iam_since_s is not None) for key in settings.run(list_keys)]
+    if settings.output != "table":
+        emit([dict(zip(("user", "access_key", "policies", "iam"), row, strict=True)) for row in rows], settings.output)
+        return
+    shown = [[name, key, ", ".join(["as in IAM"] * iam + policies)] for name, key, policies, iam in rows]
+    table(["USER", "ACCESS KEY", "POLICIES"], shown)
+
+
+@user.command("set", epilog=examples("plasma s3 user set loki --policy loki.json --policy readonly"))
+@click.argument("name", metavar="USER|KEY")
+@click.option("--policy", "policies", multiple=True, required=True, help=_POLICY)
+@cluster_command
+def set_user(settings: Settings, name: str, policies: tuple[str, ...]) -> None:
+    """Replace the policies of a key, or of all keys of a user."""
+    from plasmacloud.lightningstor.operations import set_policies
+
+    not_for_ceph("--policy", "policies of buckets")
+    texts = _read_policies(policies)
+    for key in settings.run(lambda client: set_policies(client, name, texts)):
+        click.echo(f"{key.id} of {key.user}: {', '.join(texts)}")
+
+
+@user.command(epilog=examples("plasma s3 user remove ann"))
+@click.argument("name", metavar="USER|KEY")
+@cluster_command
+def remove(settings: Settings, name: str) -> None:
+    """Take back a key, or all keys of a user. His buckets stay."""
+    from plasmacloud.lightningstor.operations import set_policies
+
+    if ceph := ceph_account():
+        gone = [(key.access_key, key.user) for key in on_ceph(ceph, lambda gateway: gateway.remove_keys(name))]
+    else:
+        gone = [(key.id, key.user) for key in settings.run(lambda client: set_policies(client, name, None))]
+    for access_key, owner in gone:
+        click.echo(f"{access_key} of {owner} is taken back")
+
+
+def _read_policies(names: tuple[str, ...]) -> dict[str, str]:
+    from plasmacloud.lightningstor.errors import S3Error
+    from plasmacloud.lightningstor.rules.policies import CANNED, check_policy
+
+    texts = {}
+    for name in names:
+        try:
+            texts[name] = CANNED.get(name) or decode_text(Path(name).read_bytes())
+            check_policy(texts[name], of_bucket=False)
+        except OSError as error:
+            raise ConfigError(f"cannot read {name}: {error.strerror}", hint=f"a policy is {_POLICY[:-1]}") from None
+        except S3Error as error:
+            raise ConfigError(f"{name}: {error}") from None
+    return texts

@@ -1,0 +1,1 @@
+"""`plasma status`, `plasma top`, `plasma doctor`, `plasma notify` and `plasma console`."""

@@ -1,0 +1,100 @@
+"""`plasma console serve`: the pages that say whether any one machine may die."""
+
+from pathlib import Path
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+
+_FILE = click.Path(dir_okay=False, path_type=Path)
+
+
+@click.group(cls=LazyGroup, epilog=examples("plasma console serve"))
+def console() -> None:
+    """Serve the console for browsers. `plasma status` is the same for terminals."""
+
+
+@console.command(
+    epilog=examples(
+        "plasma console serve                       # http://127.0.0.1:7360",
+        "plasma console serve --iam --listen 10.0.0.1:7360 --tls-cert n1.crt --tls-key n1.key \\",
+        "    --iam-server https://10.0.0.1:7370 --iam-ca ca.crt",
+    )
+)
+@click.option(
+    "--listen", default="127.0.0.1:7360", show_default=True, metavar="HOST:PORT", help="Address for browsers."
+)
+@click.option("--tls-cert", "certificate", type=_FILE, help="Serve TLS with this certificate (PEM).")
+@click.option("--tls-key", "private_key", type=_FILE, help="The key of --tls-cert.")
+@click.option("--iam", is_flag=True, help="Ask everybody to sign in, and let him do what his role says (plasma iam).")
+@click.option(
+    "--iam-server",
+    "identity_servers",
+    default="http://127.0.0.1:7370",
+    show_default=True,
+    metavar="URL,…",
+    help="With --iam: where names and passwords are checked.",
+)
+@click.option("--iam-ca", "identity_ca", type=_FILE, help="The authority of their certificates, if it is your own.")
+@click.option(
+    "--max-stale",
+    "max_stale_s",
+    type=Duration(),
+    default="24h",
+    show_default=True,
+    metavar="TIME",
+    help="With --iam: how long to let known people in while the store, or all identity servers, are away.",
+)
+@click.option("--insecure", is_flag=True, help="With --iam: let other machines in without TLS.")
+@log_options
+@cluster_command
+def serve(
+    settings: Settings,
+    *,
+    listen: str,
+    certificate: Path | None,
+    private_key: Path | None,
+    iam: bool,
+    identity_servers: str,
+    identity_ca: Path | None,
+    max_stale_s: float,
+    insecure: bool,
+    log_level: str,
+    log_format: str,
+) -> None:
+    """Serve the console, in the foreground.
+
+    It keeps nothing: any number of them may run, on any machine that reaches the store. Without
+    --iam only this machine is let in. The log goes to stderr.
+    """
+    from plasmacloud.base.address import is_loopback
+    from plasmacloud.base.descriptors import raise_descriptor_limit
+    from plasmacloud.base.logging import configure_logging
+    from plasmacloud.common.http_api.access import make_access
+    from plasmacloud.common.http_api.http_client import client_tls, parse_url
+    from plasmacloud.console.server.process import serve as serve_console
+
+    access = make_access(
+        listen=listen, tls_cert=certificate, tls_key=private_key, insecure=insecure or not iam, identified=iam
+    )
+    if not iam and not is_loopback(access.listen.host):
+        raise ConfigError(
+            f"--listen {listen} can be reached from other machines, and nobody would have to sign in",
+            hint="add --iam, or listen on 127.0.0.1",
+        )
+    servers = [parse_url(each.strip(), what="--iam-server") for each in identity_servers.split(",") if each.strip()]
+    configure_logging(log_level, log_format)
+    raise_descriptor_limit()
+    settings.run(
+        lambda client: serve_console(
+            client,
+            access,
+            tls=settings.tls,
+            max_stale_s=max_stale_s if iam else None,
+            identity_servers=servers,
+            identity_tls=client_tls(ca=identity_ca) if any(server.secure for server in servers) else None,
+        )
+    )

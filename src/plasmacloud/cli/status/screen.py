@@ -1,0 +1,92 @@
+"""The console's overview as text of at most 80 columns."""
+
+import textwrap
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import click
+
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.vm.commands import safe
+from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.incidents import steps
+from plasmacloud.operations.health.overview import HostLine, Overview
+from plasmacloud.operations.health.verdict import Level, clock
+
+COLUMNS: Final = 80
+_COLOURS: Final = {Level.PASS: "green", Level.WARN: "yellow", Level.FAIL: "red"}
+_BAR: Final = 8
+
+
+def screen(now: Overview) -> list[str]:
+    """The sentence, what it rests on, the hosts, and what to do."""
+    tried = [
+        line for what, when in now.last_tried.items() for line in _wrapped(safe(f"last {what}: {when}"), indent="  ")
+    ]
+    parts = [list(_verdict(now)), list(_hosts(now)), tried, list(advice_lines(now.advice))]
+    lines: list[str] = []
+    for part in filter(None, parts):
+        lines += [*([""] if lines else []), *part]
+    return lines
+
+
+def _verdict(now: Overview) -> Iterator[str]:
+    verdict = now.verdict
+    colour = _COLOURS[verdict.level]
+    said = f"{verdict.level.sign} {safe(verdict.sentence(now.now_ns))}"
+    for line in _wrapped(said, indent="  "):
+        yield _styled(line, colour, bold=True)
+    running = next((incident for incident in now.incidents if incident.under_way), None)
+    if running is not None:
+        for step in steps(running, now.now_ns):
+            sign = "✓" if step.done else "…" if step.took_ns is not None else " "
+            took = clock(step.took_ns) if step.took_ns is not None else ""
+            yield f"  {sign} {step.name:<7} {took:>6}  {safe(step.says)}".rstrip()
+    yield ""
+    yield f"  {f'{verdict.up} of {verdict.wanted}':>9}  VMs up"
+    for figure in verdict.figures:
+        first, *rest = _wrapped(safe(figure.says), indent="", columns=COLUMNS - 13)
+        yield f"  {figure.value:>9}  {first}"
+        yield from (" " * 13 + line for line in rest)
+
+
+def _hosts(now: Overview) -> Iterator[str]:
+    names, sizes = [safe(line.status.name) for line in now.hosts], [_memory(line) for line in now.hosts]
+    widths = max(map(len, names), default=0), max(map(len, sizes), default=0)
+    for line, name, size in zip(now.hosts, names, sizes, strict=True):
+        if line.may_die is None:
+            word, colour = f"✕ {line.status.state}", "red"
+        else:
+            word, colour = ("✓ may die", "green") if line.may_die else ("! must not die", "yellow")
+        left = f"{name:<{widths[0]}}  {size:<{widths[1]}}  "
+        room = COLUMNS - len(left) - len(word) - 2
+        says = textwrap.shorten(safe(line.says), max(room, 12), placeholder=" …")
+        yield f"{left}{_styled(word, colour)}  {says}".rstrip()
+
+
+def _memory(line: HostLine) -> str:
+    """As a bar and in numbers: what VMs take."""
+    status = line.status
+    if line.may_die is None or status.memory_mib is None or status.memory_taken_mib is None:
+        return ""
+    filled = round(_BAR * min(1.0, status.memory_taken_mib / max(1, status.memory_mib)))
+    said = f"{status.memory_taken_mib / 1024:.2g} of {status.memory_mib / 1024:.3g} GiB"
+    return f"{'━' * filled}{'┄' * (_BAR - filled)} {said}"
+
+
+def advice_lines(advice: Iterable[Advice]) -> Iterator[str]:
+    """Each with its command."""
+    for each in advice:
+        sign, colour = ("✕", "red") if each.down else ("!", "yellow")
+        first, *rest = _wrapped(f"{sign} {safe(each.subject)} {safe(each.says)}", indent="  ")
+        yield _styled(first[:1], colour) + first[1:]
+        yield from rest
+        yield f"    {_styled(safe(each.command), 'cyan')}"
+
+
+def _wrapped(text: str, *, indent: str, columns: int = COLUMNS) -> list[str]:
+    return textwrap.wrap(text, columns, subsequent_indent=indent, break_on_hyphens=False) or [""]
+
+
+def _styled(text: str, colour: str, *, bold: bool = False) -> str:
+    return click.style(text, fg=colour, bold=bold) if errors.color_wanted() else text

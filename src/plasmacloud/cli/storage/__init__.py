@@ -1,0 +1,1 @@
+"""`plasma pool` and `plasma image`."""

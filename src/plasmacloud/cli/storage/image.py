@@ -1,0 +1,229 @@
+"""`plasma image`: bring images into pools, see what is there, and delete it."""
+
+import asyncio
+import contextlib
+import os
+import re
+import sys
+import time
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from urllib.parse import urlsplit
+
+import click
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.vm.commands import safe
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.storage.images.protocol import ImageInfo
+
+_READ_BYTES: Final = 1 << 20
+_STEP_BYTES: Final = 1 << 30
+_SHA256: Final = re.compile(r"[0-9A-Fa-f]{64}")
+
+
+class _NotSent(PlasmaError):
+    """An image is not sent, or not to its end; or not deleted."""
+
+    exit_code = ExitCode.NOT_EXECUTED
+
+
+@click.group(
+    cls=LazyGroup,
+    epilog=examples("plasma image import debian-13-genericcloud-amd64.qcow2 --as debian", "plasma image list"),
+)
+def image() -> None:
+    """Bring images into pools: what the disks of virtual machines are made of."""
+
+
+@image.command(
+    "import",
+    epilog=examples(
+        "plasma image import debian-13-genericcloud-amd64.qcow2 --as debian",
+        "plasma image import https://cloud.example/debian-13.qcow2 --as debian --sha256 9f86d0…",
+        "plasma image import s3://images/debian-13.qcow2 --as debian",
+        "xz -dc fedora.raw.xz | plasma image import - --as fedora",
+    ),
+)
+@click.argument("source", metavar="FILE|URL")
+@click.option("--as", "name", required=True, metavar="NAME", help="What VMs call it.")
+@click.option("--pool", default="default", show_default=True, help="Where it goes: to all servers of this pool.")
+@click.option("--sha256", default="", metavar="HEX", help="The checksum that it must have.")
+@click.option("--replace", is_flag=True, help="Take the place of an image of this name. Disks made of that one stay.")
+@click.option("--max-size", type=Size(), default="100GiB", show_default=True, metavar="SIZE", help="Take no more.")
+@cluster_command
+def import_image(
+    settings: Settings, source: str, name: str, pool: str, sha256: str, replace: bool, max_size: int
+) -> None:
+    """Copy an image into a pool: raw, qcow2, vmdk, vhdx, vdi or vhd.
+
+    It comes from this machine, also when it is fetched from a URL; - is standard input. VMs can be made of it when all
+    of it has arrived and is found to be an image. After Ctrl-C nothing is left of it.
+    """
+    if sha256 and not _SHA256.fullmatch(sha256):
+        raise click.UsageError("--sha256 takes 64 hexadecimal digits")
+
+    async def work(client: "Client") -> "ImageInfo":
+        from plasmacloud.vmc.service.images import image_servers, import_everywhere, until_known
+        from plasmacloud.vmc.storage.images.protocol import ImportImage
+
+        places = (await image_servers(client, pool, settings.tls))[pool]
+        async with _opened(source) as (size_bytes, data):
+            if size_bytes > max_size:
+                raise _too_large(size_bytes, max_size)
+            request = ImportImage(name=name, size_bytes=size_bytes, sha256=sha256, replace=replace)
+            limited = _limited(data, max_size)
+            imported = await import_everywhere(places, request, limited, _Progress(size_bytes).tell)
+        await until_known(client, pool, name)
+        return imported
+
+    began_s = time.monotonic()
+    done = settings.run(work)
+    took = format_duration(time.monotonic() - began_s)
+    if settings.output != "table":
+        emit({"name": done.name, "pool": pool, "format": done.format, "file_bytes": done.file_bytes}, settings.output)
+        return
+    click.echo(f"{done.name}: {done.format}, {format_size(done.file_bytes)}, in pool {pool} after {took}")
+
+
+@image.command("list", epilog=examples("plasma image list", "plasma image list --pool fast -o json"))
+@click.option("--pool", default="", help="Only this one.")
+@cluster_command
+def list_images(settings: Settings, pool: str) -> None:
+    """List the images of all pools, with the size of their files."""
+
+    async def work(client: "Client") -> "dict[str, Mapping[str, tuple[ImageInfo, ...]]]":
+        from plasmacloud.vmc.service.images import image_servers, list_everywhere
+
+        servers = await image_servers(client, pool, settings.tls)
+        return {name: await list_everywhere(places) for name, places in servers.items()}
+
+    rows = [row for name, there in settings.run(work).items() for row in _rows(name, there)]
+    if settings.output != "table":
+        emit(rows, settings.output)
+        return
+    cells = [
+        [safe(row["name"]), safe(row["pool"]), row["format"] or "-", format_size(row["file_bytes"]), safe(_note(row))]
+        for row in rows
+    ]
+    table(["NAME", "POOL", "FORMAT", "SIZE", "NOTE"], cells)
+
+
+@image.command("delete", epilog=examples("plasma image delete debian"))
+@click.argument("name")
+@click.option("--pool", default="default", show_default=True, help="Where it lies.")
+@click.option("--force", is_flag=True, help="Also if a VM that was never started needs it.")
+@cluster_command
+def delete(settings: Settings, name: str, pool: str, force: bool) -> None:
+    """Delete an image. Disks that were made of it stay as they are."""
+
+    async def work(client: "Client") -> None:
+        from plasmacloud.vmc.service.images import delete_everywhere, image_servers
+        from plasmacloud.vmc.service.vms import read_inventory
+
+        places = (await image_servers(client, pool, settings.tls))[pool]
+        needing = [
+            vm.name
+            for vm in (await read_inventory(client)).vms.values()
+            if vm.spec and (vm.spec.image, vm.spec.pool) == (name, pool) and not vm.highest_generation
+        ]
+        if needing and not force:
+            said = f"the disk of {needing[0]} is still to be made of {name}"
+            raise _NotSent(said, hint="start it first, delete it, or say --force")
+        await delete_everywhere(places, name)
+
+    settings.run(work)
+    if settings.output != "table":
+        emit({"name": name, "pool": pool, "state": "deleted"}, settings.output)
+        return
+    click.echo(f"{name}: deleted")
+
+
+def _rows(pool: str, there: "Mapping[str, tuple[ImageInfo, ...]]") -> list[dict[str, Any]]:
+    """One for each image, whatever the number of servers that have it."""
+    rows: dict[str, dict[str, Any]] = {}
+    for address, images in there.items():
+        for each in images:
+            new = {"name": each.name, "pool": pool, "format": each.format, "file_bytes": each.file_bytes}
+            row = rows.setdefault(each.name, {**new, "problem": each.problem or None, "missing_at": [*there]})
+            row["missing_at"].remove(address)
+    return [rows[name] for name in sorted(rows)]
+
+
+def _note(row: Mapping[str, Any]) -> str:
+    return row["problem"] or (f"not at {', '.join(row['missing_at'])}: import it again" if row["missing_at"] else "-")
+
+
+class _Progress:
+    """A line for each tenth, but not more than one a second. Without a size: for each GiB."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self._size_bytes = size_bytes
+        self._step = size_bytes / 10 or _STEP_BYTES
+        self._next = self._step
+        self._began_s = self._told_s = time.monotonic()
+
+    def tell(self, arrived: int) -> None:
+        now_s = time.monotonic()
+        if arrived < self._next or now_s < self._told_s + 1:
+            return
+        self._next, self._told_s = arrived + self._step, now_s
+        of = f" of {format_size(self._size_bytes)}, {arrived / self._size_bytes:.0%}" if self._size_bytes else ""
+        errors.say(f"{format_duration(now_s - self._began_s):>8}  {format_size(arrived)}{of}")
+
+
+@contextlib.asynccontextmanager
+async def _opened(source: str) -> AsyncIterator[tuple[int, AsyncIterator[bytes]]]:
+    """Its size, 0 if nobody knows it, and what is in it."""
+    if urlsplit(source).scheme in ("http", "https"):
+        from plasmacloud.common.http_api.http_download import download
+
+        async with download(source) as answer:
+            yield answer.size_bytes, answer.parts()
+        return
+    if source.startswith("s3://"):
+        from plasmacloud.common.s3_protocol.accounts import find_account, parse_path
+        from plasmacloud.common.s3_protocol.client import S3Client
+
+        async with S3Client(find_account()) as s3, s3.open("GET", parse_path(source)) as found:
+            yield found.content_length or 0, found.content.iter_any()
+        return
+    if source == "-":
+        yield 0, _read(sys.stdin.buffer)
+        return
+    with _open(source) as file:
+        yield os.fstat(file.fileno()).st_size, _read(file)
+
+
+def _open(source: str) -> BinaryIO:
+    try:
+        return Path(source).open("rb")
+    except OSError as error:
+        raise _NotSent(f"{source} cannot be read: {error.strerror}") from error
+
+
+async def _read(file: BinaryIO) -> AsyncIterator[bytes]:
+    while data := await asyncio.to_thread(file.read, _READ_BYTES):
+        yield data
+
+
+async def _limited(data: AsyncIterator[bytes], max_bytes: int) -> AsyncIterator[bytes]:
+    size_bytes = 0
+    async for each in data:
+        size_bytes += len(each)
+        if size_bytes > max_bytes:
+            raise _too_large(size_bytes, max_bytes)
+        yield each
+
+
+def _too_large(size_bytes: int, max_bytes: int) -> _NotSent:
+    said = f"it has {format_size(size_bytes)} or more; {format_size(max_bytes)} are allowed"
+    return _NotSent(said, hint="--max-size allows more")

@@ -1,0 +1,1 @@
+"""`plasma vm` and `plasma task`."""

@@ -1,0 +1,102 @@
+"""`plasma vm apply`: VMs from a file."""
+
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+import click
+
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.commands import safe, warn_of_risk
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.service.apply import Step
+
+
+@click.command(
+    epilog=examples(
+        "plasma vm apply shop.toml --dry-run",
+        "plasma vm apply shop.toml && plasma vm list --watch",
+        "generate-vms | plasma vm apply -",
+    )
+)
+@click.argument("file", type=click.File("rb"))
+@click.option("--dry-run", is_flag=True, help="Only say what would be done.")
+@cluster_command
+def apply(settings: Settings, file: BinaryIO, dry_run: bool) -> None:
+    """Make the VMs that FILE describes, and change those that are there and differ.
+
+    VMs that it does not name are left alone. FILE is TOML, or YAML with the same names if it ends with .yaml:
+
+    \b
+        [vm.db1]
+        image = "debian"
+        cpus = 2                # 1
+        memory = "4GiB"         # 64MiB
+        disk = "20GiB"          # as large as the image
+        priority = 50           # 0; from -100 to 100
+    \b
+        [vm.web1]
+        image = "debian"
+        after = ["db1"]         # started first, when both are
+        spread = "web"          # on another host than others of "web"
+        running = false         # true
+        pool = "fast"           # default
+        network = "lan"         # none; also user, or bridge:br0
+        screen = true           # false
+        hardware = 2            # the newest that all hosts support; an existing VM keeps its version
+        cloud-init = "web.yaml" # none; beside this file
+
+    What stands in the comments is taken if a line is missing.
+    """
+    from plasmacloud.base.files.text_file import decode_text
+    from plasmacloud.vmc.service.spec_file import read_descriptions
+
+    described = read_descriptions(decode_text(file.read()), "stdin" if file.name == "<stdin>" else str(file.name))
+
+    async def work(client: "Client") -> "list[Step]":
+        from plasmacloud.vmc.service.apply import Action, carry_out, plan
+        from plasmacloud.vmc.service.vms import read_inventory
+
+        steps = list(plan(described, await read_inventory(client)))
+        for step in steps:
+            if not dry_run:
+                await carry_out(client, step)
+            if settings.output == "table":
+                click.echo(_in_words(step, dry_run=dry_run))
+        if not dry_run and any(step.action is not Action.NOTHING for step in steps):
+            warn_of_risk(await read_inventory(client))
+        return steps
+
+    steps = settings.run(work)
+    if settings.output != "table":
+        emit([_plain(step) for step in steps], settings.output)
+
+
+def _in_words(step: "Step", *, dry_run: bool) -> str:
+    from plasmacloud.vmc.service.apply import Action
+
+    if step.action is Action.NOTHING:
+        return f"{step.vm}: {step.action.value}"
+    changes = ", ".join(
+        f"{field} {_value(before)} -> {_value(after)}" for field, (before, after) in step.changes.items()
+    )
+    text = f"{step.vm}: {'would be ' if dry_run else ''}{step.action.value}"
+    text += f" ({changes})" if changes else ""
+    return text + (f"; in effect after `plasma vm restart {step.vm}`" if step.restart else "")
+
+
+def _value(value: object) -> str:
+    if isinstance(value, tuple):
+        return safe("+".join(value)) or "none"
+    return safe(str(value).lower() if isinstance(value, bool) else str(value)) or "none"
+
+
+def _plain(step: "Step") -> dict[str, Any]:
+    return {
+        "name": step.vm,
+        "action": step.action.name.lower(),
+        "changes": {field: {"from": before, "to": after} for field, (before, after) in step.changes.items()},
+        "restart_needed": step.restart,
+    }

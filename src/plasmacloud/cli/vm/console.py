@@ -1,0 +1,205 @@
+"""``plasma vm console``: a VM's serial port in this terminal, wherever the VM is."""
+
+import asyncio
+import contextlib
+import os
+import sys
+import termios
+import threading
+import tty
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import click
+from websockets.asyncio.client import connect
+from websockets.exceptions import InvalidStatus, WebSocketException
+
+from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import raw
+from plasmacloud.cli.common.settings import Settings, Size, cluster_command
+from plasmacloud.cli.vm.commands import safe
+from plasmacloud.cli.vm.location import NoConsole, Place, find_place
+from plasmacloud.client import ClientError
+
+if TYPE_CHECKING:
+    from websockets.asyncio.client import ClientConnection
+
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+ESCAPE = b"\x1d"  # Ctrl-]
+_AGAIN_AFTER_S = 0.3
+_CONNECT_S = 3.0
+
+
+@click.command(
+    short_help="Use the serial port of a VM.",
+    epilog=examples(
+        "plasma vm console web",
+        "plasma vm console web --log | tail          # what is kept, and no more",
+        "echo reboot | plasma vm console web         # until Ctrl-C",
+    ),
+)
+@click.argument("name", shell_complete=completion.vms)
+@click.option("--log", "only_log", is_flag=True, help="Print what is kept of the output, and end.")
+@click.option(
+    "--last", type=Size(), default="4KiB", show_default=True, help="Begin with so much of what is kept; not with --log."
+)
+@cluster_command
+def console(settings: Settings, name: str, only_log: bool, last: int) -> None:
+    """Show what a VM writes to its serial port, and type into it. Ctrl-] leaves.
+
+    The connection follows the VM to its next host. It ends when the VM is stopped.
+    """
+    settings.run(lambda client: _Session(client, name, only_log, last, settings.tls).run())
+
+
+class _Session:
+    """One console, from host to host."""
+
+    def __init__(self, client: "Client", name: str, only_log: bool, last: int, tls: "TlsFiles | None") -> None:
+        self._client = client
+        self._tls = tls
+        self._name = name
+        self._only_log = only_log
+        self._last = 0 if only_log else last
+        self._typed: asyncio.Queue[bytes] = asyncio.Queue()
+        self._leave = asyncio.Event()
+        self._seen: dict[str, int] = {}  # by host: how much of its log was shown
+        self._raw = sys.stdin.isatty() and not only_log
+
+    async def run(self) -> None:
+        """Until the user leaves or the VM is stopped. Raises `NoConsole`."""
+        with _raw_terminal() if self._raw else contextlib.nullcontext():
+            if not self._only_log:
+                loop = asyncio.get_running_loop()
+                threading.Thread(target=self._read_keys, args=(loop,), daemon=True).start()
+            if self._only_log:
+                await self._show(await self._find())
+                return
+            host = ""
+            while not self._leave.is_set():
+                place = await self._find_again(host)
+                if place.address and place.host != host:
+                    self._say(f"{self._name} now runs on {safe(place.host)}" if host else self._welcome(place))
+                    host = place.host
+                if place.address:
+                    await self._show(place)
+                elif not place.over:
+                    self._say(f"{self._name} runs nowhere now; waiting")
+                    while not (place := await self._find_again(host)).address and not place.over:
+                        await self._pause()
+                    continue
+                if place.over:
+                    self._say(f"{self._name} {place.over}")
+                    return
+                await self._pause()
+
+    async def _pause(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_AGAIN_AFTER_S):
+                await self._leave.wait()
+
+    async def _find_again(self, before: str) -> Place:
+        """Once there was a console, the store may be away for a while."""
+        while True:
+            try:
+                return await self._find()
+            except ClientError:
+                if not before or self._leave.is_set():
+                    raise
+                await self._pause()
+
+    async def _find(self) -> Place:
+        return await find_place(self._client, self._name, last=self._only_log)
+
+    async def _show(self, place: Place) -> None:
+        """One connection, until it ends, the VM has moved, or the user leaves."""
+        if not place.address:
+            raise NoConsole(f"{self._name} has not run yet")
+        seen = self._seen.get(place.host)
+        query = f"from={seen}" if seen is not None else "run=1" if self._seen else f"last={self._last}"
+        once = "&once=1" if self._only_log else ""
+        url = place.url(f"/v1/vms/{self._name}/console?{query}{once}")
+        secure = place.context(self._tls)
+        try:
+            async with connect(
+                url,
+                ssl=secure,
+                compression=None,
+                proxy=None,
+                open_timeout=_CONNECT_S,
+                close_timeout=0.5,
+            ) as console:
+                work = (
+                    self._print(console, place.host),
+                    self._send(console),
+                    self._leave.wait(),
+                    self._until_moved(place),
+                )
+                tasks = [asyncio.create_task(part) for part in work]
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in tasks:
+                    task.cancel()
+                for problem in await asyncio.gather(*tasks, return_exceptions=True):
+                    if isinstance(problem, BrokenPipeError):  # nobody reads standard output
+                        raise problem
+        except InvalidStatus as error:
+            if self._only_log:
+                raise NoConsole(f"{place.host} has no console of {self._name}: {error}") from error
+        except (OSError, WebSocketException) as error:
+            if isinstance(error, BrokenPipeError):
+                raise
+            if self._only_log:
+                raise NoConsole(
+                    f"the consoles of {place.host} cannot be reached at {place.address}: {error}"
+                ) from error
+
+    async def _print(self, console: "ClientConnection", host: str) -> None:
+        assert console.response is not None
+        self._seen[host] = int(console.response.headers["console-position"])
+        async for data in console:
+            raw(data.encode() if isinstance(data, str) else data)
+            self._seen[host] += len(data)
+
+    async def _send(self, console: "ClientConnection") -> None:
+        while True:
+            await console.send(await self._typed.get())
+
+    async def _until_moved(self, place: Place) -> None:
+        """A host that has lost its power closes no connection."""
+        now = place
+        while now.host in ("", place.host):
+            await asyncio.sleep(1.0)
+            with contextlib.suppress(ClientError):
+                now = await self._find()
+
+    def _read_keys(self, loop: asyncio.AbstractEventLoop) -> None:
+        """In a thread: standard input may be anything."""
+        with contextlib.suppress(RuntimeError, OSError):  # the loop has ended
+            while data := os.read(sys.stdin.fileno(), 4096):
+                before, escape, _ = data.partition(ESCAPE) if self._raw else (data, b"", b"")
+                if before:
+                    loop.call_soon_threadsafe(self._typed.put_nowait, before)
+                if escape:
+                    loop.call_soon_threadsafe(self._leave.set)
+                    return
+
+    def _welcome(self, place: Place) -> str:
+        return f"{self._name} on {safe(place.host)}" + ("; Ctrl-] leaves" if self._raw else "")
+
+    def _say(self, text: str) -> None:
+        """On a line of its own, whatever the terminal's mode."""
+        click.echo(f"\r\n[{text}]\r\n" if self._raw else f"[{text}]\n", nl=False, err=True)
+
+
+@contextlib.contextmanager
+def _raw_terminal() -> Iterator[None]:
+    """Every key goes to the guest as it is."""
+    before = termios.tcgetattr(sys.stdin)
+    try:
+        tty.setraw(sys.stdin)
+        yield
+    finally:
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)

@@ -1,0 +1,59 @@
+"""For commands after which disks move: say how far they are, until they are where they belong."""
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.vm.commands import NotYet, safe
+from plasmacloud.client import Client
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.records import COPIES, SERVERS
+from plasmacloud.vmc.model.replica_status import places_in
+from plasmacloud.vmc.service.vms import PREFIXES
+from plasmacloud.vmc.storage.replication.relocation import DiskMoves, Rank
+
+
+class DiskStays(PlasmaError):
+    """There is no server for it to go to."""
+
+    exit_code = ExitCode.INCOMPLETE
+
+
+async def wait_for_disks(client: Client, which: Callable[[DiskMoves], Iterable[str]], within_s: float) -> DiskMoves:
+    """And until they have their second copies again. Raises `NotYet`."""
+    reader, said = InventoryReader(), dict[str, str]()
+    deadline_s = asyncio.get_running_loop().time() + within_s
+    async with client.mirror([*PREFIXES, COPIES, SERVERS]) as mirror:
+        while True:
+            moves, left = DiskMoves(reader.read(mirror.view), places_in(mirror.view)), []
+            for disk in sorted({*which(moves), *said} & moves.places.copies.keys()):
+                copies = moves.places.copies[disk]
+                if said.setdefault(disk, now := moves.places.say(copies)) != now:
+                    said[disk] = now
+                    say(safe(f"the disk of {copies.vm}: {now}"))
+                if moves.is_misplaced(copies) or (moves.is_copied(copies) and copies.size_bytes):
+                    left.append(safe(copies.vm))
+            if not left:
+                return moves
+            if not await mirror.changed(mirror.revision, deadline_s - asyncio.get_running_loop().time()):
+                raise NotYet(f"the disks of {', '.join(left)} are still on their way", hint="see `plasma pool list`")
+
+
+async def follow_disk(client: Client, vm: str, within_s: float) -> None:
+    """Until it is on its VM's host. Raises `NotYet` and `DiskStays`."""
+
+    def own(moves: DiskMoves) -> list[str]:
+        return [disk for disk, copies in moves.places.copies.items() if copies.vm == vm]
+
+    moves = await wait_for_disks(client, own, within_s)
+    for copies in (moves.places.copies[disk] for disk in own(moves)):
+        if moves.ranks(copies).get(copies.server) is not Rank.LOCAL:
+            hint = "`plasma pool serve --host NAME` says which host a server is on"
+            raise DiskStays(f"{vm} has moved, but not its disk: its host has no server of its pool", hint=hint)
+
+
+async def empty_of_disks(client: Client, host: str, within_s: float) -> list[str]:
+    """Of a host that is drained. Returns the VMs whose disks only it can serve. Raises `NotYet`."""
+    moves = await wait_for_disks(client, lambda moves: moves.on_host(host), within_s)
+    return sorted(copies.vm for copies in moves.on_host(host).values() if not moves.places.is_safe(copies))

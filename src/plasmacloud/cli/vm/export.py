@@ -1,0 +1,40 @@
+"""`plasma vm export`: VMs as a file for `plasma vm apply`."""
+
+import click
+
+from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, json_text
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+
+@click.command(epilog=examples("plasma vm export > shop.toml", "plasma vm export web1 db1 -o yaml > shop.yaml"))
+@click.argument("names", metavar="[NAME]...", nargs=-1, shell_complete=completion.vms)
+@cluster_command
+def export(settings: Settings, names: tuple[str, ...]) -> None:
+    """Print these VMs, or all, as a file for `apply`: TOML, or with -o yaml YAML.
+
+    Applied as it is, it changes nothing. Default values are left out, and so is cloud-init, which may hold
+    secrets. The hardware version is always included.
+    """
+    from plasmacloud.vmc.model.spec import WantedVm
+    from plasmacloud.vmc.service.spec_file import describe
+    from plasmacloud.vmc.service.vms import no_such_vm, read_inventory
+
+    vms = settings.run(read_inventory).vms
+    specs = {name: vm.spec for name, vm in vms.items() if vm.spec is not None and not vm.spec.deleted}
+    for name in names:
+        if name not in specs:
+            raise no_such_vm(name, specs)
+    described = {name: describe(WantedVm.of(specs[name])) for name in names or specs}
+    if seeded := [name for name in described if specs[name].cloud_init]:
+        errors.say(f"without the cloud-init of {', '.join(seeded)}")
+    if settings.output != "table":
+        emit({"vm": described}, settings.output)
+        return
+    tables = [
+        f"[vm.{json_text(name) if '.' in name else name}]\n"
+        + "\n".join(f"{key} = {json_text(value)}" for key, value in fields.items())
+        for name, fields in described.items()
+    ]
+    click.echo("\n\n".join(tables) or "[vm]")

@@ -1,0 +1,163 @@
+"""`plasma vm list`: every VM with its state and its host; with --watch, what happens to them from then on."""
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.commands import safe
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.model.inventory import Vm
+    from plasmacloud.vmc.model.records import VmSpec
+    from plasmacloud.vmc.service.events import News
+    from plasmacloud.vmc.service.protection import Protections
+
+MIB = 1 << 20
+
+
+@click.command(
+    epilog=examples(
+        "plasma vm list",
+        "plasma vm list --host h1",
+        "plasma vm list --watch                                     # see a failover happen",
+        "plasma vm list -o json | jq -r '.[] | select(.state != \"running\") | .name'",
+    )
+)
+@click.option("--host", help="Only those that belong to this host.")
+@click.option("--watch", is_flag=True, help="Then tell what happens to hosts and VMs, a line each, until Ctrl-C.")
+@cluster_command
+def list_vms(settings: Settings, host: str | None, watch: bool) -> None:
+    """List the VMs.
+
+    \b
+    STATE   stopped, waiting, fencing, starting, running, stopping, failed; also
+            new, deleting, paused, io-error, unreachable (its host has no lease)
+    GEN     its generation: raised with every start and every change of host
+    PROTECTED  whether it would run elsewhere if its host died now; `show` says why not
+    """
+    from plasmacloud.vmc.service.protection import read_protections
+
+    if watch:
+        settings.run(lambda client: _watch(client, settings.output, host))
+        return
+    _show(settings.run(read_protections), settings.output, host)
+
+
+def _show(protections: "Protections", output: str, host: str | None) -> None:
+    from plasmacloud.vmc.service.vms import no_such_host
+
+    inventory = protections.inventory
+    vms = [vm for vm in inventory.vms.values() if host is None or (vm.owner is not None and vm.owner.host == host)]
+    if host is not None and not vms and host not in inventory.hosts:
+        raise no_such_host(host, inventory.hosts)
+    if output != "table":
+        emit([vm_plain(vm, protections) for vm in vms], output)
+        return
+    header = ["NAME", "STATE", "HOST", "GEN", "PROTECTED", "CPUS", "MEMORY", "IMAGE", "WHY"]
+    table(header, [_cells(vm, protections) for vm in vms])
+
+
+def _cells(vm: "Vm", protections: "Protections") -> list[object]:
+    from plasmacloud.vmc.service.vm_state import reason_of, state_of
+
+    inventory, protection = protections.inventory, protections.of(vm)
+    spec, owner = vm.spec, vm.owner
+    return [
+        safe(vm.name),
+        state_of(vm, inventory),
+        safe(owner.host) if owner and owner.host else "-",
+        owner.generation if owner else "-",
+        "-" if protection is None else "yes" if protection.protected else "no",
+        spec.cpus if spec else "-",
+        format_size(spec.memory_mib * MIB) if spec else "-",
+        safe(spec.image) if spec else "-",
+        safe(reason_of(vm, inventory)) or "-",
+    ]
+
+
+def vm_plain(vm: "Vm", protections: "Protections") -> dict[str, Any]:
+    """A VM for JSON and YAML."""
+    from plasmacloud.vmc.network.names import ip_address, wanted_network
+    from plasmacloud.vmc.service.vm_state import reason_of, state_of
+
+    inventory, protection = protections.inventory, protections.of(vm)
+    spec, owner = vm.spec, vm.owner
+    return {
+        "name": vm.name,
+        "uuid": spec.uuid if spec else None,
+        "state": state_of(vm, inventory),
+        "phase": owner.phase.value if owner else None,
+        "reason": reason_of(vm, inventory),
+        "host": owner.host or None if owner else None,
+        "generation": owner.generation if owner else 0,
+        "protected": protection.protected if protection else None,
+        "unprotected_why": protection.why or None if protection else None,
+        "failures": owner.failures if owner else 0,
+        "wanted": None if spec is None else _wanted(spec),
+        "image": spec.image if spec else None,
+        "pool": spec.pool if spec else None,
+        "cpus": spec.cpus if spec else None,
+        "memory_mib": spec.memory_mib if spec else None,
+        "disk_bytes": spec.disk_bytes if spec else None,
+        "priority": spec.priority if spec else None,
+        "after": list(spec.after) if spec else None,
+        "spread": spec.spread if spec else None,
+        "network": wanted_network(spec) if spec else None,
+        "address": ip_address(spec) or None if spec else None,
+        "screen": spec.screen if spec else None,
+        "hardware": spec.hardware if spec else None,
+        "running_hardware": vm.running_hardware,
+        "cloud_init": bool(spec.cloud_init) if spec else None,
+    }
+
+
+def _wanted(spec: "VmSpec") -> str:
+    if spec.deleted:
+        return "deleted"
+    return "stopped" if not spec.running else "paused" if spec.paused else "running"
+
+
+async def _watch(client: "Client", output: str, host: str | None) -> None:
+    """The list, and then each change as a line of its own."""
+    from plasmacloud.vmc.model.inventory import InventoryReader
+    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.service.events import news
+    from plasmacloud.vmc.service.protection import Protections
+    from plasmacloud.vmc.service.vms import PREFIXES
+    from plasmacloud.vmc.service.what_if import missing_members
+
+    reader = InventoryReader()
+    async with client.mirror(PREFIXES) as mirror:
+        before = reader.read(mirror.view)
+        if output == "table":
+            _show(Protections(before, await missing_members(client), await read_places(client)), output, host)
+        while True:
+            revision = mirror.revision
+            now = reader.read(mirror.view)
+            for each in news(before, now):
+                _tell(each, output)
+            before = now
+            await mirror.changed(revision)
+
+
+def _tell(each: "News", output: str) -> None:
+    now = datetime.now().astimezone()
+    if output == "table":
+        click.echo(
+            f"{now:%H:%M:%S}.{now.microsecond // 1000:03d}  {each.kind:<4}  {safe(each.name):<12}  {safe(each.what)}"
+        )
+        return
+    import json
+
+    said = {"time": now.isoformat(), "kind": each.kind, "name": each.name, "what": each.what}
+    if output == "json":
+        click.echo(json.dumps(said))
+    else:
+        click.echo("---")
+        emit(said, output)

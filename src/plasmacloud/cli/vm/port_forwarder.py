@@ -1,0 +1,65 @@
+"""A port of this machine that leads to something at a VM's host: for `plasma vm screen` and `forward`."""
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+from websockets.asyncio.client import connect
+from websockets.exceptions import ConnectionClosed, WebSocketException
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.vm.commands import safe
+from plasmacloud.cli.vm.location import NoConsole, Place
+from plasmacloud.vmc.host.agent.websocket_relay import relay
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+
+_CONNECT_S: Final = 3.0
+
+
+def listen(ports: Iterable[int]) -> socket.socket:
+    """On loopback, at the first of them that is free. Raises `ConfigError`."""
+    problem = ""
+    for port in ports:
+        try:
+            return socket.create_server(("127.0.0.1", port))
+        except OSError as error:
+            problem = f"127.0.0.1:{port}: {os.strerror(error.errno or 0)}"
+    raise ConfigError(f"cannot listen on {problem}", hint="choose another port")
+
+
+def connect_to(place: Place, name: str, what: str, tls: "TlsFiles | None") -> connect:
+    """``what`` a host has of a VM, such as ``screen``. Raises `NoConsole`."""
+    url, secure = place.url(f"/v1/vms/{name}/{what}"), place.context(tls)
+    return connect(
+        url, ssl=secure, compression=None, proxy=None, open_timeout=_CONNECT_S, close_timeout=0.5, max_size=None
+    )
+
+
+def why_closed(error: ConnectionClosed) -> str:
+    """What the host said."""
+    return safe(error.rcvd.reason) if error.rcvd is not None and error.rcvd.reason else "the connection broke"
+
+
+async def lead(listener: socket.socket, reach: Callable[[], Awaitable[connect]]) -> None:
+    """Each connection to ``listener`` over one of its own, until cancelled: the VM may have moved since the last."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            async with await reach() as host:
+                await relay(host, reader, writer)
+                if host.close_code not in (None, 1000, 1001):
+                    errors.say(f"a connection has ended: {safe(host.close_reason or 'it broke')}")
+        except (NoConsole, OSError, WebSocketException) as error:
+            errors.say(f"a connection was refused: {safe(str(error))}")
+        finally:
+            writer.close()
+
+    # From Python 3.12 on, `serve_forever` and `async with` would wait for the last connection to end by itself.
+    with contextlib.closing(await asyncio.start_server(serve, sock=listener)):
+        await asyncio.Event().wait()

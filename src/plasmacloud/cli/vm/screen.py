@@ -1,0 +1,98 @@
+"""``plasma vm screen``: a VM's screen for any VNC viewer on this machine, wherever the VM is."""
+
+import asyncio
+import socket
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+from websockets.asyncio.client import connect
+from websockets.exceptions import ConnectionClosed, WebSocketException
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.commands import safe
+from plasmacloud.cli.vm.location import NoConsole, Place, find_place
+from plasmacloud.cli.vm.port_forwarder import connect_to, lead, listen, why_closed
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+    from plasmacloud.client import Client
+
+_FIRST_PORT: Final = 5900  # of VNC
+_PORTS: Final = 100
+_PICTURE_S: Final = 15.0
+
+
+@click.command(
+    epilog=examples(
+        "plasma vm screen web1                        # then: vncviewer 127.0.0.1:5900",
+        "plasma vm screen web1 --port 5950",
+        "plasma vm screen web1 --screenshot web1.png",
+    )
+)
+@click.argument("name", shell_complete=completion.vms)
+@click.option("--port", type=click.IntRange(1, 65535), help="Of this machine's loopback.  [default: free from 5900 on]")
+@click.option(
+    "--screenshot",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Save a picture (PNG) of it, and end.",
+)
+@cluster_command
+def screen(settings: Settings, name: str, port: int | None, screenshot: Path | None) -> None:
+    """Open a port on this machine for a VNC viewer, and lead it to the VM's screen, until Ctrl-C.
+
+    Whoever may use this machine can connect to the port. A viewer is cut off when the VM moves; connected again, it
+    sees the VM on its next host. Only VMs that were started with --screen have one.
+    """
+    if screenshot is not None:
+        picture = settings.run(lambda client: _take_picture(client, name, settings.tls))
+        try:
+            screenshot.write_bytes(picture)
+        except OSError as error:
+            raise ConfigError(f"cannot write {screenshot}: {error.strerror}") from error
+        return
+    with listen([port] if port else range(_FIRST_PORT, _FIRST_PORT + _PORTS)) as listener:
+        settings.run(lambda client: _show(client, name, listener, settings))
+
+
+async def _find(client: "Client", name: str) -> Place:
+    """Raises `NoConsole`."""
+    place = await find_place(client, name)
+    if place.over or not place.address:
+        raise NoConsole(f"{name} {place.over or 'runs nowhere now'}, and has no screen", hint=f"plasma vm show {name}")
+    if not place.screen:
+        raise NoConsole(f"{name} has no screen", hint=f"plasma vm set {name} --screen && plasma vm restart {name}")
+    return place
+
+
+async def _take_picture(client: "Client", name: str, tls: "TlsFiles | None") -> bytes:
+    place = await _find(client, name)
+    try:
+        async with connect_to(place, name, "screenshot", tls) as host, asyncio.timeout(_PICTURE_S):
+            picture = await host.recv()
+    except ConnectionClosed as error:
+        raise NoConsole(f"{place.host} has no picture of {name}: {why_closed(error)}") from error
+    except (OSError, WebSocketException) as error:  # TimeoutError is an OSError
+        raise NoConsole(f"{place.host} cannot be reached at {place.address}: {error}") from error
+    assert isinstance(picture, bytes)
+    return picture
+
+
+async def _show(client: "Client", name: str, listener: socket.socket, settings: Settings) -> None:
+    """Until cancelled."""
+    place = await _find(client, name)
+    address = "{}:{}".format(*listener.getsockname()[:2])
+    if settings.output == "table":
+        click.echo(f"{name} on {safe(place.host)}: point a VNC viewer at {address}; Ctrl-C ends this")
+    else:
+        emit({"name": name, "host": place.host, "vnc": address}, settings.output)
+
+    async def reach() -> connect:
+        return connect_to(await _find(client, name), name, "screen", settings.tls)
+
+    await lead(listener, reach)

@@ -1,0 +1,82 @@
+"""`plasma vm serve`: the HTTP API of VMs and hosts."""
+
+from pathlib import Path
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+
+_FILE = click.Path(dir_okay=False, path_type=Path)
+
+
+@click.command(
+    epilog=examples(
+        "plasma vm serve",
+        "curl -X PUT '127.0.0.1:7380/v1/vms/web1?wait=30s' -d '{\"image\": \"ticker\"}'",
+        "plasma vm serve --listen 10.0.0.1:7380 --tls-cert n1.crt --tls-key n1.key --token-file token",
+        "plasma vm serve --iam",
+    )
+)
+@click.option("--listen", default="127.0.0.1:7380", show_default=True, metavar="HOST:PORT", help="Address for HTTP.")
+@click.option("--token-file", type=_FILE, help="Calls that change something need the bearer token in this file.")
+@click.option("--tls-cert", "certificate", type=_FILE, help="Serve TLS with this certificate (PEM).")
+@click.option("--tls-key", "private_key", type=_FILE, help="The key of --tls-cert.")
+@click.option(
+    "--client-ca",
+    type=_FILE,
+    help="Take client certificates of this authority in place of a token; with --iam: see to tokens bound to one.",
+)
+@click.option("--iam", is_flag=True, help="Ask every caller who he is, and let him do what his role says (plasma iam).")
+@click.option(
+    "--max-stale",
+    "max_stale_s",
+    type=Duration(),
+    default="24h",
+    show_default=True,
+    metavar="TIME",
+    help="With --iam: how long to let known callers in while the store, or all identity servers, are away.",
+)
+@click.option("--insecure", is_flag=True, help="Let other machines in without TLS, or without proof of who calls.")
+@log_options
+@cluster_command
+def serve(
+    settings: Settings,
+    *,
+    listen: str,
+    token_file: Path | None,
+    certificate: Path | None,
+    private_key: Path | None,
+    client_ca: Path | None,
+    iam: bool,
+    max_stale_s: float,
+    insecure: bool,
+    log_level: str,
+    log_format: str,
+) -> None:
+    """Serve the HTTP API of VMs and hosts, in the foreground.
+
+    It keeps nothing: any number of them may run, on any machine that reaches the store. /schema/openapi.json
+    describes the API. The log goes to stderr.
+    """
+    from plasmacloud.base.descriptors import raise_descriptor_limit
+    from plasmacloud.base.logging import configure_logging
+    from plasmacloud.common.http_api.access import make_access
+    from plasmacloud.vmc.api import server
+
+    if iam and token_file:
+        raise ConfigError("--iam and --token-file exclude each other: the token would let callers in without a role")
+    configure_logging(log_level, log_format)
+    raise_descriptor_limit()
+    access = make_access(
+        listen=listen,
+        token_file=token_file,
+        tls_cert=certificate,
+        tls_key=private_key,
+        client_ca=client_ca,
+        insecure=insecure,
+        identified=iam,
+    )
+    settings.run(lambda client: server.serve(client, access, max_stale_s=max_stale_s if iam else None), service=True)

@@ -1,0 +1,231 @@
+"""`plasma vm show`: one VM, why it is where it is, and how it got there, with the time of each step."""
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.commands import safe
+from plasmacloud.cli.vm.listing import MIB, vm_plain
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.vmc.model.inventory import Inventory, Vm
+    from plasmacloud.vmc.model.records import Move, VmSpec
+    from plasmacloud.vmc.service.protection import Protections
+
+_STEPS = (
+    ("place", "detected_ns", "committed_ns"),
+    ("fence", "committed_ns", "fenced_ns"),
+    ("start", "fenced_ns", "started_ns"),
+    ("boot", "started_ns", "running_ns"),
+)
+"""Steps of a move, and the times between which each one lies. The last two are from the clock of the VM's host."""
+_LIVE_STEPS = (
+    ("place", "detected_ns", "committed_ns"),
+    ("fence", "committed_ns", "fenced_ns"),
+    ("start", "fenced_ns", "running_ns"),
+    ("boot", "", ""),
+    ("still", "stopped_ns", "running_ns"),
+)
+"""The same for a VM that moved while it ran."""
+
+
+@click.command(
+    epilog=examples(
+        "plasma vm show web1",
+        "plasma vm show web1 -o json | jq '.moves[-1].seconds'      # how long the last failover took",
+    )
+)
+@click.argument("name", shell_complete=completion.vms)
+@cluster_command
+def show(settings: Settings, name: str) -> None:
+    """Show a VM: its state and host, why it is there, its disk, and its last moves.
+
+    \b
+    MOVES, the newest first (a terminal with less than 120 columns may have no room for the steps)
+      PROOF  what proved that no older copy could write when this one was started
+      PLACE  from when the cause was seen until the new generation was committed
+      FENCE  until the pool had closed the disk for all older generations
+      START  until the host had started QEMU
+      BOOT   until the guest's first instruction
+      STILL  of a VM that moved while it ran: how long its guest stood still. PLACE is then the copy of its memory
+      WHOLE  from the cause to the running guest
+    """
+    protections, moves, copies = settings.run(lambda client: _read(client, name))
+    vm = protections.inventory.vms[name]
+    if settings.output != "table":
+        emit({**_plain(vm, protections, moves), "copies": copies}, settings.output)
+        return
+    facts = _facts(vm, protections, moves)
+    if copies is not None:
+        facts.append(("copies", safe(copies["says"])))
+    for label, value in facts:
+        click.echo(f"{label:<11} {value}")
+    if moves:
+        click.echo()
+        table(
+            ["GEN", "WHEN", "CAUSE", "FROM", "TO", "PROOF", "PLACE", "FENCE", "START", "BOOT", "STILL", "WHOLE"],
+            map(_cells, moves[::-1]),
+            details=("PROOF", "PLACE", "FENCE", "START", "BOOT"),
+        )
+
+
+async def _read(client: "Client", name: str) -> "tuple[Protections, tuple[Move, ...], dict[str, Any] | None]":
+    """The last: of its disk, and None when it has none yet."""
+    from plasmacloud.vmc.model.records import disk_name
+    from plasmacloud.vmc.model.replica_status import read_places
+    from plasmacloud.vmc.service.protection import read_protections
+    from plasmacloud.vmc.service.vms import no_such_vm, read_moves
+
+    protections = await read_protections(client)
+    vms = protections.inventory.vms
+    if name not in vms:
+        raise no_such_vm(name, vms)
+    owner, places = vms[name].owner, await read_places(client)
+    copies = places.copies.get(disk_name(name, owner.uuid)) if owner is not None else None
+    return protections, await read_moves(client, name), None if copies is None else places.plain(copies)
+
+
+def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> list[tuple[str, str]]:
+    """Label and value, in the order in which people ask."""
+    from plasmacloud.vmc.model.hardware import describe_version
+    from plasmacloud.vmc.service.vm_state import reason_of, state_of
+
+    inventory, protection = protections.inventory, protections.of(vm)
+    spec, owner, export = vm.spec, vm.owner, vm.current_export
+    facts = [("name", safe(vm.name)), ("state", state_of(vm, inventory))]
+    if reason := reason_of(vm, inventory):
+        facts.append(("reason", safe(reason)))
+    if owner is not None:
+        facts += [("host", safe(owner.host) or "-"), ("generation", str(owner.generation))]
+    if protection is not None:
+        facts.append(("protected", "yes" if protection.protected else f"no: {safe(protection.why)}"))
+    if owner is not None and owner.stayed:
+        facts.append(("did not move", safe(owner.stayed)))
+    if why := _why(vm, inventory, moves):
+        facts.append(("why there" if owner and owner.host else "why nowhere", safe(why)))
+    if spec is not None:
+        size = format_size(spec.disk_bytes) if spec.disk_bytes else "as large as its image"
+        facts.append(("size", f"{spec.cpus} CPU, {format_size(spec.memory_mib * MIB)} memory"))
+        hardware = describe_version(spec.hardware)
+        if vm.running_hardware not in (None, spec.hardware):
+            hardware += f" from its next start on; it runs with version {vm.running_hardware}"
+        facts.append(("hardware", hardware))
+        facts.append(("image", safe(spec.image)))
+        facts.append(("disk", f"{size}, in pool {safe(spec.pool)}"))
+        if network := _network(spec, inventory):
+            facts.append(("network", safe(network)))
+        if spec.cloud_init:
+            facts.append(("cloud-init", "yes"))
+        if order := _order(spec):
+            facts.append(("order", order))
+    if export is not None and export.name:
+        facts.append(("export", safe(f"{export.name} at {export.address}")))
+    return facts
+
+
+def _network(spec: "VmSpec", inventory: "Inventory") -> str:
+    """With the address of its card, and who else is there; nothing: it has none."""
+    from plasmacloud.vmc.network.names import ip_address, mac_address, wanted_network
+
+    if wanted_network(spec) == "none":
+        return ""
+    said = f"{wanted_network(spec)}, as {mac_address(spec.uuid)}"
+    if not (address := ip_address(spec)):
+        return said
+    others = [vm.name for vm in inventory.vms.values() if vm.spec and wanted_network(vm.spec) == wanted_network(spec)]
+    others.remove(spec.name)
+    return f"{said} and {address}, with {', '.join(others) or 'nobody else'}"
+
+
+def _order(spec: "VmSpec") -> str:
+    """What distinguishes it from others when many are to be started; nothing: nothing does."""
+    parts = [f"priority {spec.priority}"] if spec.priority else []
+    if spec.after:
+        parts.append(f"after {safe(', '.join(spec.after))}")
+    if spec.spread:
+        parts.append(f"not where others of {safe(repr(spec.spread))} are")
+    return "; ".join(parts)
+
+
+def _why(vm: "Vm", inventory: "Inventory", moves: "tuple[Move, ...]") -> str:
+    """What placement said when it chose the host; for a VM that waits: what it says now."""
+    from plasmacloud.vmc.controller.capacity import where_now
+    from plasmacloud.vmc.model.records import Phase
+
+    owner = vm.owner
+    if owner is None:
+        return ""
+    if owner.phase is Phase.WAITING:
+        choice = where_now(inventory, vm.name)
+        return "" if choice is None or choice.host else choice.why
+    last = next((move for move in moves if move.generation == owner.generation), None)
+    if last is None or not owner.host:
+        return ""
+    confirmed = f" ({last.from_host} is dead, says {last.confirmed})" if last.confirmed else ""
+    return f"{last.cause}{confirmed}; {last.why}"
+
+
+def _seconds(move: "Move") -> dict[str, float | None]:
+    """Of each step and of the whole; None: it has not happened. Clocks of two hosts may differ: never below 0."""
+    found: dict[str, float | None] = {}
+    for step, begin, end in _LIVE_STEPS if move.stopped_ns else _STEPS:
+        began_ns, ended_ns = (getattr(move, each) if each else 0 for each in (begin, end))
+        found[step] = max(0.0, round((ended_ns - began_ns) / 1e9, 3)) if began_ns and ended_ns else None
+    whole = move.detected_ns and move.running_ns
+    found.setdefault("still", None)
+    found["whole"] = max(0.0, round((move.running_ns - move.detected_ns) / 1e9, 3)) if whole else None
+    return found
+
+
+def _cells(move: "Move") -> list[object]:
+    when = datetime.fromtimestamp(move.detected_ns / 1e9).astimezone() if move.detected_ns else None
+    return [
+        move.generation,
+        f"{when:%Y-%m-%d %H:%M:%S}" if when else "-",
+        f"{safe(move.cause)}, not done" if move.problem else safe(move.cause),
+        safe(move.from_host) or "-",
+        safe(move.to_host) or "-",
+        safe(move.proof) or "-",
+        *("-" if seconds is None else format_duration(seconds) for seconds in _seconds(move).values()),
+    ]
+
+
+def _plain(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> dict[str, Any]:
+    export, report = vm.current_export, vm.current_report
+    return {
+        **vm_plain(vm, protections),
+        "why": _why(vm, protections.inventory, moves),
+        "pool_says": vm.pool_says,
+        "export": None
+        if export is None
+        else {"name": export.name, "address": export.address, "problem": export.problem},
+        "process": None
+        if report is None
+        else {"state": report.state.value, "pid": report.pid, "status": report.status},
+        "moves": [_move_plain(move) for move in moves],
+    }
+
+
+def _move_plain(move: "Move") -> dict[str, Any]:
+    detected = datetime.fromtimestamp(move.detected_ns / 1e9, UTC).isoformat() if move.detected_ns else None
+    return {
+        "generation": move.generation,
+        "cause": move.cause,
+        "from": move.from_host or None,
+        "to": move.to_host or None,
+        "why": move.why,
+        "confirmed": move.confirmed or None,
+        "proof": move.proof or None,
+        "closed": list(move.closed),
+        "problem": move.problem or None,
+        "controller": move.controller or None,
+        "detected": detected,
+        "seconds": _seconds(move),
+    }

@@ -1,0 +1,91 @@
+"""The first machine of a cluster: its authority, its certificate, its file. Done again, it goes on where it ended."""
+
+import fcntl
+import re
+import socket
+import struct
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base import pki
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.client import Client, Txn, delete, missing, put
+from plasmacloud.cluster import records
+from plasmacloud.cluster.join.server import hosts_of
+from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.machine_file import render, write_machine
+from plasmacloud.cluster.records import MachineRecord
+
+_SIOCGIFADDR: Final = 0x8915
+_NOT_FOR_MACHINES: Final = ("lo", "docker", "virbr", "br-", "veth", "podman", "cni", "flannel", "tap")
+_RESTORED: Final = "restored"
+_FOUNDS: Final = re.compile(r"^bootstrap = true$", re.MULTILINE)
+
+
+def found(machine: MachineConfig, roles: Sequence[str], file: Path) -> None:
+    """Write everything that the machine needs to start. Raises `ConfigError`."""
+    directory = Path(machine.pki)
+    if not (directory / "ca.crt").exists():
+        pki.init_authority(directory)
+    record = describe(machine, roles)
+    pki.issue(directory, machine.name, hosts_of(record), replace=True)
+    store = {"join": list(machine.endpoints)} if (machine.directory / _RESTORED).exists() else {"bootstrap": True}
+    write_machine(file, render(machine, {role: store if role == "store" else {} for role in roles}))
+
+
+def describe(machine: MachineConfig, roles: Sequence[str]) -> MachineRecord:
+    """As the store knows it."""
+    key = pki.read_request(pki.request_certificate(Path(machine.pki), machine.name)).key
+    return MachineRecord(
+        name=machine.name, address=machine.address, key=key, roles=tuple(roles), since_ns=time.time_ns()
+    )
+
+
+async def register(client: Client, machine: MachineConfig, roles: Sequence[str]) -> None:
+    """Note the first machine of a cluster that exists now; the others are noted when they are let in."""
+    record, key = describe(machine, roles), records.MACHINES + machine.name
+    await client.txn(Txn().when(missing(key)).then(put(key, records.encode(record))))
+
+
+def mark_restored(machine: MachineConfig) -> None:
+    """The store of this machine began with a backup: see `forget_others`."""
+    machine.directory.mkdir(parents=True, exist_ok=True)
+    (machine.directory / _RESTORED).touch()
+
+
+async def forget_others(client: Client, machine: MachineConfig) -> None:
+    """The machines that a backup knows had other keys, and come in anew. Does nothing where there was none."""
+    mark = machine.directory / _RESTORED
+    if mark.exists():
+        await client.txn(Txn().then(delete(records.MACHINES, prefix=True), delete(records.TOKENS, prefix=True)))
+        mark.unlink()
+
+
+def settle(machine: MachineConfig, file: Path) -> None:
+    """The cluster is not to be founded again: a machine whose disk was lost would start with an empty store, and the
+    others would find two."""
+    text = file.read_text()
+    if _FOUNDS.search(text):
+        write_machine(file, _FOUNDS.sub(f"join = {msgspec.json.encode(machine.endpoints).decode()}", text))
+
+
+def own_address() -> str:
+    """The one under which other machines could reach this one. Raises `ConfigError` where that is not clear."""
+    found = []
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in socket.if_nameindex():
+            if name.startswith(_NOT_FOR_MACHINES):
+                continue
+            try:
+                answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
+            except OSError:
+                continue
+            found.append(socket.inet_ntoa(answer[20:24]))
+    if len(found) == 1:
+        return found[0]
+    what = f"several addresses: {', '.join(found)}" if found else "no address that others could reach"
+    raise ConfigError(f"this machine has {what}", hint="say where the other machines reach it: --address")

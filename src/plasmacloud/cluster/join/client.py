@@ -1,0 +1,154 @@
+"""Coming into a cluster, from the side of the machine that wants to.
+
+It trusts nobody before it has seen the authority whose fingerprint the token names, and says the secret only to a
+server with a certificate of that authority. Its own key never leaves it. The key is kept until the certificate is
+there, and the gate knows the machine by it: so the same command finishes what was interrupted.
+"""
+
+import asyncio
+import os
+import secrets
+import socket
+import ssl
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.base import pki
+from plasmacloud.base.address import Address, parse_address
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cluster.join.admission import PROTOCOL, JoinAnswer, JoinRequest, Refused
+from plasmacloud.cluster.join.token import JoinToken
+from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
+
+_ASK_S: Final = 5.0
+_JOIN_S: Final = 20.0
+
+
+class Newcomer(NamedTuple):
+    """``address`` empty: the one from which the cluster is reached. ``ports``: that the others have to reach. ``pki``:
+    where its certificates go."""
+
+    name: str
+    address: str
+    ports: tuple[int, ...]
+    pki: Path
+    roles: tuple[str, ...]
+
+
+async def ask_to_join(token: JoinToken, newcomer: Newcomer) -> tuple[JoinAnswer, str]:
+    """The answer, and the machine's address. Its certificates are installed then.
+
+    Raises `Refused` when the cluster says no: nothing is left here. Raises `ConfigError` when that cannot be known.
+    """
+    was_there = (newcomer.pki / f"{newcomer.name}.key").exists()
+    before = newcomer.pki / "ca.crt"
+    if before.exists() and pki.fingerprint(before.read_bytes()) != token.authority:
+        raise ConfigError(f"{newcomer.pki} has the certificates of another cluster", hint="move them away, or --config")
+    problems = []
+    for place in token.ask:
+        try:
+            address = newcomer.address or await asyncio.to_thread(_own_address, parse_address(place))
+            answer = await _ask(place, token, newcomer._replace(address=address))
+        except HttpFailed as error:
+            problems.append(str(error))
+            continue
+        except Refused:
+            if not was_there:
+                for name in (f"{newcomer.name}.key", "ca.crt"):
+                    (newcomer.pki / name).unlink(missing_ok=True)
+            raise
+        _install(answer, newcomer)
+        return answer, address
+    raise ConfigError(
+        f"no machine of the cluster answers: {'; '.join(problems)}",
+        hint="is the network between the machines open? The same command goes on where this one ended",
+    )
+
+
+async def _ask(place: str, token: JoinToken, newcomer: Newcomer) -> JoinAnswer:
+    authority = await _authority(place, token)
+    request = pki.request_certificate(newcomer.pki, newcomer.name)
+    trusted = pki.install(newcomer.pki, "ca", authority).path
+    proof = secrets.token_hex(16)
+    asked = JoinRequest(
+        protocol=PROTOCOL,
+        secret=token.secret.hex(),
+        name=newcomer.name,
+        address=newcomer.address,
+        ports=newcomer.ports,
+        proof=proof,
+        now_s=time.time(),
+        request=request.decode(),
+        roles=newcomer.roles,
+    )
+    async with _answering(newcomer, proof):
+        url, body = parse_url(f"https://{place}/v1/join"), msgspec.json.encode(asked)
+        answer = await fetch("POST", url, body=body, timeout_s=_JOIN_S, tls=client_tls(ca=trusted))
+    if answer.status == 200:
+        return msgspec.json.decode(answer.body, type=JoinAnswer)
+    raise _refusal(answer, place, token)
+
+
+def _refusal(answer: Answer, place: str, token: JoinToken) -> Refused | HttpFailed:
+    said = answer.json()
+    detail, hint = str(said.get("detail", f"status {answer.status}")), said.get("hint")
+    if answer.status >= 500 or answer.status == 404:
+        return HttpFailed(f"{place}: {detail}", sent=True)
+    if token.until_s < time.time():
+        detail += f"; it was good until {token.until}"
+    return Refused(detail, hint=hint)
+
+
+async def _authority(place: str, token: JoinToken) -> bytes:
+    """The cluster's authority, from a server that nobody vouches for yet: the fingerprint does."""
+    unknown = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    unknown.check_hostname = False
+    unknown.verify_mode = ssl.CERT_NONE
+    answer = await fetch("GET", parse_url(f"https://{place}/v1/authority"), timeout_s=_ASK_S, tls=unknown)
+    if answer.status != 200 or pki.fingerprint(answer.body) != token.authority:
+        raise Refused(
+            f"{place} belongs to another cluster than the token, or somebody is in between",
+            hint="make a new token on a machine of the cluster: plasma cluster token",
+        )
+    return answer.body
+
+
+def _own_address(place: Address) -> str:
+    """The one that this machine has towards the cluster. Raises `HttpFailed`."""
+    try:
+        with socket.create_connection(place, timeout=_ASK_S) as connection:
+            return str(connection.getsockname()[0])
+    except OSError as error:
+        raise HttpFailed(f"{place}: {(error.strerror or str(error)).lower()}", sent=False) from None
+
+
+@asynccontextmanager
+async def _answering(newcomer: Newcomer, proof: str) -> AsyncIterator[None]:
+    """Tell whoever calls there that this is the machine that asks. Raises `Refused` when it cannot listen."""
+
+    def called(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(proof.encode())
+        writer.close()
+
+    async with AsyncExitStack() as stack:
+        for port in newcomer.ports:
+            address = Address(newcomer.address, port)
+            try:
+                await stack.enter_async_context(await asyncio.start_server(called, *address))
+            except OSError as error:
+                raise Refused(
+                    f"this machine cannot listen on {address}: {os.strerror(error.errno or 0)}",
+                    hint="is it an address of this machine (--address)? Does a server run here already?",
+                ) from None
+        yield
+
+
+def _install(answer: JoinAnswer, newcomer: Newcomer) -> None:
+    if answer.authority_key:
+        pki.install_authority_key(newcomer.pki, answer.authority_key.encode())
+    pki.install(newcomer.pki, newcomer.name, answer.certificate.encode())

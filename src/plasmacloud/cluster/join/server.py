@@ -1,0 +1,136 @@
+"""Lets machines in: asks the store, calls the machine back, signs its certificate, and notes that it belongs here.
+
+Everything up to that one transaction changes nothing, and what comes after it can be asked for again.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base import pki
+from plasmacloud.base.address import Address
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, Member, RangeResult, Txn, get, put
+from plasmacloud.client.ops import mod_revision
+from plasmacloud.cluster import records
+from plasmacloud.cluster.join.admission import STORE, JoinAnswer, JoinRequest, Refused, decide
+from plasmacloud.cluster.join.token import name_of
+from plasmacloud.cluster.records import MachineRecord, TokenRecord
+
+CALL_BACK_S: Final = 3.0
+_ATTEMPTS: Final = 20
+_MAX_PORTS: Final = 20
+
+log = get_logger("cluster")
+
+
+class Gate:
+    """``directory``: certificates, with the authority's key. ``insecure``: of this machine; all have the same."""
+
+    def __init__(self, client: Client, directory: Path, *, insecure: bool) -> None:
+        self._client = client
+        self._directory = directory
+        self._insecure = insecure
+
+    async def admit(self, asked: JoinRequest, now_s: float) -> JoinAnswer:
+        """Let a machine in. Raises `Refused`, `ConfigError` and `ClientError`."""
+        request = asked.request.encode()
+        requested = pki.read_request(request)
+        if requested.name != asked.name:
+            raise Refused(f"the request for a certificate is for {requested.name!r}, not for {asked.name!r}")
+        token_key = records.TOKENS + name_of(bytes.fromhex(asked.secret))
+        members = (await self._client.member_list()).members
+        called_back = False
+        for _ in range(_ATTEMPTS):
+            answer = await self._client.txn(Txn().then(get(token_key), get(records.MACHINES, prefix=True)))
+            token, machines = (kvs for kvs in answer.responses if isinstance(kvs, RangeResult))
+            known = {each.name: each for each in (records.decode(kv.value, MachineRecord) for kv in machines)}
+            found = None if token.first is None else records.decode(token.first.value, TokenRecord)
+            machine = decide(
+                asked,
+                key=requested.key,
+                token=found,
+                machines=known,
+                members=[member.name for member in members],
+                now_s=now_s,
+            )
+            if not called_back:
+                await call_back(asked)
+                called_back = True
+            certificate = pki.sign_request(self._directory, request, hosts_of(machine))
+            assert token.first is not None, "decided upon"
+            unchanged = (
+                mod_revision(token_key) == token.first.mod_revision,
+                mod_revision(records.MACHINES, prefix=True) < answer.header.revision + 1,
+            )
+            used = records.encode(TokenRecord(name=machine.name, key=machine.key))
+            written = (
+                put(token_key, used, ignore_lease=True),
+                put(records.MACHINES + machine.name, records.encode(machine)),
+            )
+            if (await self._client.txn(Txn().when(*unchanged).then(*written))).succeeded:
+                log.info("let in", machine=machine.name, address=machine.address, roles=",".join(machine.roles))
+                return self._answer(machine, certificate, endpoints_of(members))
+        raise Refused("others are asking for the same at this moment", hint="try again")
+
+    async def renew(self, request: bytes, name: str) -> bytes:
+        """A new certificate for a machine that has shown its old one. Raises `Refused` and `ClientError`."""
+        found = (await self._client.get(records.MACHINES + name)).first
+        if found is None or pki.read_request(request).name != name:
+            raise Refused(f"there is no machine {name!r} that may have this certificate")
+        return pki.sign_request(self._directory, request, hosts_of(records.decode(found.value, MachineRecord)))
+
+    def _answer(self, machine: MachineRecord, certificate: bytes, endpoints: tuple[str, ...]) -> JoinAnswer:
+        authority = self._directory / "ca.crt"
+        key = self._directory / "ca.key"
+        return JoinAnswer(
+            certificate=certificate.decode(),
+            authority=authority.read_text(),
+            authority_key=key.read_text() if STORE in machine.roles else "",
+            endpoints=endpoints,
+            roles=machine.roles,
+            insecure=self._insecure,
+        )
+
+
+def hosts_of(machine: MachineRecord) -> list[str]:
+    """Under which others dial a machine."""
+    return [machine.address, *([machine.name] if "_" not in machine.name else [])]
+
+
+def endpoints_of(members: Sequence[Member]) -> tuple[str, ...]:
+    """Where clients reach the members of the store that can answer."""
+    return tuple(
+        sorted(url.partition("://")[2] for member in members if not member.is_learner for url in member.client_urls)
+    )
+
+
+async def call_back(asked: JoinRequest) -> None:
+    """Whether the machine is reached where it says, and is the one that asks. Raises `Refused`."""
+    called = (_call(asked, Address(asked.address, port)) for port in asked.ports[:_MAX_PORTS])
+    problems = [problem for problem in await asyncio.gather(*called) if problem]
+    if problems:
+        raise Refused(
+            f"{asked.name} cannot be reached from the cluster: {'; '.join(problems)}",
+            hint="--address: where the other machines reach this one; or open the ports between them",
+        )
+
+
+async def _call(asked: JoinRequest, address: Address) -> str:
+    """What is wrong there; nothing if it answers."""
+    try:
+        async with asyncio.timeout(CALL_BACK_S):
+            reader, writer = await asyncio.open_connection(*address)
+            try:
+                said = await reader.read(len(asked.proof) + 1)
+            finally:
+                writer.transport.abort()
+    except (OSError, TimeoutError) as error:
+        return f"{address}: {'no answer' if isinstance(error, TimeoutError) else _reason(error)}"
+    return "" if said == asked.proof.encode() else f"{address}: another machine answers"
+
+
+def _reason(error: OSError) -> str:
+    """As asyncio hides it."""
+    return "connection refused" if isinstance(error, ConnectionRefusedError) else str(error.strerror or error).lower()

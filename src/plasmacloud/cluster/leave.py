@@ -1,0 +1,63 @@
+"""A machine goes for good: out of the store, out of the list, and its own files out of the way.
+
+Each step finds out whether it has been done, so that an interrupted leave is finished by the same command.
+"""
+
+import os
+import signal
+import time
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.client import Client, Txn
+from plasmacloud.client.ops import delete
+from plasmacloud.cluster import records
+from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.supervisor.machine_state import running_supervisor
+from plasmacloud.cluster.systemd import UNIT, control, runs_here
+
+STOPS_S: Final = 120.0
+_POLL_S: Final = 0.1
+
+
+async def leave_store(client: Client, name: str) -> bool:
+    """Whether the store had a member of that name. Refused by the store where the others could not go on."""
+    members = (await client.member_list()).members
+    found = next((member for member in members if member.name == name), None)
+    if found is None:
+        return False
+    if len(members) == 1:
+        raise ConfigError(
+            f"{name} is the last machine that keeps the store", hint="to end the cluster, stop it and remove its data"
+        )
+    await client.member_remove(found.id)
+    return True
+
+
+async def forget(client: Client, name: str) -> None:
+    """It is no machine of the cluster any more; its certificate is not renewed."""
+    await client.txn(Txn().then(delete(records.MACHINES + name), delete(records.ALIVE + name)))
+
+
+def stop_server(machine: MachineConfig) -> None:
+    """Stop `plasma server` here, and wait until all roles have ended. Raises `PlasmaError`."""
+    if runs_here():
+        control("disable", "--now", "--no-block", UNIT)
+    elif pid := running_supervisor(machine.run_dir):
+        os.kill(pid, signal.SIGTERM)  # once: the second signal would kill the guests
+    deadline = time.monotonic() + STOPS_S
+    while running_supervisor(machine.run_dir):
+        if time.monotonic() > deadline:
+            raise PlasmaError(f"`plasma server` still runs after {STOPS_S:.0f} s", hint="the same command goes on")
+        time.sleep(_POLL_S)
+
+
+def put_away(machine: MachineConfig, config: Path) -> None:
+    """So that the machine can join another cluster, and nothing is lost. Raises `ConfigError`."""
+    try:
+        for place in (Path(machine.pki), config):
+            if machine.pki and place.exists():
+                place.rename(place.with_name(f"{place.name}.left-{time.time_ns() // 10**9}"))
+    except OSError as error:
+        raise ConfigError(f"cannot rename {error.filename}: {error.strerror}", hint="run it as root") from error

@@ -1,0 +1,1 @@
+"""`plasma server`: starts, watches and stops the roles of one machine."""

@@ -1,0 +1,335 @@
+"""`plasma server`: starts the roles of this machine, watches them, and stops them when it is told to.
+
+What to do is decided in `policy`; this moves processes. It may die at any time: the roles, and the guests below
+them, go on, and the next supervisor finds them.
+"""
+
+import asyncio
+import fcntl
+import os
+import signal
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import IO
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.restart_policy import describe_ending
+from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.units import format_duration
+from plasmacloud.cluster.supervisor.log_files import keep_small, last_words
+from plasmacloud.cluster.supervisor.machine_state import (
+    FILE,
+    OWN_LOCK,
+    MachineState,
+    RoleReport,
+    read_state,
+    write_state,
+)
+from plasmacloud.cluster.supervisor.policy import Kill, RoleState, Start, Stop, Supervision
+from plasmacloud.cluster.supervisor.readiness import Test
+from plasmacloud.cluster.supervisor.releases import Release, release_in_force
+from plasmacloud.cluster.supervisor.role_process import RoleProcess
+from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, read_hold
+
+_LOOK_S = 0.2
+_TEST_S = 0.3
+_TEST_READY_S = 10.0
+_TRIM_S = 10.0
+
+log = get_logger("server")
+
+
+class Role(msgspec.Struct, frozen=True, kw_only=True):
+    """One server that this machine runs. ``argv``: its command line; ``environment``: what others must not read there.
+    ``metrics``: where it has them, if anywhere. ``has_guests``: they would end with it.
+    ``trial_flags``: keep the way back open while a release is on trial."""
+
+    name: str
+    argv: tuple[str, ...]
+    test: Test
+    stops_within_s: float = 10.0
+    environment: Mapping[str, str] = {}
+    metrics: str = ""
+    has_guests: bool = False
+    trial_flags: tuple[str, ...] = ()
+
+    def command(self, release: Release) -> tuple[str, ...]:
+        """``argv``, which begins with an interpreter, as this release runs it."""
+        python = release.python if release.environment else self.argv[0]
+        return python, *self.argv[1:], *(self.trial_flags if release.on_trial else ())
+
+
+class Supervisor:
+    """``read``: what the machine is there for, as its file says now; raises `ConfigError`. ``directory``: for our
+    files; one supervisor has it. ``log_bytes``: limit for each role's log; 0: they write where this process does, such
+    as to the journal."""
+
+    def __init__(self, name: str, read: Callable[[], Sequence[Role]], directory: Path, *, log_bytes: int) -> None:
+        self._name = name
+        self._read = read
+        self._directory = directory
+        self._log_bytes = log_bytes
+        self._roles: dict[str, Role] = {}
+        self._processes: dict[str, RoleProcess] = {}
+        self._leaving: list[RoleProcess] = []  # of roles that the machine has no more
+        self._changed: set[str] = set()  # roles that end to start with other flags
+        self._supervision = Supervision({})
+        self._tests: list[asyncio.Task[None]] = []
+        self._wake = asyncio.Event()
+        self._release = Release()  # that the roles run
+        self._ending = False
+        self._written: MachineState | None = None
+
+    async def run(self, when_ready: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Until a signal says stop and everything has ended; a second signal kills what is left. SIGUSR1: read the file
+        again.
+
+        ``when_ready``: called once, when every role has been ready for the first time. Raises `ConfigError`.
+        """
+        roles = self._read()
+        earlier = read_state(self._directory)
+        lock = self._take_directory()
+        stop_on_signals(self._stop, again=self._kill_all, log=log)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, self._reload)
+        trimming = asyncio.create_task(self._trim_logs())
+        first = None
+        try:
+            self._release = earlier.release if earlier is not None else release_in_force(self._directory)
+            self._adopt(roles)
+            while self._leaving or not (self._ending and self._supervision.done):
+                self._follow_release()
+                self._turn(_now())
+                if first is None and when_ready is not None and self._supervision.ready:
+                    first = asyncio.create_task(_say(when_ready))
+                try:
+                    async with asyncio.timeout(_LOOK_S):
+                        await self._wake.wait()
+                except TimeoutError:
+                    pass
+                self._wake.clear()
+            self._publish()
+        finally:
+            tasks = [*self._tests, trimming, *([first] if first is not None else [])]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            lock.close()
+        log.info("stopped")
+
+    def _take_directory(self) -> IO[bytes]:
+        """What is held until the end. Raises `ConfigError`."""
+        try:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if self._log_bytes:
+                (self._directory / "log").mkdir(exist_ok=True)
+            lock = (self._directory / OWN_LOCK).open("ab")
+        except OSError as error:
+            raise ConfigError(f"cannot use {error.filename or self._directory}: {error.strerror}") from error
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            lock.close()
+            hint = "one for each machine, with its own --config"
+            raise ConfigError(f"`plasma server` runs with {self._directory} already", hint=hint) from None
+        (self._directory / FILE).unlink(missing_ok=True)  # what another one said
+        return lock
+
+    # -- which roles there are ----------------------------------------------------------------------------------------
+
+    def _adopt(self, roles: Sequence[Role]) -> None:
+        """Go on with what an earlier supervisor has started."""
+        names = [file.stem for file in self._directory.glob("*.lock") if file.name != OWN_LOCK]
+        left = {name: self._process(name) for name in names}
+        self._processes = {name: process for name, process in left.items() if process.adopt()}
+        for name, process in self._processes.items():
+            log.info("runs already", role=name, process=process.pid)
+        self._take_roles(roles)
+
+    def _reload(self) -> None:
+        """Take up what has changed in the file. A role with guests keeps its flags: they would end."""
+        if self._supervision.stopping:
+            return
+        try:
+            self._take_roles(self._read())
+        except ConfigError as error:
+            log.error("the file has mistakes, and everything stays as it is", reason=str(error))
+            return
+        log.info("read the file again")
+        self._restart_changed()
+
+    def _follow_release(self) -> None:
+        """For another one all roles stop, and start again. The file is not read: the way back must not depend on it."""
+        if self._ending:
+            return
+        wanted = release_in_force(self._directory)
+        if self._supervision.done:
+            self._release = wanted
+            self._take_roles([*self._roles.values()])
+        elif self._supervision.stopping or wanted == self._release:
+            return
+        elif wanted.environment != self._release.environment:
+            log.info("all roles start anew with another release", python=wanted.python, on_trial=wanted.on_trial)
+            self._supervision.stop()
+        else:
+            self._release = wanted
+            self._restart_changed()
+
+    def _restart_changed(self) -> None:
+        for name, process in self._processes.items():
+            role = self._roles[name]
+            if not process.running() or process.was_started_with(role.command(self._release), role.environment):
+                continue
+            if role.has_guests:
+                log.warning("has other flags now, which need a restart: drain it first", role=name)
+            else:
+                self._changed.add(name)
+                process.send(signal.SIGTERM)
+
+    def _take_roles(self, roles: Sequence[Role]) -> None:
+        """From now on these. What runs goes on; what is no role any more is to end."""
+        before, now = self._processes, _now()
+        self._roles = {role.name: role for role in roles}
+        self._processes = {name: before.pop(name) if name in before else self._process(name) for name in self._roles}
+        self._supervision = Supervision({role.name: role.stops_within_s for role in roles})
+        for name, process in self._processes.items():
+            if process.running():
+                self._supervision.started(name, now)
+        for name, process in before.items():
+            if process.running():
+                log.info("is no role of this machine any more, and stops", role=name)
+                process.send(signal.SIGTERM)
+                self._leaving.append(process)
+        for test in self._tests:
+            test.cancel()
+        self._tests = [asyncio.create_task(self._test(role)) for role in roles]
+
+    def _process(self, name: str) -> RoleProcess:
+        log_file = self._directory / "log" / f"{name}.log" if self._log_bytes else None
+        return RoleProcess(name, lock=self._directory / f"{name}.lock", log=log_file)
+
+    # -- the loop -----------------------------------------------------------------------------------------------------
+
+    def _turn(self, now: float) -> None:
+        """See who has ended, and do what is due."""
+        self._leaving = [process for process in self._leaving if process.running()]
+        for name, process in self._processes.items():
+            if self._supervision.runs(name) and not process.running():
+                self._ended(name, process, now)
+        while (step := self._supervision.next_step(now)) is not None:
+            match step:
+                case Start() if read_hold(self._directory, DOWN) is not None:
+                    break
+                case Start(name):
+                    self._start(name, now)
+                case Stop(name):
+                    log.info("stopping", role=name)
+                    self._processes[name].send(signal.SIGTERM)
+                case Kill(name):
+                    log.warning("did not end in time, and is killed", role=name)
+                    self._processes[name].send(signal.SIGKILL)
+        self._publish()
+
+    def _start(self, name: str, now: float) -> None:
+        process = self._processes[name]
+        self._supervision.started(name, now)
+        try:
+            process.start(self._roles[name].command(self._release), self._roles[name].environment)
+        except ConfigError as error:
+            wait_s = self._supervision.ended(name, error.exit_code, str(error), now)
+            log.error("cannot start", role=name, reason=str(error), again_in=format_duration(wait_s))
+            return
+        log.info("started", role=name, process=process.pid)
+
+    def _ended(self, name: str, process: RoleProcess, now: float) -> None:
+        code = process.returncode
+        words = "ended" if code is None else describe_ending(code)
+        stopping = self._supervision.state(name) is RoleState.STOPPING
+        wait_s = self._supervision.ended(name, code, words, now)
+        if stopping or name in self._changed:
+            log.info("stopped", role=name)
+            self._changed.discard(name)
+            return
+        facts = {} if process.log is None else {"said": last_words(process.log), "log": str(process.log)}
+        log.error(words, role=name, again_in=format_duration(wait_s), **facts)
+
+    def _stop(self) -> None:
+        self._ending = True
+        self._supervision.stop()
+        self._wake.set()
+
+    def _kill_all(self) -> None:
+        """Asked twice: no more patience."""
+        for process in (*self._processes.values(), *self._leaving):
+            process.send(signal.SIGKILL)
+        self._wake.set()
+
+    # -- beside it ----------------------------------------------------------------------------------------------------
+
+    async def _test(self, role: Role) -> None:
+        """Ask one role whether it is ready: often until it is, and now and then afterwards."""
+        process, was_ready = self._processes[role.name], 0  # the latter: a PID
+        while True:
+            if not self._supervision.runs(role.name):
+                await asyncio.sleep(_TEST_S)
+                continue
+            pid = process.pid
+            problem = await role.test()
+            if pid == process.pid:  # else it is what another process said
+                self._supervision.tested(role.name, problem)
+                if not problem and pid != was_ready:
+                    log.info("ready", role=role.name)
+                    was_ready = pid
+                    self._wake.set()
+                elif problem and pid == was_ready:
+                    log.warning("not ready any more", role=role.name, reason=problem)
+                    was_ready = 0
+            again_at = _now() + (_TEST_S if problem else _TEST_READY_S)
+            while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is asked at once
+                await asyncio.sleep(_TEST_S)
+
+    async def _trim_logs(self) -> None:
+        while self._log_bytes:
+            await asyncio.sleep(_TRIM_S)
+            for process in self._processes.values():
+                try:
+                    if process.log is not None:
+                        await asyncio.to_thread(keep_small, process.log, self._log_bytes)
+                except OSError as error:
+                    log.warning("cannot keep the log small", file=str(process.log), reason=str(error))
+
+    def _publish(self) -> None:
+        """Say what runs, when that has changed."""
+        state = MachineState(
+            name=self._name,
+            supervisor=os.getpid(),
+            release=self._release,
+            roles=tuple(
+                RoleReport(
+                    name=name,
+                    state=self._supervision.state(name),
+                    pid=self._processes[name].pid if self._supervision.runs(name) else 0,
+                    restarts=self._supervision.restarts(name),
+                    problem=self._supervision.problem(name),
+                    metrics=role.metrics,
+                )
+                for name, role in self._roles.items()
+            ),
+        )
+        if state != self._written:
+            write_state(self._directory, state)
+            self._written = state
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def _say(when_ready: Callable[[], Awaitable[None]]) -> None:
+    """What cannot be said ends nothing that runs."""
+    try:
+        await when_ready()
+    except PlasmaError as error:
+        log.error(str(error), **({"hint": error.hint} if error.hint else {}))

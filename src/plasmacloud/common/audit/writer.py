@@ -1,0 +1,90 @@
+"""One process as a writer of the log: what happens is taken in at once, and written by a task of its own."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from typing import Final
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client
+from plasmacloud.common.audit.entries import Event
+from plasmacloud.common.audit.pending import Pending
+from plasmacloud.common.audit.store import append
+
+ANSWER_S: Final = 1.0
+"""An answer waits so long for its entry, and while the store is silent only the first one does: somebody who has to act
+then is not to be held up."""
+_LEAVING_S: Final = 1.0
+
+log = get_logger("audit")
+
+
+class Audit:
+    """Of one ``service``: a word such as ``vm``."""
+
+    def __init__(self, service: str) -> None:
+        self.service = service
+        self._pending = Pending(service)
+        self._news = asyncio.Event()
+        self._written: asyncio.Future[None] | None = None  # of what waits now
+        self._silent = False
+        self._leaving = False
+
+    async def record_change(self, event: Event) -> None:
+        """Returns when it is in the log, or will be when the store is back. Raises nothing."""
+        self._pending.add_change(event)
+        self._news.set()
+        if self._written is None:
+            self._written = asyncio.get_running_loop().create_future()
+        if not self._silent:
+            _, late = await asyncio.wait({self._written}, timeout=ANSWER_S)
+            self._silent = bool(late)
+
+    def record_refusal(self, event: Event) -> None:
+        """It is written, or counted, within a minute."""
+        self._pending.add_refusal(event)
+        self._news.set()
+
+    async def write(self, client: Client) -> None:
+        """Until `leave`, and what waits then."""
+        while not self._leaving:
+            due_s = self._pending.due_in(time.time())
+            if due_s == 0:
+                await self._write_due(client)
+                continue
+            self._news.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(due_s):
+                    await self._news.wait()
+        await self._write_due(client)
+
+    async def _write_due(self, client: Client) -> None:
+        events, written = self._pending.take(time.time(), at_last=self._leaving), self._written
+        self._written = None
+        if events:
+            await append(client, events)
+            self._silent = False
+        if written is not None:
+            written.set_result(None)
+
+    def leave(self) -> None:
+        """Nothing more will happen."""
+        self._leaving = True
+        self._news.set()
+
+
+@contextlib.asynccontextmanager
+async def open_audit(client: Client, service: str) -> AsyncIterator[Audit]:
+    """Writes as long as it is open."""
+    audit = Audit(service)
+    writing = asyncio.ensure_future(audit.write(client))
+    try:
+        yield audit
+    finally:
+        audit.leave()
+        _, late = await asyncio.wait([writing], timeout=_LEAVING_S)
+        if late:
+            log.warning("the last entries of the audit log are lost: the store does not answer")
+            writing.cancel()
+            await asyncio.wait([writing])

@@ -1,0 +1,101 @@
+"""Who may do what: the role that each action needs, the roles that somebody has, and policies behind them.
+
+`decide` is the only place that says yes.
+"""
+
+from typing import Final
+
+import msgspec
+
+from plasmacloud.common.authorization.directory import Directory
+from plasmacloud.common.authorization.policies import AccessRequest, Effect
+from plasmacloud.common.authorization.records import EVERYWHERE, Role
+
+NEEDED: Final[dict[str, Role]] = {
+    "vm.read": Role.VIEWER,
+    "vm.start": Role.OPERATOR,
+    "vm.stop": Role.OPERATOR,
+    "vm.restart": Role.OPERATOR,
+    "vm.pause": Role.OPERATOR,
+    "vm.resume": Role.OPERATOR,
+    "vm.migrate": Role.OPERATOR,
+    "vm.console": Role.OPERATOR,
+    "vm.put": Role.ADMIN,
+    "vm.delete": Role.ADMIN,
+    "vm.read-cloud-init": Role.ADMIN,
+    "host.drain": Role.OPERATOR,
+    "host.confirm-dead": Role.ADMIN,
+    "network.read": Role.VIEWER,
+    "network.change": Role.ADMIN,
+    "election.read": Role.VIEWER,
+    "election.fail-over": Role.OPERATOR,
+    "election.probe": Role.OPERATOR,
+    "election.recover": Role.ADMIN,
+    "s3.read": Role.VIEWER,
+    "s3.write": Role.OPERATOR,
+    "s3.admin": Role.ADMIN,
+    "metrics.read": Role.VIEWER,
+    "metrics.write": Role.OPERATOR,
+    "metrics.sql": Role.ADMIN,
+    "metrics.delete": Role.ADMIN,
+    "audit.read": Role.VIEWER,
+    "iam.read": Role.VIEWER,
+    "iam.bind": Role.ADMIN,
+    "iam.change": Role.ADMIN,
+}
+"""The least role for each action."""
+
+_RANK: Final = {role: rank for rank, role in enumerate(Role)}
+
+
+class Decision(msgspec.Struct, frozen=True, kw_only=True):
+    """``why``: a sentence for whoever asks."""
+
+    allowed: bool
+    why: str
+
+
+UNDER_POLICIES: Final = tuple(action for action in NEEDED if not action.startswith("iam."))
+"""Not those by which policies are made and taken back."""
+
+
+def decide(directory: Directory, user: str, action: str, project: str, name: str = "") -> Decision:
+    """Whether a user may do this to what has this name in a project; `EVERYWHERE`: to what belongs to none."""
+    if action not in NEEDED:
+        return Decision(allowed=False, why=f"there is no action {action}, but {', '.join(NEEDED)}")
+    who = directory.users.get(user)
+    if who is None or who.disabled:
+        return Decision(allowed=False, why=f"{user} is disabled" if who else f"there is no user {user}")
+    by_role = _decide_by_role(directory, user, action, project)
+    if action not in UNDER_POLICIES:
+        return by_role
+    groups = directory.groups_of(user)
+    verdict = directory.rules.judge(AccessRequest(user, who.machine, groups, action, project, name))
+    if verdict.effect is Effect.FORBID:
+        return Decision(allowed=False, why=f"a policy forbids it: {verdict.by}")
+    if verdict.effect is Effect.PERMIT and not by_role.allowed:
+        return Decision(allowed=True, why=f"a policy permits it: {verdict.by}")
+    return by_role
+
+
+def _decide_by_role(directory: Directory, user: str, action: str, project: str) -> Decision:
+    needed = NEEDED[action]
+    where = "everything" if project == EVERYWHERE else f"the project {project}"
+    best = max(directory.bindings_of(user, project), key=lambda binding: _RANK[binding.role], default=None)
+    if best is None:
+        return Decision(allowed=False, why=f"{user} has no role for {where}; {action} needs {needed}")
+    through = "" if best.subject == user else f" through {best.subject}"
+    scope = "everything" if best.project == EVERYWHERE else f"the project {best.project}"
+    allowed = _RANK[best.role] >= _RANK[needed]
+    return Decision(allowed=allowed, why=f"{user} is {best.role} of {scope}{through}; {action} needs {needed}")
+
+
+def roles_of(directory: Directory, user: str) -> dict[str, Role]:
+    """By project, the strongest of those that he and his groups have there."""
+    places = {binding.project for binding in directory.bindings.values()}
+    found = {place: [each for each in directory.bindings_of(user, place) if each.project == place] for place in places}
+    return {
+        place: max((binding.role for binding in bindings), key=_RANK.__getitem__)
+        for place, bindings in sorted(found.items())
+        if bindings
+    }

@@ -1,0 +1,125 @@
+"""All public records at one revision, to decide by."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import TypeVar
+
+import msgspec
+
+from plasmacloud.common.authorization import records
+from plasmacloud.common.authorization.policy_index import Rules, make_rules
+from plasmacloud.common.authorization.records import (
+    EVERYWHERE,
+    GROUP,
+    ApiToken,
+    Binding,
+    Group,
+    Policy,
+    Project,
+    Provider,
+    PublicKey,
+    Realm,
+    Role,
+    Served,
+    User,
+)
+
+Record = TypeVar("Record", bound=msgspec.Struct)
+
+
+class Directory(msgspec.Struct, frozen=True, kw_only=True):
+    """By name, by ID, or by where they are. ``memberships``: the groups of each user.
+
+    ``served_s``: when the identity service was last there; 0: never.
+    """
+
+    issuer: str
+    served_s: float
+    users: Mapping[str, User]
+    groups: Mapping[str, Group]
+    memberships: Mapping[str, tuple[str, ...]]
+    projects: Mapping[str, Project]
+    bindings: Mapping[str, Binding]
+    policies: Mapping[str, Policy]
+    rules: Rules
+    keys: Mapping[str, PublicKey]
+    api_tokens: Mapping[str, ApiToken]
+    providers: Mapping[str, Provider]
+
+    def groups_of(self, user: str) -> tuple[str, ...]:
+        """By their names."""
+        return self.memberships.get(user, ())
+
+    def bindings_of(self, user: str, project: str) -> Iterator[Binding]:
+        """His own and those of his groups, for this project and for all."""
+        subjects = (user, *(GROUP + name for name in self.groups_of(user)))
+        for place in dict.fromkeys((project, EVERYWHERE)):
+            for subject in subjects:
+                binding = self.bindings.get(f"{records.BINDINGS}{place}/{subject}")
+                if binding is not None:
+                    yield binding
+
+    def administrators(self) -> list[str]:
+        """People who can log in and change everything."""
+        issuers = {provider.issuer for provider in self.providers.values()}
+        return [
+            user.name
+            for user in self.users.values()
+            if not (user.machine or user.disabled or (user.without_password and user.issuer not in issuers))
+            and any(binding.role is Role.ADMIN for binding in self.bindings_of(user.name, EVERYWHERE))
+        ]
+
+
+def read_directory(found: Mapping[str, bytes]) -> Directory:
+    """From the values by their keys. A record that cannot be read counts as missing: it lets nobody in."""
+    folders = _folders(found)
+    groups = _records(folders, records.GROUPS, Group)
+    memberships: dict[str, tuple[str, ...]] = {}
+    for group in groups.values():
+        for member in group.members:
+            memberships[member] = (*memberships.get(member, ()), group.name)
+    policies = _records(folders, records.POLICIES, Policy)
+    realm = _read(found.get(records.REALM), Realm)
+    return Directory(
+        issuer=realm.issuer if realm is not None else "",
+        served_s=read_served(found.get(records.SERVED)),
+        users=_records(folders, records.USERS, User),
+        groups=groups,
+        memberships=memberships,
+        projects=_records(folders, records.PROJECTS, Project),
+        bindings={records.BINDINGS + key: each for key, each in _records(folders, records.BINDINGS, Binding).items()},
+        policies=policies,
+        rules=make_rules(tuple(policies.values())),
+        keys=_records(folders, records.KEYS, PublicKey),
+        api_tokens=_records(folders, records.API_TOKENS, ApiToken),
+        providers=_records(folders, records.PROVIDERS, Provider),
+    )
+
+
+def read_served(value: bytes | None) -> float:
+    """When the identity service was last there; 0: never."""
+    served = _read(value, Served)
+    return served.at_s if served is not None else 0.0
+
+
+def _folders(found: Mapping[str, bytes]) -> dict[str, dict[str, bytes]]:
+    """By the first part of their names, such as `records.USERS`: there may be very many, so each is looked at once."""
+    folders: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
+    for key, value in found.items():
+        end = key.find("/", len(records.PUBLIC)) + 1
+        folders[key[:end]][key[end:]] = value
+    return folders
+
+
+def _records(folders: Mapping[str, Mapping[str, bytes]], folder: str, kind: type[Record]) -> dict[str, Record]:
+    each = ((name, _read(value, kind)) for name, value in folders.get(folder, {}).items())
+    return {name: record for name, record in each if record is not None}
+
+
+def _read(value: bytes | None, kind: type[Record]) -> Record | None:
+    if value is None:
+        return None
+    try:
+        return msgspec.json.decode(value, type=kind)
+    except msgspec.MsgspecError:
+        return None

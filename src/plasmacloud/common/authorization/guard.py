@@ -1,0 +1,112 @@
+"""The verifier in front of an HTTP API: each route says which action it is, and the guard asks whether the caller may.
+
+A route that says nothing needs what nobody has but an administrator of everything.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from litestar.handlers import BaseRouteHandler
+from litestar.types import Scope
+
+from plasmacloud.base.logging import Logger
+from plasmacloud.common.authorization.access_tokens import TokenRefused
+from plasmacloud.common.authorization.secret_tokens import without_secrets
+from plasmacloud.common.authorization.verifier import Caller, Stale, Verifier
+from plasmacloud.common.http_api.authentication import client_certificate
+from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
+from plasmacloud.common.http_api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, ProblemKind
+
+STALE: Final = ProblemKind("identities-stale", 503, "The store of identities has been away for too long")
+
+_ACTION: Final = "action"
+_UNNAMED: Final = "iam.change"
+_CALLER: Final = "plasma.caller"
+_ABOUT: Final = "plasma.about"
+_JUDGE: Final = "plasma.judge"
+
+
+def needs(action: str) -> dict[str, Any]:
+    """For ``opt`` of a route."""
+    return {_ACTION: action}
+
+
+OPEN: Final = needs("open")
+"""Whoever calls."""
+IDENTIFIED: Final = needs("identified")
+"""Whoever has a good token."""
+
+
+class IdentityGuard:
+    """``project_of``: where an action of a call takes place. ``only_here``: the server listens on loopback."""
+
+    def __init__(self, verifier: Verifier, project_of: Callable[[str, Connection], str], *, only_here: bool) -> None:
+        self._only_here = only_here
+        self._verifier = verifier
+        self._project_of = project_of
+
+    async def admit(self, connection: Connection, handler: BaseRouteHandler) -> None:
+        """Raises `Problem`. Asynchronous only to run on the event loop, which a copy of the store belongs to."""
+        refuse_web_pages(connection, only_here=self._only_here)
+        action = handler.opt.get(_ACTION, _UNNAMED)
+        if action == OPEN[_ACTION] or connection.scope["path"].startswith("/schema"):
+            return
+
+        state = connection.scope["state"]
+        project, name = self._project_of(action, connection), str(connection.path_params.get("name", ""))
+        if action != IDENTIFIED[_ACTION]:
+            state[_ABOUT] = f"{action} {project}" + (f"/{name}" if name else "")
+
+        def judge() -> Caller:
+            caller = self._identify(connection.headers.get("authorization", ""), client_certificate(connection.scope))
+            state[_CALLER] = caller  # also of a refusal it is said whose it was
+            if action != IDENTIFIED[_ACTION]:
+                decision = self._verifier.decide(caller, action, project, name)
+                if not decision.allowed:
+                    raise Problem(FORBIDDEN, decision.why)
+            return caller
+
+        judge()
+        state[_JUDGE] = judge
+
+    def _identify(self, authorization: str, certificate: bytes | None) -> Caller:
+        scheme, _, token = authorization.partition(" ")
+        if scheme.lower() != "bearer" or not token:
+            hint = "send the header 'Authorization: Bearer TOKEN'; `plasma token show` prints one"
+            raise Problem(UNAUTHENTICATED, "nothing proves who calls", hint=hint)
+        try:
+            return self._verifier.identify(token.strip(), certificate)
+        except TokenRefused as refused:
+            raise Problem(UNAUTHENTICATED, str(refused), hint=refused.hint or "plasma login NAME") from None
+        except Stale as stale:
+            raise Problem(STALE, str(stale)) from None
+
+
+def caller_of(scope: Scope) -> Caller | None:
+    """Whom the guard has identified for this request; None: nobody."""
+    caller = scope["state"].get(_CALLER)
+    assert caller is None or isinstance(caller, Caller)
+    return caller
+
+
+def about_of(scope: Scope) -> str:
+    """Action and resource of this request, as `plasma iam can` has them; empty: it is about none."""
+    return str(scope["state"].get(_ABOUT, ""))
+
+
+def still_admitted(scope: Scope) -> bool:
+    """Whether this call would be let in now: for answers that take long."""
+    judge = scope["state"].get(_JUDGE)
+    try:
+        return judge is None or judge() is not None
+    except Problem:
+        return False
+
+
+def log_request(log: Logger, method: str, scope: Scope, status: int, took_s: float) -> None:
+    """Requests that change something, or fail, are worth a line: who, and by which token, but not the token."""
+    say = log.info if method not in ("GET", "HEAD") or status >= 500 else log.debug
+    caller = caller_of(scope)
+    who = {} if caller is None else {"user": caller.name, "token_id": caller.token_id}
+    facts = {"method": method, "path": without_secrets(scope["path"]), "status": status, "ms": round(took_s * 1000)}
+    say("request", **facts, **who, request_id=scope["state"]["request_id"])

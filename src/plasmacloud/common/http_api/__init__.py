@@ -1,0 +1,1 @@
+"""Building blocks for HTTP APIs and their clients: authentication, problem documents and serving."""

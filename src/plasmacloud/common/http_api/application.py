@@ -1,0 +1,71 @@
+"""The one way in which a control API is put together from its routes: problem documents, description, limits."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from litestar import Litestar
+from litestar.di import Provide
+from litestar.exceptions import HTTPException
+from litestar.handlers import HTTPRouteHandler
+from litestar.openapi.config import OpenAPIConfig
+from litestar.openapi.plugins import JsonRenderPlugin, YamlRenderPlugin
+from litestar.types import ControllerRouterHandler, Guard, Method
+
+from plasmacloud import __version__
+from plasmacloud.common.http_api.problems import Problem, answer_defect, answer_http_exception, answer_problem
+
+
+def make_application(
+    *,
+    title: str,
+    description: str,
+    routes: Sequence[ControllerRouterHandler],
+    values: Mapping[str, object],
+    max_body_bytes: int,
+    providers: Mapping[str, Callable[..., object]] | None = None,
+    guards: Sequence[Guard] = (),
+    refusals: Mapping[int | type[Exception], Callable[..., Any]] | None = None,
+    operation_id: Callable[[HTTPRouteHandler, Method, list[Any]], str] | None = None,
+) -> Litestar:
+    """The OpenAPI document is at ``/schema/openapi.json``; no page of it loads anything from elsewhere.
+
+    ``values``: what routes get by the names of their parameters; ``providers`` find it out for each request.
+    ``refusals``: how errors of the service are answered. ``operation_id``: else made of the path.
+    """
+    document = OpenAPIConfig(
+        title=title,
+        version=__version__,
+        description=description,
+        path="/schema",
+        render_plugins=[JsonRenderPlugin(path="/openapi.json"), YamlRenderPlugin(path="/openapi.yaml")],
+    )
+    if operation_id is not None:
+        document.operation_id_creator = operation_id
+    return Litestar(
+        route_handlers=routes,
+        guards=list(guards),
+        dependencies={
+            **{name: _always(value) for name, value in values.items()},
+            **{name: Provide(provider, sync_to_thread=False) for name, provider in (providers or {}).items()},
+        },
+        exception_handlers={
+            Problem: answer_problem,
+            HTTPException: answer_http_exception,
+            Exception: answer_defect,
+            **(refusals or {}),
+        },
+        openapi_config=document,
+        logging_config=None,
+        request_max_body_size=max_body_bytes,
+        debug=False,
+        pdb_on_exception=False,
+    )
+
+
+def name_of_handler(handler: HTTPRouteHandler, _method: Method, _path: list[Any]) -> str:
+    """For ``operation_id``: what generated clients call the operation."""
+    return handler.handler_name
+
+
+def _always(value: object) -> Provide:
+    return Provide(lambda: value, sync_to_thread=False)

@@ -1,0 +1,87 @@
+"""uvicorn as a part of this server, not the master of the process: our sockets, our signals, our log, our TLS.
+
+uvicorn takes SIGTERM for itself and answers it by draining connections, which would leave a leader in office until the
+last client has gone. Here it serves until it is told to stop, and has no say in signals.
+"""
+
+import asyncio
+import contextlib
+import logging
+import ssl
+from collections.abc import Iterator
+from typing import Any
+
+import uvicorn
+from litestar.types import ASGIApp
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from plasmacloud.base.tls import ServerTls, TlsFiles
+from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY, PEER_SCOPE_KEY
+from plasmacloud.common.http_api.listener import bind
+
+__all__ = ["DRAIN_S", "HttpServer", "PeerCertificateProtocol", "bind"]
+
+DRAIN_S = 2
+_MAX_CONNECTIONS = 512
+
+
+class PeerCertificateProtocol(H11Protocol):
+    """HTTP/1.1 that tells the application whose certificate the client showed."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        """A connection, and with TLS its handshake, is there."""
+        super().connection_made(transport)
+        tls = transport.get_extra_info("ssl_object")
+        if tls is None or tls.context.verify_mode == ssl.CERT_NONE:
+            return
+        described, certificate = tls.getpeercert(), tls.getpeercert(binary_form=True) or b""
+        app = self.app
+
+        async def with_certificate(scope: Any, receive: Any, send: Any) -> None:
+            extensions = scope.setdefault("extensions", {})
+            extensions[CLIENT_CERTIFICATE_SCOPE_KEY] = certificate
+            if described:
+                extensions[PEER_SCOPE_KEY] = described
+            await app(scope, receive, send)
+
+        self.app = with_certificate
+
+
+class HttpServer(uvicorn.Server):
+    """Serves one application on one socket until `stop`.
+
+    ``files``: for TLS; they are looked at again before each handshake; with an authority, clients are asked for a
+    certificate of it. Raises `ConfigError` when they cannot be used.
+    """
+
+    def __init__(self, app: ASGIApp, files: TlsFiles | None) -> None:
+        tls = (
+            None if files is None else ServerTls(files, ask_client=files.authority is not None, protocols=("http/1.1",))
+        )
+        for name in ("uvicorn.error", "uvicorn.access", "uvicorn.asgi"):
+            logging.getLogger(name).disabled = True
+        super().__init__(
+            uvicorn.Config(
+                app,
+                http=PeerCertificateProtocol,
+                ws="none",
+                lifespan="off",
+                interface="asgi3",
+                log_config=None,
+                access_log=False,
+                server_header=False,
+                timeout_keep_alive=30,
+                timeout_graceful_shutdown=DRAIN_S,
+                limit_concurrency=_MAX_CONNECTIONS,
+                ssl_context_factory=None if tls is None else lambda *_: tls.context,
+            )
+        )
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Signals are not ours to take."""
+        yield
+
+    def stop(self) -> None:
+        """Take no more connections, finish the requests under way, end."""
+        self.should_exit = True

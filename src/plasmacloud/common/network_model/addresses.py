@@ -1,0 +1,84 @@
+"""Who has which address, and the next one that is free."""
+
+import asyncio
+import random
+from collections.abc import Container, Iterator
+from typing import Final, NamedTuple
+
+from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.common.network_model import records
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.nics import Card, card_of
+from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.common.network_model.topology import Network, Topology
+
+ATTEMPTS: Final = 30
+
+
+class Allocation(NamedTuple):
+    """``segment``: for the VM's record. ``txn``: to write it in; it fails if somebody else has been faster."""
+
+    segment: str
+    txn: Txn
+
+
+def holders(state: NetworkState, topology: Topology) -> Iterator[tuple[str, str]]:
+    """Each address that is taken, and by whom. Balancers may share one."""
+    for name, network in topology.network.items():
+        yield str(network.addresses[0]), f"the subnet of {name}"
+        yield str(network.gateway), f"the gateway of {name}"
+        yield str(network.prober), f"the health checks of {name}"
+        yield str(network.addresses[-1]), f"broadcasts of {name}"
+    yield from ((card.address, f"the VM {vm}") for vm, segment in state.segments if (card := card_of(segment)))
+    for name, router in topology.router.items():
+        if router.outside is not None:
+            yield str(router.outside.ip), f"the router {name}"
+            if router.outside.network.num_addresses > 2:
+                yield from ((str(router.outside.network[end]), "the uplink's subnet") for end in (0, -1))
+        if router.via:
+            yield router.via, "the uplink's gateway"
+    yield from ((port.address, f"the port {name}") for name, port in topology.port.items() if port.address)
+    yield from ((each.address, f"the floating address {name}") for name, each in topology.floating.items())
+    yield from ((each.address, "a load balancer") for each in topology.balancer.values())
+
+
+def free_address(name: str, network: Network, taken: Container[str]) -> str:
+    """The lowest. Raises `NetworkError`."""
+    for address in map(str, network.addresses):
+        if address not in taken:
+            return address
+    raise NetworkError(
+        f"all {network.addresses.num_addresses - 4} addresses of the network {name} ({network.subnet}) are taken",
+        hint=f"`plasma network show {name}` says by whom; VMs that are stopped keep theirs",
+    )
+
+
+def unchanged(state: NetworkState) -> Txn:
+    """Holds as long as neither the topology nor anybody's address is another one."""
+    keys = (records.TOPOLOGY, records.TRIAL, records.ALLOCATION)
+    return Txn().when(*(mod_revision(key) == state.written_at(key) for key in keys))
+
+
+async def give_way(attempt: int) -> None:
+    """After somebody else has been faster so many times."""
+    await asyncio.sleep(random.uniform(0, 0.02 * attempt))
+
+
+async def allocate(client: Client, vm: str, name: str) -> Allocation:
+    """A VM's place on the network of this name, which need not be described. Raises `NetworkError`."""
+    state = await read_state(client)
+    network = state.topology.network.get(name)
+    if network != state.confirmed.network.get(name):
+        raise NetworkError(f"the network {name} is on trial", hint="`plasma network confirm`, or `revert`")
+    mark = put(records.ALLOCATION, b"")
+    if network is None:
+        same = (mod_revision(key) == state.written_at(key) for key in (records.TOPOLOGY, records.TRIAL))
+        return Allocation(name, Txn().when(*same).then(mark))
+    if any(vm in each.port or vm in each.balancer for each in (state.topology, state.confirmed)):
+        raise NetworkError(f"{vm} is the name of a port or a load balancer", hint="take another name")
+    own = (card_of(segment) for each, segment in state.segments if each == vm)
+    card = next((card for card in own if card and card.network == name), None)
+    if card is None:
+        taken = dict(holders(state, state.topology)) | dict(holders(state, state.confirmed))
+        card = Card(network.backend, name, free_address(name, network, taken), network.addresses.prefixlen)
+    return Allocation(str(card), unchanged(state).then(mark))

@@ -1,0 +1,31 @@
+"""Whether a change takes SSH away from anybody who has it now. Where the operator comes from, nobody knows. Pure."""
+
+from ipaddress import IPv4Network, collapse_addresses
+from typing import Final
+
+from plasmacloud.common.network_model.rules import ANYWHERE, parse_rule
+from plasmacloud.common.network_model.state import NetworkState
+
+SSH: Final = 22
+
+
+def lockouts(before: NetworkState, after: NetworkState) -> list[str]:
+    """In words."""
+    found = []
+    old, new = ({each.to: each.address for each in state.topology.floating.values()} for state in (before, after))
+    for name in sorted(before.members.keys() & after.members.keys()):
+        had, has = _sources(before, name), _sources(after, name)
+        if not all(any(map(source.subnet_of, has)) for source in had):
+            left = f"only from {', '.join(map(str, has[:4]))}{' …' * (len(has) > 4)}" if has else "from nobody"
+            found.append(f"{name} takes SSH {left}")
+        elif had and name in old and old[name] != new.get(name):
+            found.append(f"{name} takes no SSH at {old[name]} any more")
+    return found
+
+
+def _sources(state: NetworkState, member: str) -> list[IPv4Network]:
+    groups = state.topology.groups_of(member).values()
+    if not groups:
+        return [ANYWHERE]
+    rules = [parse_rule(rule, "from") for group in groups for rule in group.allow]
+    return [*collapse_addresses(peer for rule in rules if rule.covers("tcp", SSH) for peer in state.peers(rule))]

@@ -1,0 +1,47 @@
+"""A rule of a security group: ``tcp/443``, ``udp/5000-5010 from 10.0.0.0/8``, ``icmp from admins``, ``any to lan``."""
+
+import re
+from functools import lru_cache
+from ipaddress import IPv4Network
+from typing import Final, Literal, NamedTuple
+
+from plasmacloud.common.network_model.errors import InvalidNetwork
+
+ANYWHERE: Final = IPv4Network("0.0.0.0/0")
+ALL_PORTS: Final = range(1, 65536)
+Direction = Literal["from", "to"]
+_RULE: Final = re.compile(r"(?:(any|icmp)|(tcp|udp)(?:/(\d{1,5})(?:-(\d{1,5}))?)?)(?: (from|to) (\S+))?", re.ASCII)
+
+
+class Rule(NamedTuple):
+    """``peer``: the other end; as text, the name of a group or of a network."""
+
+    protocol: str
+    ports: range
+    peer: IPv4Network | str
+
+    def covers(self, protocol: str, port: int) -> bool:
+        """Whoever the peer is."""
+        return self.protocol in ("any", protocol) and port in self.ports
+
+
+def normalized(text: str) -> str:
+    """As rules are stored."""
+    return " ".join(text.lower().split())
+
+
+@lru_cache(maxsize=4096)
+def parse_rule(text: str, direction: Direction) -> Rule:
+    """``direction``: the word before its peer. Raises `InvalidNetwork`."""
+    found = _RULE.fullmatch(normalized(text))
+    if found is None or found[5] not in (None, direction):
+        hint = f"such as tcp/443, 'udp/5000-5010 {direction} 10.0.0.0/8', 'icmp {direction} GROUP', any"
+        raise InvalidNetwork(f"{text!r} is no rule", hint=hint)
+    ports = range(int(found[3]), int(found[4] or found[3]) + 1) if found[3] else ALL_PORTS
+    if not ports or ports[0] not in ALL_PORTS or ports[-1] not in ALL_PORTS:
+        raise InvalidNetwork(f"{text!r}: ports go from 1 to 65535, the lower one first")
+    peer = found[6] or str(ANYWHERE)
+    try:
+        return Rule(found[1] or found[2], ports, IPv4Network(peer) if "." in peer or ":" in peer else peer)
+    except ValueError as error:
+        raise InvalidNetwork(f"{text!r}: no IPv4 address or subnet: {error}") from None

@@ -1,0 +1,154 @@
+"""All that the store says of networks, as of one revision."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+from ipaddress import IPv4Network
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get
+from plasmacloud.common.network_model import nics, records
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.records import Central, Host, HostStatus, VmFacts
+from plasmacloud.common.network_model.rules import Rule
+from plasmacloud.common.network_model.topology import Topology
+
+T = TypeVar("T")
+WANTED: Final = (records.TOPOLOGY, records.TRIAL, records.HOSTS, records.VMS, records.OWNERS)
+"""The keys from which OVN's northbound database follows."""
+
+
+class Member(NamedTuple):
+    """A VM or a port on a network. ``hosts``: where it is, and where it is moving to. ``moved``: it may have
+    connections whose beginning its host has not seen."""
+
+    network: str
+    address: str
+    mac: str
+    interface: str
+    hosts: tuple[str, ...]
+    moved: bool = False
+
+
+class NetworkState:
+    """Decodes what is asked for. ``proposed``: as it would be with this topology."""
+
+    def __init__(self, view: Mapping[str, KeyValue], proposed: Topology | None = None) -> None:
+        self.view = view
+        self._proposed = proposed
+
+    @cached_property
+    def confirmed(self) -> Topology:
+        """Raises `NetworkError` if it cannot be read."""
+        return self._one(records.TOPOLOGY, Topology)
+
+    @cached_property
+    def topology(self) -> Topology:
+        """What holds now. Raises `NetworkError` if it cannot be read."""
+        if self._proposed is not None:
+            return self._proposed
+        return self._one(records.TRIAL, Topology) if self.on_trial else self.confirmed
+
+    @property
+    def on_trial(self) -> bool:
+        """Whether the last change waits to be confirmed."""
+        return records.TRIAL in self.view
+
+    @cached_property
+    def central(self) -> Central:
+        """Raises `NetworkError` if it cannot be read."""
+        return self._one(records.CENTRAL, Central)
+
+    @cached_property
+    def hosts(self) -> dict[str, Host]:
+        """With OVN, dead or alive."""
+        return dict(self._all(records.HOSTS, Host))
+
+    @cached_property
+    def statuses(self) -> dict[str, HostStatus]:
+        """Of hosts that are alive."""
+        return dict(self._all(records.STATUS, HostStatus))
+
+    @cached_property
+    def vms(self) -> dict[str, VmFacts]:
+        """As they are wanted."""
+        return dict(self._all(records.VMS, VmFacts))
+
+    @cached_property
+    def _placed(self) -> dict[str, VmFacts]:
+        """As they were started."""
+        return {name: owner for name, owner in self._all(records.OWNERS, VmFacts) if owner.host}
+
+    @cached_property
+    def segments(self) -> list[tuple[str, str]]:
+        """Of each VM: what it is on now, and from its next start on."""
+        return sorted({(name, vm.segment) for name, vm in (*self.vms.items(), *self._placed.items()) if vm.segment})
+
+    @cached_property
+    def members(self) -> dict[str, Member]:
+        """Of all described networks."""
+        found = {
+            name: Member(it.network, it.address, nics.derived_mac(it.address), nics.port_interface(name), (it.host,))
+            for name, it in self.topology.port.items()
+        }
+        for name, vm in (self.vms | self._placed).items():
+            if (card := nics.card_of(vm.segment)) and card.network in self.topology.network:
+                moves = vm.phase == "migrating"
+                hosts = tuple(filter(None, (vm.host, vm.next_host if moves else "")))
+                mac, interface = nics.mac_address(vm.uuid), nics.vm_interface(vm.uuid)
+                moved = 0 < vm.generation <= vm.next_generation
+                found[name] = Member(card.network, card.address, mac, interface, hosts, moved)
+        return found
+
+    @cached_property
+    def revision(self) -> int:
+        """Of the last write that OVN has to follow."""
+        keys = [records.TOPOLOGY, records.TRIAL, *(records.HOSTS + host for host in self.hosts)]
+        for vm, segment in self.segments:
+            if nics.is_on_ovn(segment):
+                keys += [records.VMS + vm, records.OWNERS + vm]
+        return max(map(self.written_at, keys))
+
+    def written_at(self, key: str) -> int:
+        """0: it is not there."""
+        return self.view[key].mod_revision if key in self.view else 0
+
+    def peers(self, rule: Rule) -> list[IPv4Network]:
+        """The addresses that a rule means."""
+        if not isinstance(rule.peer, str):
+            return [rule.peer]
+        if rule.peer in self.topology.network:
+            return [self.topology.network[rule.peer].addresses]
+        members = self.topology.group[rule.peer].members
+        return [IPv4Network(self.members[name].address) for name in members if name in self.members]
+
+    def behind(self, address: str, names: Iterable[str]) -> tuple[str, dict[str, Member]]:
+        """The router that answers for a floating or balanced address, and those of the members that it reaches."""
+        there = {name: self.members[name] for name in names if name in self.members}
+        for router in self.topology.routers_at(address):
+            networks = self.topology.router[router].networks
+            if reached := {name: member for name, member in there.items() if member.network in networks}:
+                return router, reached
+        return "", {}
+
+    def _one(self, key: str, kind: type[T]) -> T:
+        try:
+            return msgspec.json.decode(self.view[key].value if key in self.view else b"{}", type=kind)
+        except (msgspec.MsgspecError, UnicodeError) as error:
+            raise NetworkError(f"{key} cannot be read: {error}", hint="has a newer version written it?") from None
+
+    def _all(self, prefix: str, kind: type[T]) -> Iterator[tuple[str, T]]:
+        for key, kv in self.view.items():
+            if key.startswith(prefix):
+                try:
+                    yield key.removeprefix(prefix), msgspec.json.decode(kv.value, type=kind)
+                except (msgspec.MsgspecError, UnicodeError):
+                    continue
+
+
+async def read_state(client: Client, *prefixes: str) -> NetworkState:
+    """Linearizably; everything, unless prefixes are named."""
+    reads = [get(prefix, prefix=True) for prefix in prefixes or (records.PREFIX, records.VMS, records.OWNERS)]
+    results = [each for each in (await client.txn(Txn().then(*reads))).responses if isinstance(each, RangeResult)]
+    return NetworkState({kv.key.decode(errors="surrogateescape"): kv for result in results for kv in result})

@@ -1,0 +1,57 @@
+"""The topology in rows, for terminals and for the console."""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from plasmacloud.common.network_model.health import gateways
+from plasmacloud.common.network_model.state import NetworkState
+
+
+class Table(NamedTuple):
+    """Each row begins with a name."""
+
+    title: str
+    columns: list[str]
+    rows: list[list[str]]
+
+
+def topology_tables(state: NetworkState) -> dict[str, Table]:
+    """By kind. Raises `NetworkError` if the topology cannot be read."""
+    topology, active = state.topology, gateways(state)
+    used = Counter(member.network for member in state.members.values())
+
+    def named(members: Iterable[str]) -> str:
+        return ", ".join(name if name in state.members else f"{name} (absent)" for name in members)
+
+    def table(title: str, columns: str, rows: Iterable[list[str]]) -> Table:
+        return Table(title, columns.split(), sorted([cell or "-" for cell in row] for row in rows))
+
+    networks = (
+        [name, it.subnet, it.backend, f"{used[name]} of {it.addresses.num_addresses - 4}", topology.router_of(name)]
+        for name, it in topology.network.items()
+    )
+    routers = (
+        [name, ", ".join(it.networks), it.address and f"{it.address} on {it.uplink}", it.via, active.get(name, "")]
+        for name, it in topology.router.items()
+    )
+    groups = (
+        [name, named(it.members), ", ".join(it.allow), ", ".join(it.allow_out)] for name, it in topology.group.items()
+    )
+    floating = ([name, it.address, named([it.to])] for name, it in topology.floating.items())
+    balancers = (
+        [name, it.address, f"{it.protocol}/{it.port} to {it.member_port or it.port}", named(it.members)]
+        for name, it in topology.balancer.items()
+    )
+    ports = (
+        [name, it.network, it.address, state.members[name].mac, it.host, state.members[name].interface]
+        for name, it in topology.port.items()
+    )
+    return {
+        "network": table("Networks", "network subnet backend members router", networks),
+        "router": table("Routers", "router networks outside via gateway", routers),
+        "group": table("Security groups", "group members in out", groups),
+        "floating": table("Floating addresses", "floating address to", floating),
+        "balancer": table("Load balancers", "balancer address port members", balancers),
+        "port": table("Ports", "port network address MAC host interface", ports),
+    }

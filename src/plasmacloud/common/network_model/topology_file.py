@@ -1,0 +1,62 @@
+"""The topology as TOML: a table ``[KIND.NAME]`` for each thing."""
+
+import json
+import re
+import tomllib
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.common.network_model.changes import MAX_BYTES
+from plasmacloud.common.network_model.errors import InvalidNetwork
+from plasmacloud.common.network_model.topology import KINDS, Topology
+from plasmacloud.common.network_model.validation import check_one
+
+
+def read_topology(file: Path) -> Topology:
+    """Raises `InvalidNetwork`, with the line."""
+    try:
+        with file.open("rb") as opened:
+            data = opened.read(4 * MAX_BYTES + 1)
+        if len(data) > 4 * MAX_BYTES:
+            raise InvalidNetwork(f"{file} is larger than {4 * MAX_BYTES >> 20} MiB")
+        tables = tomllib.loads(text := decode_text(data))
+    except OSError as error:
+        raise InvalidNetwork(f"cannot read {file}: {error.strerror}") from None
+    except (ValueError, RecursionError) as error:
+        raise InvalidNetwork(f"{file} is no TOML: {error}") from None
+    topology = Topology()
+    for kind, named in tables.items():
+        if kind not in KINDS or not isinstance(named, dict):
+            hint = "tables are " + ", ".join(f"[{each}.NAME]" for each in KINDS)
+            raise InvalidNetwork(f"{file}:{_line(text, kind)}: {kind!r} is not expected here", hint=hint)
+        for name, values in named.items():
+            try:
+                topology.of(kind)[name] = msgspec.convert(values, KINDS[kind])
+                check_one(kind, name, topology.of(kind)[name])
+            except msgspec.ValidationError as error:
+                key = re.findall(r"(?:unknown field `|`\$\.)([\w-]+)", str(error))
+                hint = f"[{kind}.NAME] has {', '.join(KINDS[kind].__struct_encode_fields__)}"
+                raise InvalidNetwork(f"{file}:{_line(text, f'{kind}.{name}', *key)}: {error}", hint=hint) from None
+            except InvalidNetwork as error:
+                raise InvalidNetwork(f"{file}:{_line(text, f'{kind}.{name}')}: {error}", hint=error.hint) from None
+    return topology
+
+
+def _line(text: str, *words: str) -> int:
+    """Where the last of them begins a line, each behind the one before; as far as they are written plainly."""
+    at = 0
+    for word in words:
+        if found := re.compile(rf"^[ \t\[]*{re.escape(word)}(?![\w-])", re.MULTILINE).search(text, at):
+            at = found.start()
+    return text.count("\n", 0, at) + 1
+
+
+def format_topology(topology: Topology) -> str:
+    """For `read_topology`. Checked values are the same in JSON and in TOML."""
+    return "\n".join(
+        f"[{kind}.{name}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
+        for kind, named in msgspec.to_builtins(topology).items()
+        for name, values in sorted(named.items())
+    )

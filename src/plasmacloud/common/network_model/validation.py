@@ -1,0 +1,229 @@
+"""Whether a topology can be, by itself and with the VMs that there are. Pure.
+
+What passes here is safe to put into OVN's expressions: names and addresses have no other characters.
+"""
+
+import re
+from collections import Counter
+from ipaddress import IPv4Address, IPv4Network
+from itertools import pairwise
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.common.network_model.addresses import free_address, holders
+from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
+from plasmacloud.common.network_model.nics import card_of
+from plasmacloud.common.network_model.rules import Rule, normalized, parse_rule
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import (
+    KINDS,
+    Described,
+    FloatingAddress,
+    LoadBalancer,
+    Network,
+    Port,
+    Router,
+    SecurityGroup,
+    Topology,
+)
+
+MOST_OF_A_KIND: Final = 1000
+HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
+_SPECIAL: Final = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")))
+_NEEDS_OVN: Final = "socket networks have addresses and DHCP only; `plasma network serve` on the hosts brings the rest"
+
+
+def checked(state: NetworkState, wanted: Topology) -> Topology:
+    """With back ends and addresses where they were left open. Raises `NetworkError`."""
+    for kind in KINDS:
+        if len(wanted.of(kind)) > MOST_OF_A_KIND:
+            raise InvalidNetwork(f"more than {MOST_OF_A_KIND} of the kind {kind!r}")
+        for name, described in wanted.of(kind).items():
+            check_one(kind, name, described)
+    wanted = _with_backends(state, wanted)
+    _check_subnets(wanted)
+    _check_references(wanted)
+    _check_vms(state, wanted)
+    wanted = _with_addresses(state, wanted)
+    _check_addresses(state, wanted)
+    _check_members(NetworkState(state.view, wanted), state)
+    return replace(wanted, group={name: _tidy(group) for name, group in wanted.group.items()})
+
+
+def check_name(name: str, most: int = 32) -> None:
+    """Raises `InvalidNetwork`."""
+    if len(name) > most or not _NAME.fullmatch(name):
+        hint = f"up to {most} small letters, digits and hyphens, with a letter or digit at both ends"
+        raise InvalidNetwork(f"{name[:80]!r} cannot be a name", hint=hint)
+
+
+def check_one(kind: str, name: str, described: Described) -> None:
+    """What can be told without looking at others. Raises `InvalidNetwork`."""
+    check_name(name)
+    try:
+        match described:
+            case Network():
+                _check_network(name, described)
+            case Router():
+                _check_router(described)
+            case SecurityGroup():
+                _rules(described)
+            case Port():
+                check_name(described.network)
+                if not HOST_NAME.fullmatch(described.host):
+                    raise InvalidNetwork(f"{described.host!r} cannot be the name of a host")
+                if described.address:
+                    IPv4Address(described.address)
+            case FloatingAddress() | LoadBalancer():
+                IPv4Address(described.address)
+        for member in members_named(described):
+            check_name(member, 40)
+    except ValueError as error:
+        raise InvalidNetwork(f"{kind} {name}: {error}", hint="addresses are IPv4: 10.0.0.5, 10.0.0.0/24") from None
+    except InvalidNetwork as error:
+        raise InvalidNetwork(f"{kind} {name}: {error}", hint=error.hint) from None
+
+
+def members_named(described: Described) -> tuple[str, ...]:
+    """VMs and ports, which need not be there yet."""
+    if isinstance(described, SecurityGroup | LoadBalancer):
+        return described.members
+    return (described.to,) if isinstance(described, FloatingAddress) else ()
+
+
+def _rules(group: SecurityGroup) -> list[Rule]:
+    return [*(parse_rule(rule, "from") for rule in group.allow), *(parse_rule(rule, "to") for rule in group.allow_out)]
+
+
+def _tidy(group: SecurityGroup) -> SecurityGroup:
+    lists = (group.members, group.allow, group.allow_out)
+    return SecurityGroup(*(tuple(dict.fromkeys(map(normalized, each))) for each in lists))
+
+
+def _check_network(name: str, network: Network) -> None:
+    if name in ("none", "user"):
+        raise InvalidNetwork("this word means something else to `plasma vm launch --network`")
+    if not 8 <= network.addresses.prefixlen <= 29:
+        raise InvalidNetwork(f"{network.subnet} is no subnet of /8 to /29", hint="such as 10.0.0.0/24")
+    if any(map(network.addresses.overlaps, _SPECIAL)):
+        raise InvalidNetwork(f"{network.subnet} has addresses that no machine can have")
+    if len([*map(IPv4Address, network.dns)]) > 8:
+        raise InvalidNetwork("more than 8 name servers")
+
+
+def _check_router(router: Router) -> None:
+    for name in (router.uplink, *router.networks):
+        check_name(name)
+    outside = router.outside
+    if outside is not None and outside.network.prefixlen == 32:
+        raise InvalidNetwork(f"{router.address} lacks the length of its prefix", hint=f"such as {outside.ip}/24")
+    if router.via and (outside is None or IPv4Address(router.via) not in outside.network):
+        raise InvalidNetwork(f"to go via {router.via} it needs an address in the same subnet")
+
+
+def _with_backends(state: NetworkState, wanted: Topology) -> Topology:
+    networks = {}
+    for name, network in wanted.network.items():
+        before, backend = state.topology.network.get(name), network.backend
+        if backend == "auto":
+            backend = before.backend if before is not None else "ovn" if state.hosts else "socket"
+        if backend == "socket" and network != Network(network.subnet, network.backend):
+            raise NetworkError(f"network {name}: name servers and an MTU need OVN", hint=_NEEDS_OVN)
+        networks[name] = replace(network, backend=backend, subnet=str(network.addresses))
+    return replace(wanted, network=networks)
+
+
+def _check_subnets(wanted: Topology) -> None:
+    subnets = {(network.addresses, f"the network {name}") for name, network in wanted.network.items()}
+    subnets |= {
+        (it.outside.network, f"the uplink {it.uplink}") for it in wanted.router.values() if it.outside is not None
+    }
+    for (one, whose), (other, others) in pairwise(sorted(subnets)):
+        if one.overlaps(other):
+            raise NetworkError(f"{other} of {others} overlaps {one} of {whose}", hint="take another subnet")
+
+
+def _check_references(wanted: Topology) -> None:
+    routed = [(f"router {name}", network) for name, router in wanted.router.items() for network in router.networks]
+    for user, network in (*routed, *((f"port {name}", port.network) for name, port in wanted.port.items())):
+        if network not in wanted.network:
+            raise NetworkError(f"{user} needs the network {network}, which would not be there")
+        if wanted.network[network].backend != "ovn":
+            raise NetworkError(f"{user}: {network} is a socket network", hint=_NEEDS_OVN)
+    for name, group in wanted.group.items():
+        if name in wanted.network:
+            raise NetworkError(f"a group and a network cannot both be called {name}: rules name either")
+        for rule in _rules(group):
+            if isinstance(rule.peer, str) and rule.peer not in wanted.group and rule.peer not in wanted.network:
+                raise NetworkError(f"group {name} needs a group or network {rule.peer!r}, which would not be there")
+    for words, names in (
+        ("the network {} would have two routers", [network for _, network in routed]),
+        ("{} would have two floating addresses", [each.to for each in wanted.floating.values()]),
+        ("{} would have two balancers", [f"{it.address} {it.protocol}/{it.port}" for it in wanted.balancer.values()]),
+        ("a port and a balancer cannot both be called {}", [*wanted.port, *wanted.balancer]),
+    ):
+        for name, times in Counter(names).items():
+            if times > 1:
+                raise NetworkError(words.format(name))
+
+
+def _check_vms(state: NetworkState, wanted: Topology) -> None:
+    for vm, segment in state.segments:
+        hint = f"first put it elsewhere (`plasma vm set {vm} --network none`, and stop it), or delete it"
+        if segment in wanted.network and segment not in state.topology.network:
+            raise NetworkError(f"the VM {vm} is on a network {segment} that has no subnet of its own", hint=hint)
+        if (card := card_of(segment)) and (before := state.topology.network.get(card.network)) is not None:
+            after = wanted.network.get(card.network)
+            if after is None or (after.subnet, after.backend) != (before.subnet, before.backend):
+                raise NetworkError(f"the VM {vm} is on the network {card.network}", hint=hint)
+            if vm in wanted.port or vm in wanted.balancer:
+                raise NetworkError(f"{vm} is the name of a VM", hint="take another name")
+
+
+def _with_addresses(state: NetworkState, wanted: Topology) -> Topology:
+    ports, taken = dict(wanted.port), {*dict(holders(state, wanted)), *dict(holders(state, state.topology))}
+    for name, port in wanted.port.items():
+        if not port.address:
+            before = state.topology.port.get(name)
+            kept = before.address if before is not None and wanted.network_at(before.address) == port.network else ""
+            ports[name] = replace(port, address=kept or free_address(port.network, wanted.network[port.network], taken))
+            taken.add(ports[name].address)
+    return replace(wanted, port=ports)
+
+
+def _check_addresses(state: NetworkState, wanted: Topology) -> None:
+    seen: dict[str, str] = {}
+    for address, holder in holders(state, wanted):
+        if seen.setdefault(address, holder) != holder:
+            raise NetworkError(f"{address} cannot be both for {seen[address]} and for {holder}")
+    for name, port in wanted.port.items():
+        if wanted.network_at(port.address) != port.network:
+            raise NetworkError(f"port {name}: {port.address} is not in {wanted.network[port.network].subnet}")
+    for name, floating in wanted.floating.items():
+        if wanted.network_at(floating.address) or not wanted.routers_at(floating.address):
+            raise NetworkError(f"floating {name} needs a router on whose uplink {floating.address} is")
+    for name, balancer in wanted.balancer.items():
+        if not wanted.routers_at(balancer.address):
+            raise NetworkError(f"balancer {name} needs a router on whose networks or uplink {balancer.address} is")
+
+
+def _check_members(after: NetworkState, before: NetworkState) -> None:
+    """As far as this change is to blame: VMs may go elsewhere at any time, which `health` tells."""
+    for kind in ("group", "floating", "balancer"):
+        for name, described in after.topology.of(kind).items():
+            old = before.topology.of(kind).get(name)
+            if lost := {*out_of_reach(after, described)}.difference(out_of_reach(before, old) if old else ()):
+                where = "on no network of OVN" if kind == "group" else f"not behind the router of {described.address}"
+                raise NetworkError(f"{kind} {name}: {min(lost)} is {where} then", hint="see `plasma network list`")
+
+
+def out_of_reach(state: NetworkState, described: Described) -> list[str]:
+    """Members that are there, and on which it has no effect."""
+    names = [name for name in members_named(described) if name in state.vms or name in state.members]
+    if isinstance(described, FloatingAddress | LoadBalancer):
+        reached = state.behind(described.address, names)[1]
+        return [name for name in names if name not in reached]
+    on_ovn = {name for name, network in state.topology.network.items() if network.backend == "ovn"}
+    return [name for name in names if name not in state.members or state.members[name].network not in on_ovn]

@@ -1,0 +1,161 @@
+"""Users, keys, buckets and quotas of Ceph's object gateway, by its Admin Operations API. All raises `PlasmaError`."""
+
+import contextlib
+import secrets
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.common.s3_protocol.accounts import S3Path
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.common.s3_protocol.documents import document, fields
+
+T = TypeVar("T")
+
+
+class CephKey(msgspec.Struct, frozen=True):
+    """Without its secret."""
+
+    user: str
+    access_key: str
+
+
+class CephBucket(NamedTuple):
+    """``quota_bytes`` 0: no limit."""
+
+    name: str
+    owner: str
+    quota_bytes: int
+    versions: int
+    size_bytes: int
+
+
+class _User(msgspec.Struct):
+    keys: list[CephKey]
+
+
+class _Usage(msgspec.Struct):
+    size: int = 0
+    num_objects: int = 0
+
+
+class _Quota(msgspec.Struct):
+    enabled: bool
+    max_size: int
+    max_objects: int
+
+
+class _Bucket(msgspec.Struct):
+    bucket: str
+    id: str
+    owner: str
+    usage: dict[str, _Usage]
+    bucket_quota: _Quota
+
+
+class CephGateway:
+    """``client``: of a user with the capabilities ``users=*;buckets=*;metadata=read``."""
+
+    def __init__(self, client: S3Client) -> None:
+        self._client = client
+
+    async def _ask(self, method: str, what: str, **query: str) -> bytes:
+        named = {name.replace("_", "-"): value for name, value in query.items()}
+        return await self._client.ask(method, S3Path("admin", what), b"", None, **named)
+
+    async def _read(self, what: str, kind: type[T], **query: str) -> T:
+        try:
+            return msgspec.json.decode(await self._ask("GET", what, **query), type=kind)
+        except msgspec.MsgspecError as error:
+            raise S3Failed(f"that is no answer of Ceph's gateway: {error}") from None
+
+    async def keys(self) -> list[CephKey]:
+        """Of all users."""
+        users = sorted(await self._read("metadata/user", list[str]))
+        return [key for user in users for key in (await self._read("user", _User, uid=user)).keys]
+
+    async def add_key(self, user: str, access_key: str = "", secret: str = "") -> tuple[str, str]:
+        """And the user, if he is new. Returns the key and its secret, which are random unless they are given."""
+        if access_key and access_key in (key.access_key for key in await self.keys()):
+            raise PlasmaError(f"there is a key {access_key} already")  # Ceph would replace its secret
+        await self._add_user(user)
+        access_key, secret = access_key or secrets.token_hex(10).upper(), secret or secrets.token_hex(20)
+        await self._ask(
+            "PUT",
+            "user",
+            key="",
+            uid=user,
+            key_type="s3",
+            access_key=access_key,
+            secret_key=secret,
+            generate_key="false",
+        )
+        return access_key, secret
+
+    async def _add_user(self, user: str) -> None:
+        if user not in await self._read("metadata/user", list[str]):
+            await self._ask("PUT", "user", uid=user, display_name=user, generate_key="false")
+
+    async def remove_keys(self, name: str) -> list[CephKey]:
+        """A key, or all of a user."""
+        found = [key for key in await self.keys() if name in (key.user, key.access_key)]
+        if not found:
+            raise PlasmaError(f"there is no user or key {name!r}")
+        for key in found:
+            await self._ask("DELETE", "user", key="", uid=key.user, key_type="s3", access_key=key.access_key)
+        return found
+
+    async def buckets(self) -> list[CephBucket]:
+        """By name."""
+        found = []
+        for each in await self._read("bucket", list[_Bucket], stats="true"):
+            usage, quota = each.usage.get("rgw.main", _Usage()), each.bucket_quota
+            limit = max(0, quota.max_size) if quota.enabled else 0
+            found.append(CephBucket(each.bucket, each.owner, limit, usage.num_objects, usage.size))
+        return sorted(found)
+
+    async def create_bucket(self, name: str, *, owner: str, quota_bytes: int, versioning: bool) -> None:
+        """It is made by the administrator, and then given away."""
+        if not name or "/" in name:  # that would be another request
+            raise PlasmaError(f"{name!r} cannot be the name of a bucket")
+        if name in await self._read("bucket", list[str]):
+            raise PlasmaError(f"there is a bucket {name} already")
+        await self._client.ask("PUT", S3Path(name))
+        try:
+            if versioning:
+                await self._client.ask(
+                    "PUT", S3Path(name), document("VersioningConfiguration", fields(Status="Enabled")), versioning=""
+                )
+            await self.change_bucket(name, owner=owner, quota_bytes=quota_bytes)
+        except S3Failed:
+            with contextlib.suppress(S3Failed):
+                await self.delete_bucket(name)
+            raise
+
+    async def change_bucket(self, name: str, *, owner: str | None = None, quota_bytes: int | None = None) -> None:
+        """What is given. Objects keep their owners, so only an empty bucket is given away."""
+        found = await self._read("bucket", _Bucket, bucket=name)
+        if owner is not None and owner != found.owner:
+            if found.usage.get("rgw.main", _Usage()).num_objects:
+                raise PlasmaError(
+                    f"{owner} could not read the objects in {name}", hint="use `radosgw-admin bucket chown`"
+                )
+            await self._add_user(owner)
+            await self._ask("PUT", "bucket", bucket=name, bucket_id=found.id, uid=owner)
+        if quota_bytes is not None:
+            most = found.bucket_quota.max_objects if found.bucket_quota.enabled else -1
+            await self._ask(  # not as a body, which Ceph 16 does not take with this signature
+                "PUT",
+                "bucket",
+                quota="",
+                uid=owner or found.owner,
+                bucket=name,
+                enabled="true" if quota_bytes or most >= 0 else "false",
+                max_size_kb=str(-(-quota_bytes // 1024) or -1),
+                max_objects=str(most),
+            )
+
+    async def delete_bucket(self, name: str) -> None:
+        """If it is empty."""
+        await self._ask("DELETE", "bucket", bucket=name)

@@ -1,0 +1,208 @@
+"""What the platform needs of any S3, on its own event loop: objects of any size in and out, in bounded memory."""
+
+import asyncio
+import contextlib
+import hashlib
+import io
+import re
+import ssl
+import time
+from base64 import b64encode
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import Final, Self
+from urllib.parse import quote, unquote_plus, urlencode
+from xml.etree.ElementTree import Element
+
+import aiohttp
+from yarl import URL
+
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError, StorageError
+from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path
+from plasmacloud.common.s3_protocol.documents import document, fields, parse
+from plasmacloud.common.s3_protocol.signing import TIME_FORMAT, Signer
+
+_PART_BYTES: Final = 16 << 20
+_MOST_PARTS: Final = 10_000
+_READ_BYTES: Final = 1 << 20
+
+
+class S3Failed(PlasmaError):
+    """``code``: S3's own, such as ``NoSuchKey``; empty: there was no answer."""
+
+    exit_code = ExitCode.UNAVAILABLE
+
+    def __init__(self, message: str, code: str = "") -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class S3Client:
+    """For ``async with``. Everything raises `S3Failed`. ``timeout_s``: of silence."""
+
+    def __init__(self, account: S3Account, *, attempts: int = 4, timeout_s: float = 60.0) -> None:
+        url = parse_url(account.endpoint, what="the endpoint of S3")
+        try:
+            tls = ssl.create_default_context(cadata=account.ca) if account.ca and url.secure else True
+        except (ssl.SSLError, TypeError) as error:
+            raise ConfigError(f"the ca_bundle for {account.endpoint} cannot be used: {error}") from None
+        self._account = account
+        self._attempts = attempts
+        self._timeout_s = timeout_s
+        self._host = url.netloc
+        self._origin = f"{'https' if url.secure else 'http'}://{url.netloc}"
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=tls),
+            timeout=aiohttp.ClientTimeout(sock_connect=10, sock_read=timeout_s),
+            auto_decompress=False,
+        )
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """All connections."""
+        await self._session.close()
+
+    async def ask(
+        self, method: str, path: S3Path, body: bytes = b"", headers: Mapping[str, str] | None = None, **query: str
+    ) -> bytes:
+        """Any request, and all of its answer. ``headers``: with names in lower case."""
+        async with self.open(method, path, body, headers, **query) as answer:
+            return await answer.read()
+
+    @contextlib.asynccontextmanager
+    async def open(
+        self, method: str, path: S3Path, body: bytes = b"", headers: Mapping[str, str] | None = None, **query: str
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """An answer that says yes, with its body still to be read."""
+        target = quote(f"/{path.bucket}/{path.key}" if path.key else f"/{path.bucket}")
+        target += f"?{urlencode(query, quote_via=quote)}" if query else ""
+        try:
+            async with await self._persist(method, target, body, headers or {}) as answer:
+                if answer.status >= 300:
+                    raise _refusal(path, await answer.content.read(_READ_BYTES), answer.status)
+                yield answer
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise S3Failed(f"{path} at {self._origin}: {str(error) or 'no answer in time'}") from error
+
+    async def names(self, folder: S3Path) -> list[str]:
+        """Of the objects directly in it."""
+        prefix, found = folder.below("").key, list[str]()
+        query = {"list-type": "2", "prefix": prefix, "delimiter": "/", "encoding-type": "url"}
+        while True:
+            page = _result(folder, await self.ask("GET", S3Path(folder.bucket), b"", None, **query))
+            found += [unquote_plus(key.text or "").removeprefix(prefix) for key in page.iterfind("Contents/Key")]
+            if not (token := page.findtext("NextContinuationToken")):
+                return found
+            query["continuation-token"] = token
+
+    async def upload(
+        self, path: S3Path, data: AsyncIterator[bytes | memoryview], size: int, headers: Mapping[str, str] | None = None
+    ) -> None:
+        """All of it becomes visible, or nothing."""
+        if size <= _PART_BYTES:
+            await self.ask("PUT", path, b"".join([piece async for piece in data]), headers)
+            return
+        upload = _result(path, await self.ask("POST", path, b"", headers, uploads="")).findtext("UploadId", "")
+        try:
+            parts = list[str]()
+            async for part in cut(data, max(_PART_BYTES, -(-size // _MOST_PARTS))):
+                number = str(len(parts) + 1)
+                async with self.open("PUT", path, part, uploadId=upload, partNumber=number) as answer:
+                    parts.append(fields(PartNumber=number, ETag=answer.headers.get("etag", "")))
+            listed = document("CompleteMultipartUpload", fields(Part=parts))
+            _result(path, await self.ask("POST", path, listed, uploadId=upload))
+        except BaseException:
+            with contextlib.suppress(S3Failed):
+                await self.ask("DELETE", path, uploadId=upload)
+            raise
+
+    async def upload_file(self, path: S3Path, file: Path) -> None:
+        """Raises `StorageError`, too."""
+        try:
+            with await asyncio.to_thread(file.open, "rb") as source:
+
+                async def pieces() -> AsyncIterator[bytes]:
+                    while piece := await asyncio.to_thread(source.read, _READ_BYTES):
+                        yield piece
+
+                await self.upload(path, pieces(), (await asyncio.to_thread(file.stat)).st_size)
+        except OSError as error:
+            raise StorageError(f"cannot read {file}: {error.strerror}") from error
+
+    async def download_file(self, path: S3Path, file: Path) -> None:
+        """Raises `StorageError`, too."""
+        try:
+            async with self.open("GET", path) as answer:
+                with await asyncio.to_thread(file.open, "wb") as target:
+                    async for piece in answer.content.iter_any():
+                        target.write(piece)
+        except OSError as error:
+            raise StorageError(f"cannot write {file}: {error.strerror}") from error
+
+    async def _persist(
+        self, method: str, target: str, body: bytes, headers: Mapping[str, str]
+    ) -> aiohttp.ClientResponse:
+        for attempt in range(self._attempts - 1):
+            with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+                answer = await self._send(method, target, body, headers)
+                if answer.status not in (500, 502, 503, 504):
+                    return answer
+                answer.close()
+            await asyncio.sleep(0.25 * 2**attempt)
+        return await self._send(method, target, body, headers)
+
+    async def _send(self, method: str, target: str, body: bytes, given: Mapping[str, str]) -> aiohttp.ClientResponse:
+        account, now = self._account, time.strftime(TIME_FORMAT, time.gmtime())
+        digest = given.get("x-amz-content-sha256") or hashlib.sha256(body).hexdigest()
+        headers = {**given, "host": self._host, "x-amz-date": now, "x-amz-content-sha256": digest}
+        if body:  # buckets with object lock insist
+            headers["content-md5"] = b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+        if account.session_token:
+            headers["x-amz-security-token"] = account.session_token
+        signer = Signer(account.secret_key, now, f"{now[:8]}/{account.region}/s3/aws4_request")
+        headers["authorization"] = signer.authorization(account.access_key, method, target, headers)
+        url, data = URL(self._origin + target, encoded=True), io.BytesIO(body) if body else None
+        async with asyncio.timeout(self._timeout_s * (1 + len(body) // _READ_BYTES)):
+            return await self._session.request(method, url, data=data, headers=headers, allow_redirects=False)
+
+
+async def cut(data: AsyncIterator[bytes | memoryview], size: int) -> AsyncIterator[bytes]:
+    """The same bytes in pieces of one size; the last may be shorter, and none is empty."""
+    held: list[memoryview] = []
+    missing = size
+    async for piece in data:
+        rest = memoryview(piece)
+        while len(rest) >= missing:
+            yield b"".join([*held, rest[:missing]])
+            held, rest, missing = [], rest[missing:], size
+        held.append(rest)
+        missing -= len(rest)
+        if len(held) > 1024:  # who sends byte by byte costs no more memory for that
+            held = [memoryview(b"".join(held))]
+    if missing < size:
+        yield b"".join(held)
+
+
+def _result(path: S3Path, body: bytes) -> Element:
+    """S3 may tell of an error behind the status 200."""
+    with contextlib.suppress(ValueError):
+        if (root := parse(body)).tag != "Error":
+            return root
+    raise _refusal(path, body, 200)
+
+
+def _refusal(path: S3Path, body: bytes, status: int) -> S3Failed:
+    try:
+        root = parse(body)
+    except ValueError:
+        if said := re.match(rb'\{"Code": ?"(\w+)"', body):  # the administration of Ceph's gateway speaks JSON
+            return S3Failed(f"{path}: {said[1].decode()}", said[1].decode())
+        return S3Failed(f"{path}: the server answers {status}, without a reason", str(status))
+    code = root.findtext("Code", str(status))
+    return S3Failed(f"{path}: {code}: {root.findtext('Message', '')}", code)

@@ -1,0 +1,187 @@
+"""What several pages show: the sentence, clocks, commands, hosts with their VMs, advice."""
+
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from typing import Final
+from urllib.parse import quote
+
+from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.console.web.page_context import Happening
+from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.incidents import Incident, steps
+from plasmacloud.operations.health.overview import Block, HostLine
+from plasmacloud.operations.health.verdict import Figure, Level, Verdict, clock
+from plasmacloud.vmc.controller.placement import CPUS_SHARED
+
+_DAY_NS: Final = 86_400 * 10**9
+
+
+def link(kind: str, name: str, *children: Child) -> Markup:
+    """To the page of a host, a VM or an incident. ``kind``: as in its address."""
+    return el("a", *(children or (name,)), href=f"/{kind}/{quote(name, safe='')}")
+
+
+def command(text: str) -> Markup:
+    """An action is its command: the button says what it types into the bar."""
+    return el("button", el("code", text), type="button", class_="do")
+
+
+def size(mib: int) -> str:
+    """``8 GiB``, ``400 MiB``, never on two lines."""
+    return f"{mib / 1024:.3g}\N{NO-BREAK SPACE}GiB" if mib >= 1024 else f"{mib}\N{NO-BREAK SPACE}MiB"
+
+
+def of_size(mib: int, whole_mib: int) -> str:
+    """``14 of 30 GiB``, ``64 MiB of 30 GiB``."""
+    same_unit = (mib >= 1024) == (whole_mib >= 1024)
+    return f"{size(mib).split()[0] if same_unit else size(mib)} of {size(whole_mib)}"
+
+
+def running_clock(since_ns: int, now_ns: int) -> Markup:
+    """The browser goes on counting."""
+    took_ns = max(0, now_ns - since_ns)
+    return el("time", clock(took_ns), role="timer", data_ms=took_ns // 1_000_000)
+
+
+def moment(at_ns: int, now_ns: int) -> Markup:
+    """A time of today, or else the day; in UTC, as logs have it."""
+    at = datetime.fromtimestamp(at_ns / 1e9, UTC)
+    text = f"{at:%H:%M:%S}" if now_ns - at_ns < _DAY_NS else f"{at.day} {at:%b}"
+    return el("time", text, datetime=at.isoformat(timespec="seconds"), title=f"{at:%Y-%m-%d %H:%M:%S} UTC")
+
+
+def sentence(level: Level, headline: Child, count: Child, *below: Child) -> Markup:
+    """The first thing that anybody sees."""
+    sign = el("span", level.sign, aria_hidden="true")
+    counted = el("p", count, class_="count") if count else None
+    say = el("div", el("h1", sign, " ", headline, class_="two"), counted, class_="say")
+    return el("section", say, below, class_=f"verdict {level.value}")
+
+
+def verdict(found: Verdict, advice: tuple[Advice, ...], running: Incident | None, now_ns: int) -> Markup:
+    """The sentence with its reason and the first cure; while a host's VMs come back, with the steps of that."""
+    headline = [found.headline, [" ", running_clock(found.since_ns, now_ns), " ago"] if found.since_ns else None]
+    count = [f"{found.up} of {found.wanted} ", el("small", "VMs up")]
+    if running is not None:
+        more = el("p", link("incidents", running.id, "VM by VM"), class_="more") if running.detected_ns else None
+        return sentence(found.level, headline, count, step_list(running, now_ns), more, figures(found.figures))
+    cure = command(advice[0].command) if advice and advice[0].cures and found.level is not Level.PASS else None
+    why = el("p", el("span", f"{_sentence_case(found.why)}."), cure, class_="why") if found.why else None
+    return sentence(found.level, headline, count, why, figures(found.figures))
+
+
+def _sentence_case(text: str) -> str:
+    """Names keep their letters: only our own words begin with a capital."""
+    return f"{text[0].upper()}{text[1:]}" if text.startswith(("the ", "it ", "no ", "nothing ")) else text
+
+
+def figures(found: Iterable[Figure]) -> Markup:
+    """Numbers that can be read from afar, and what they count."""
+    return el("dl", (el("div", el("dt", each.value), el("dd", each.says)) for each in found), class_="figures")
+
+
+def step_list(incident: Incident, now_ns: int) -> Markup:
+    """The steps of a failover, each with its time."""
+    items = []
+    for step in steps(incident, now_ns):
+        state = "done" if step.done else "run" if step.took_ns is not None else "todo"
+        sign = {"done": "✓ ", "run": "… ", "todo": ""}[state]
+        took: Child = clock(step.took_ns) if step.took_ns is not None else ""
+        if state == "run" and step.took_ns is not None:
+            took = running_clock(now_ns - step.took_ns, now_ns)
+        items.append(el("li", el("b", sign, step.name), el("span", took), el("small", step.says), class_=state))
+    return el("ol", items, class_="steps")
+
+
+def host_map(lines: tuple[HostLine, ...]) -> Markup:
+    """Each host as a lane, with its VMs as wide as their memory."""
+    return el("ul", map(_host, lines), class_="hosts")
+
+
+def _host(line: HostLine) -> Markup:
+    status, dead = line.status, line.may_die is None
+    memory, cpus = status.memory_mib or 1, (status.cpus or 1) * CPUS_SHARED
+    blocks = el(
+        "ul", (_block(each, memory) for each in line.blocks), class_="lane mem", aria_label=f"VMs of {status.name}"
+    )
+    live = [each for each in line.blocks if each.mark != "left"]
+    cores = el(
+        "div",
+        (el("i", style=f"--s:{100 * each.cpus / cpus:.2f}%") for each in live),
+        class_="lane cpu",
+        aria_hidden="true",
+    )
+    taken = [
+        of_size(status.memory_taken_mib or 0, memory),
+        el("br"),
+        el("span", f"{status.cpus_taken or 0} of {cpus} virtual CPUs", class_="soft"),
+    ]
+    side = el(
+        "div",
+        el("p", "no answer" if dead else taken),
+        el("div", _may_die(line), " ", el("span", line.says, class_="soft")),
+        class_="side",
+    )
+    role = line.role if not dead else status.state
+    name = el("div", el("h3", link("hosts", status.name)), el("span", role, class_="soft"))
+    return el("li", name, el("div", blocks, cores, class_="lanes"), side, class_="dead" if dead else None)
+
+
+def _may_die(line: HostLine) -> Markup:
+    if line.may_die is None:
+        return el("b", f"✕ {line.status.state}", class_="fail")
+    return el("b", "✓ may die", class_="pass") if line.may_die else el("b", "! must not die", class_="warn")
+
+
+def _block(block: Block, memory_mib: int) -> Markup:
+    label = ["! " if block.warns else "", block.vm, " ", el("small", block.note or size(block.memory_mib))]
+    classes = f"{block.mark} warn" if block.warns else block.mark
+    return el(
+        "li", link("vms", block.vm, label), class_=classes, style=f"--s:{100 * block.memory_mib / memory_mib:.2f}%"
+    )
+
+
+def advice_list(found: tuple[Advice, ...], nothing: str) -> Markup:
+    """Each with the command that cures it."""
+    if not found:
+        return el("p", nothing, class_="soft")
+    return el("ul", map(_advice, found), class_="list")
+
+
+def _advice(advice: Advice) -> Markup:
+    sign, level = ("✕", "fail") if advice.down else ("!", "warn")
+    return el(
+        "li", el("b", f"{sign} {advice.subject}", class_=level), f" {advice.says}.", el("br"), command(advice.command)
+    )
+
+
+def happening_list(found: Iterable[Happening], now_ns: int) -> Markup:
+    """The newest first."""
+    items = [el("li", moment(each.at_ns, now_ns), el("span", _named(each), f" {each.what}")) for each in found]
+    return el("ol", items, class_="log") if items else el("p", "Nothing yet.", class_="soft")
+
+
+def _named(happening: Happening) -> Child:
+    kind = {"vm": "vms", "host": "hosts"}.get(happening.kind)
+    return link(kind, happening.name) if kind is not None else happening.name
+
+
+def table(head: Iterable[Child], rows: Iterable[Iterable[Child]], *, label: str = "") -> Markup:
+    """The first cell of a row names it."""
+    body = []
+    for row in rows:
+        first, *rest = row
+        body.append(el("tr", el("th", first, scope="row"), (el("td", cell) for cell in rest)))
+    heads = [el("th", each, scope="col") for each in head]
+    inner = join([el("thead", el("tr", heads)) if heads else None, el("tbody", body)])
+    return el("div", el("table", inner, aria_label=label or None), class_="wide")
+
+
+def panel(title: str, *children: Child) -> Markup:
+    """A titled part of a page."""
+    return join([el("h2", title), children])
+
+
+def listing(title: str, head: Iterable[Child], rows: Sequence[Iterable[Child]], nothing: Child) -> Markup:
+    """A titled table; ``nothing``: what stands there in place of an empty one."""
+    return panel(title, table(head, rows, label=title) if rows else el("p", nothing, class_="soft"))

@@ -1,0 +1,194 @@
+"""Everything that changes the files of replicas: making, sealing, fetching, checking and deleting them."""
+
+import asyncio
+import errno
+import shutil
+import time
+from collections import defaultdict
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.checksum import crc32
+from plasmacloud.base.errors import PlasmaError, StorageError
+from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client
+from plasmacloud.flaredb import records
+from plasmacloud.flaredb.groups.group_log import first_state
+from plasmacloud.flaredb.node.peers import StoreCall
+from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
+from plasmacloud.flaredb.records import Region, store_of
+from plasmacloud.flaredb.storage import checkpoints
+from plasmacloud.flaredb.storage.blocks import DamagedReplica, StoredFile
+from plasmacloud.flaredb.storage.checkpoints import RegionCheckpoint, Sealing
+from plasmacloud.flaredb.storage.commands import encode
+
+_HEAD_SAMPLES: Final = 4_000_000
+_HEAD_ENTRIES: Final = 100_000
+_KEPT_BYTES: Final = 2 << 20
+_WAIT_S: Final = 30.0
+_SCRUB_BYTES_PER_S: Final = 20 << 20
+
+log = get_logger("flaredb")
+
+
+class ReplicaUpkeep:
+    """Each method is one step, to be repeated. They raise `PlasmaError` and `OSError`."""
+
+    def __init__(self, client: Client, store: RegionStore, seal_every_s: float) -> None:
+        self._client = client
+        self._store = store
+        self._links = store.links
+        self._directory = store.directory
+        self._seal_every_s = seal_every_s
+        self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def follow_placement(self) -> None:
+        """Have the replicas that it says, and tell each what it wants of them."""
+        now, store = self._links.map, self._store
+        for member in now.retired:
+            if store_of(member) == self._links.own and not self._locks[member].locked():
+                await self._delete(member)
+        for _, region in now.regions():
+            for member in (*region.members, *region.leaving):
+                if store_of(member) == self._links.own and member not in self._directory.label.members:
+                    await self._create(member, region)
+                if (replica := store.replicas.get(member)) is None:
+                    continue
+                replica.group.wanted = region.version, frozenset(region.members)
+                if member in store.damaged:  # whoever is rebuilt fetches from the leader
+                    replica.group.hand_over()
+
+    async def seal(self) -> None:
+        """Checkpoints where they are due; then the log that nobody needs goes."""
+        store = self._store
+        for member in list(store.replicas):
+            replica = store.replicas.get(member)
+            if replica is not None and not self._locks[member].locked() and self._is_due(member, replica):
+                async with self._locks[member]:
+                    await self._seal(member, replica)
+        if store.replicas.keys() == {member for member, has in self._directory.label.members.items() if has}:
+            needed = [each.saved.group.sequence for member, each in store.replicas.items() if self._is_unsaved(member)]
+            if (sequence := min([store.wal.durable_index, *needed])) > store.wal.log_mark.index:
+                store.wal.mark(sequence, 1, b"")
+
+    async def fetch(self) -> None:
+        """The checkpoints of their leaders, for replicas that the log cannot bring up to date."""
+        for member, replica in list(self._store.replicas.items()):
+            if replica.group.offered_by:
+                async with self._locks[member]:
+                    try:
+                        if member in self._store.replicas:
+                            await self._fetch(member, replica, replica.group.offered_by)
+                    except PlasmaError as error:
+                        log.warning("a replica was not rebuilt yet", problem=str(error))
+                    finally:
+                        replica.group.offered_by, replica.fetched = 0, None
+
+    async def scrub(self) -> None:
+        """Compare every file with its checksum."""
+        for member, replica in list(self._store.replicas.items()):
+            for file in replica.saved.files():
+                try:
+                    await asyncio.to_thread(file.read, self._directory.of(member))
+                except DamagedReplica as error:
+                    if self._store.replicas.get(member) is replica and file in replica.saved.files():
+                        self._store.note_damage(member, error)
+                await asyncio.sleep(file.size / _SCRUB_BYTES_PER_S)
+
+    async def _create(self, member: int, region: Region) -> None:
+        path = self._directory.of(member)
+        saved = RegionCheckpoint(group=first_state(member, region.founders, self._store.wal.durable_index))
+        await asyncio.to_thread(path.mkdir, exist_ok=True)
+        await asyncio.to_thread(checkpoints.write_checkpoint, path, saved)
+        await asyncio.to_thread(self._directory.note, member, has=True)
+        self._store.start(member, saved, checkpoints.load(path, saved), saved.group)
+
+    async def _delete(self, member: int) -> None:
+        self._store.stop(member)
+        self._store.damaged.discard(member)
+        await asyncio.to_thread(shutil.rmtree, self._directory.of(member), ignore_errors=True)
+        await asyncio.to_thread(self._directory.note, member, has=False)
+        await self._client.delete(f"{records.RETIRED}{member}")
+
+    def _is_unsaved(self, member: int) -> bool:
+        return self._store.groups.written.get(member, 0) > self._store.replicas[member].saved.group.sequence
+
+    def _is_due(self, member: int, replica: HostedReplica) -> bool:
+        data = replica.data
+        return not self._store.full and (
+            data.head_samples >= _HEAD_SAMPLES
+            or replica.group.raft.applied - replica.saved.group.applied >= _HEAD_ENTRIES
+            or (self._is_unsaved(member) and time.monotonic() - replica.saved_s >= self._seal_every_s)
+            or (
+                member not in self._store.damaged
+                and bool(checkpoints.due_blocks(data.blocks, data.tombstones, data.floor_ms))
+            )
+        )
+
+    async def _seal(self, member: int, replica: HostedReplica) -> None:
+        state, changes = replica.group.capture(self._store.groups.sequence), replica.data.series.changes
+        sealing = Sealing(replica.data, state, replica.saved.keys if changes == replica.saved_changes else None)
+        await self._durable(state.sequence)
+        path = self._directory.of(member)
+        try:
+            replica.saved = await asyncio.to_thread(sealing.write, path, compact=member not in self._store.damaged)
+        except DamagedReplica as error:
+            self._store.note_damage(member, error)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # nobody knows which checkpoint the disk has
+                self._store.fail(StorageError(f"cannot write to {path}: {error}"))
+                raise
+            log.warning("there is no room for a checkpoint", path=str(path))
+            await asyncio.sleep(1)
+        else:
+            replica.saved_changes, replica.saved_s = changes, time.monotonic()
+            sealing.finish(replica.saved)
+            replica.group.saved(state, _KEPT_BYTES)
+        await asyncio.to_thread(checkpoints.remove_others, path)
+
+    async def _fetch(self, member: int, replica: HostedReplica, leader: int) -> None:
+        """Files that are here from an attempt before are not fetched again."""
+        path, store = self._directory.of(member), self._store
+        head, _ = await self._links.call(store_of(leader), StoreCall.CHECKPOINT, encode([leader]), timeout_s=_WAIT_S)
+        offered, done = msgspec.msgpack.decode(head, type=RegionCheckpoint), 0
+        if replica.group.adopted(offered.group, 0) is None:
+            return
+        total = sum(file.size for file in offered.files())
+        for file in offered.files():
+            replica.fetched, done = 100 * done // total, done + file.size
+            if not (path / file.name).exists():
+                await asyncio.to_thread(write_durably, path / file.name, await self._download(leader, file))
+        data = await asyncio.to_thread(checkpoints.load, path, offered)
+        if (state := replica.group.adopted(offered.group, store.groups.sequence)) is None:
+            return
+        store.stop(member)
+        saved = msgspec.structs.replace(offered, group=state)
+        try:
+            await self._durable(state.sequence)
+            await asyncio.to_thread(checkpoints.write_checkpoint, path, saved)
+        except OSError as error:
+            store.fail(StorageError(f"cannot write to {path}: {error}"))
+            raise
+        store.start(member, saved, data, state)
+        log.info("a replica is rebuilt", member=member, size_bytes=total)
+        await asyncio.to_thread(checkpoints.remove_others, path)
+
+    async def _download(self, leader: int, file: StoredFile) -> memoryview:
+        data = bytearray()
+        while len(data) < file.size:
+            asked = encode([leader, file.name, len(data)])
+            _, part = await self._links.call(store_of(leader), StoreCall.FILE, asked, timeout_s=_WAIT_S)
+            if not part:
+                break
+            data += part
+        if crc32(data) != file.checksum:
+            raise StorageError(f"{file.name} was damaged on its way")
+        return memoryview(data)
+
+    async def _durable(self, sequence: int) -> None:
+        """A checkpoint must not be ahead of the log: after a crash these numbers would be used again."""
+        async with asyncio.timeout(_WAIT_S):
+            while self._store.wal.durable_index < sequence:  # noqa: ASYNC110
+                await asyncio.sleep(0.002)

@@ -1,0 +1,186 @@
+"""The processes of a target: started, signalled and stopped by the PID they were started with, never by name."""
+
+import shutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import MappingProxyType
+
+import msgspec
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.lab.engine.connection import Connection
+from plasmacloud.lab.engine.server_logs import last_words
+from plasmacloud.lab.engine.target import NodeSpec, Target
+from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts
+from plasmacloud.lab.sandbox.disks.small_disk import SmallDisk
+from plasmacloud.lab.sandbox.network.base import Network
+from plasmacloud.lab.sandbox.network.selection import NAMESPACES, choose, make_network
+
+HOST = "127.0.0.1"
+
+
+class Node:
+    """One node of the cluster. ``incarnation`` counts its starts."""
+
+    def __init__(self, spec: NodeSpec, process: ManagedProcess) -> None:
+        self.spec = spec
+        self.name = spec.name
+        self.incarnation = 0
+        self.process = process
+
+    @property
+    def running(self) -> bool:
+        return self.process.running
+
+    def start(self) -> int:
+        """Start the server; returns its PID. Must be called on the main thread: children die with their thread."""
+        assert self.process.argv, f"nobody has said how to start {self.name}"
+        self.process.start()
+        self.incarnation += 1
+        return self.process.pid
+
+
+class Cluster:
+    """All nodes of a target under test, on loopback addresses with allocated ports.
+
+    ``members`` are the nodes that belong to the cluster at present, as the scenario sees it: steps that mean "every
+    node" mean these. ``spares`` more nodes exist, with addresses and directories, for scenarios that let members come
+    and go. With ``cuttable`` each node is a host of a `network` that can be cut; None: that cannot be had here.
+    ``network``: its mechanism, unless it is to be the best that there is. With ``supervised`` the syncs of the nodes
+    can be made to fail; with ``cuts_power`` their unsynced writes are tracked, so that `power_cuts` can drop them;
+    with ``small_disks`` there can be no space left for them.
+    """
+
+    def __init__(
+        self,
+        target: Target,
+        count: int,
+        data_dir: Path,
+        log_dir: Path,
+        *,
+        spares: int = 0,
+        cuttable: bool = False,
+        beside: Mapping[str, Sequence[int]] = MappingProxyType({}),
+        network: str | None = None,
+        supervised: bool = False,
+        cuts_power: bool = False,
+        small_disks: bool = False,
+    ) -> None:
+        names = [f"n{number}" for number in range(1, count + spares + 1)]
+        ports = zip(target.client_ports(len(names)), free_ports(len(names), HOST), strict=True)
+        specs = [
+            NodeSpec(name, Address(HOST, client), Address(HOST, peer), data_dir / name)
+            for name, (client, peer) in zip(names, ports, strict=True)
+        ]
+        self.target = target
+        self.members = names[:count]
+        self.network = _open_network(target, specs, beside, log_dir, network) if cuttable else None
+        self.power_cuts = PowerCuts(log_dir)
+        if supervised or cuts_power:
+            self.power_cuts.enable(failing_syncs=supervised)
+        self.disks: dict[str, SmallDisk] = {}
+        self.nodes = {}
+        for at, spec in enumerate(specs):
+            seen = [_seen_from(spec, other, self.network) for other in specs]
+            argv = [*self._inside(spec, cuts_power), *target.argv(seen[at], seen[:count])] if at < count else []
+            process = target.process(spec, argv, log_dir / f"{spec.name}.log")
+            process.pass_fds = (*process.pass_fds, *self.power_cuts.pass_fds)
+            if small_disks:
+                self.disks[spec.name] = SmallDisk(spec.name, spec.data_dir, log_dir)
+                process.argv = [*self.disks[spec.name].inside(process.cwd), *process.argv]
+            self.nodes[spec.name] = Node(spec, process)
+
+    def _inside(self, spec: NodeSpec, cuts_power: bool) -> tuple[str, ...]:
+        """The words before the command of a node."""
+        host = self.network.inside(spec.name) if self.network is not None else ()
+        tracked = self.target.tracked_directories(spec) if cuts_power else []
+        return *host, *self.power_cuts.inside(spec.name, *tracked, io_uring=self.target.io_uring)
+
+    def __getitem__(self, name: str) -> Node:
+        return self.nodes[name]
+
+    def connect(self, name: str) -> Connection:
+        """A new connection to a node; close it."""
+        return self.target.connect(self.nodes[name].spec)
+
+    @property
+    def names(self) -> list[str]:
+        """Names of the members."""
+        return list(self.members)
+
+    def running(self) -> list[str]:
+        """Names of the members whose process runs."""
+        return [name for name in self.members if self.nodes[name].running]
+
+    def others(self, *names: str) -> list[str]:
+        """Names of all other members."""
+        return [name for name in self.members if name not in names]
+
+    def outsiders(self) -> list[str]:
+        """Names of the nodes that are no members."""
+        return [name for name in self.nodes if name not in self.members]
+
+    def prepare(self, name: str, argv: Sequence[str]) -> None:
+        """The command line of the node's next starts."""
+        self.nodes[name].process.argv = list(argv)
+
+    def wipe(self, name: str) -> None:
+        """Destroy everything that a node has on disk. It must not run."""
+        node = self.nodes[name]
+        assert not node.running, f"{name} runs"
+        if node.spec.data_dir.exists():
+            shutil.rmtree(node.spec.data_dir)
+
+    def ended(self) -> list[str]:
+        """Members that were started and do not run any more, with their last words and where to look."""
+        return [
+            f"{name} ended with status {node.process.returncode}: "
+            + (f"{words}; " if (words := last_words(node.process.log_path)) else "")
+            + f"see {node.process.log_path}"
+            for name, node in ((name, self.nodes[name]) for name in self.members)
+            if node.incarnation and not node.running
+        ]
+
+    def kill_all(self) -> None:
+        """SIGKILL every process that still runs, and reap it."""
+        problems: list[str] = []
+        for node in self.nodes.values():
+            try:
+                node.process.kill()
+            except PlasmaError as error:
+                problems.append(str(error))
+        for disk in self.disks.values():
+            disk.close()
+        self.power_cuts.close()
+        if self.network is not None:
+            self.network.close()
+        if problems:
+            raise PlasmaError("; ".join(problems))
+
+
+def _open_network(
+    target: Target,
+    specs: Sequence[NodeSpec],
+    beside: Mapping[str, Sequence[int]],
+    log_dir: Path,
+    wanted: str | None,
+) -> Network | None:
+    """One host for each node. The lab reaches the node at the same ports on loopback, whatever is cut."""
+    mechanism, _ = choose(wanted)
+    if mechanism != NAMESPACES and not target.behind_proxies:
+        return None
+    log_dir.mkdir(parents=True, exist_ok=True)
+    members = {spec.name: (spec.client.port, spec.peer.port) for spec in specs}
+    network = make_network(mechanism, {**members, **beside}, log_dir)
+    network.open()
+    return network
+
+
+def _seen_from(node: NodeSpec, other: NodeSpec, network: Network | None) -> NodeSpec:
+    """Another node, or the same one, with the addresses at which ``node`` finds it."""
+    if network is None or (node == other and network.listen(node.name) == HOST):
+        return other
+    client, peer = (Address(*network.reach(node.name, other.name, each.port)) for each in (other.client, other.peer))
+    return msgspec.structs.replace(other, client=client, peer=peer)

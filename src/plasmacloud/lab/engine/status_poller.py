@@ -1,0 +1,130 @@
+"""Asks every node for its status, all the time: who leads, in which term, how far has it applied.
+
+Each node is polled by a task of its own, so that a silent node does not delay the others. Polling is slow in quiet
+times and fast around a fault, where it resolves detection and election.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.cluster import Cluster, Node
+from plasmacloud.lab.engine.connection import Connection
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.server_logs import last_words
+from plasmacloud.verify.observations import StatusSample
+
+CALM_S = 0.05
+FAST_S = 0.004
+_TIMEOUT_S = 0.5
+
+
+class WaitedTooLong(PlasmaError):
+    """The system did not get into the awaited state within the deadline."""
+
+
+class Watcher:
+    """Polls the cluster; ``latest`` holds the newest answer of each running node."""
+
+    def __init__(self, cluster: Cluster, recorder: Recorder) -> None:
+        self._cluster = cluster
+        self._recorder = recorder
+        self._calm_s, self._fast_s = cluster.target.polls_s or (CALM_S, FAST_S)
+        self._interval_s = self._calm_s
+        self._changes = Changes()
+        self._tasks: list[asyncio.Task[None]] = []
+        self.latest: dict[str, StatusSample] = {}
+        self._problems: dict[str, str] = {}
+
+    def start(self) -> None:
+        """Begin polling."""
+        self._tasks = [asyncio.create_task(self._watch(node)) for node in self._cluster.nodes.values()]
+
+    async def stop(self) -> None:
+        """End polling."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def fast(self, on: bool) -> None:
+        """Poll fast (around a fault) or calmly."""
+        self._interval_s = self._fast_s if on else self._calm_s
+
+    def forget(self, *names: str) -> None:
+        """Drop the newest answers of nodes that are about to be hit."""
+        for name in names:
+            self.latest.pop(name, None)
+
+    async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
+        """Wait until ``condition`` holds; it is evaluated after every answer. Raises `WaitedTooLong`."""
+        if not await self._changes.until(condition, timeout=timeout):
+            raise WaitedTooLong(f"not within {timeout:g} s: {what}", hint=self.describe())
+
+    def describe(self) -> str:
+        """One line about every node, for error messages."""
+        parts = []
+        for node in self._cluster.nodes.values():
+            sample = self.latest.get(node.name)
+            if not node.running:
+                status = node.process.returncode
+                why = f": status {status}, {last_words(node.process.log_path)}" if status and status > 0 else ""
+                parts.append(f"{node.name} does not run{why}")
+            elif sample is None:
+                problem = self._problems.get(node.name, "")
+                parts.append(f"{node.name} does not answer" + (f" ({problem})" if problem else ""))
+            elif not sample.term:
+                parts.append(f"{node.name} {'leads' if sample.claims_leadership else 'answers'}")
+            else:
+                parts.append(
+                    f"{node.name} follows {sample.leader:x} in term {sample.term} at revision {sample.revision}"
+                )
+        return "; ".join(parts)
+
+    async def _watch(self, node: Node) -> None:
+        api = self._cluster.connect(node.name)
+        incarnation = node.incarnation
+        quiet = False  # the last poll failed and that has been recorded
+        try:
+            while True:
+                if node.incarnation != incarnation:
+                    # A new process gets a new connection, without the old one's waiting time between attempts.
+                    incarnation = node.incarnation
+                    await api.close()
+                    api = self._cluster.connect(node.name)
+                if node.running:
+                    sample = await self._ask(node, api)
+                    if sample.answered or not quiet:
+                        self._recorder.status(sample)
+                    quiet = not sample.answered
+                    self._problems[node.name] = sample.error
+                    if sample.answered and sample.incarnation == node.incarnation and node.running:
+                        self.latest[node.name] = sample
+                    else:
+                        self.latest.pop(node.name, None)
+                else:
+                    self.latest.pop(node.name, None)
+                self._changes.tell()
+                await asyncio.sleep(self._interval_s)
+        finally:
+            await api.close()
+
+    async def _ask(self, node: Node, api: Connection) -> StatusSample:
+        incarnation = node.incarnation
+        sent_ns = time.monotonic_ns()
+        try:
+            answer = await api.status(timeout=_TIMEOUT_S)
+        except AttemptFailed as error:
+            return StatusSample(sent_ns, time.monotonic_ns(), node.name, incarnation, error=str(error))
+        return StatusSample(
+            sent_ns=sent_ns,
+            at_ns=time.monotonic_ns(),
+            node=node.name,
+            incarnation=incarnation,
+            member=answer.header.member_id,
+            leader=answer.leader,
+            term=answer.raftTerm,
+            revision=answer.header.revision,
+        )

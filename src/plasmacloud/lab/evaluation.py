@@ -1,0 +1,67 @@
+"""The judgement of one scenario: from its evidence directory to a verdict, for a fresh run and an old one alike."""
+
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.recorder import Record, load_record
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.engine.suite import WriteCounts, count_from
+from plasmacloud.lab.registry.scenarios import find_scenario
+from plasmacloud.lab.registry.suites import SUITES
+from plasmacloud.lab.report.power_cuts import total_power_cuts
+from plasmacloud.verify.checks import Check, Verdict, combine
+from plasmacloud.verify.events import Stopped
+
+
+def judge_directory(directory: Path) -> Judgement:
+    """Load and judge. Raises `UnreadableEvidence`."""
+    return judge_record(load_record(directory), directory)
+
+
+def judge_record(record: Record, directory: Path) -> Judgement:
+    """Judge a record. ``directory``: where suites find more."""
+    case = Case(record)
+    suite = SUITES.get(case.plan.scenario)
+    if suite is not None:
+        checks = suite.judge(case, directory)
+        times = suite.distributions(case, directory)
+        judged = _judgement(case, suite.must_hold, checks, suite.verdict(checks), times, suite.counts(case, directory))
+        return msgspec.structs.replace(judged, degraded=suite.degraded(case, directory))
+    scenario = find_scenario(case.plan.scenario)
+    checks = scenario.judge(case)
+    verdict = combine(check.verdict for check in checks)
+    return _judgement(case, scenario.must_hold, checks, verdict, scenario.distributions(case), count_from(case))
+
+
+def _judgement(
+    case: Case,
+    must_hold: str,
+    checks: list[Check],
+    verdict: Verdict,
+    distributions: dict[str, list[float]],
+    writes: WriteCounts,
+) -> Judgement:
+    return Judgement(
+        target=case.plan.target,
+        target_version=case.plan.target_version,
+        scenario=case.plan.scenario,
+        must_hold=must_hold,
+        shortened=case.plan.shortened,
+        reference=case.plan.reference,
+        verdict=verdict,
+        interrupted=any(isinstance(e, Stopped) and e.cause == "user" for e in case.record.events),
+        trials=sum(trial.complete for trial in case.trials),
+        acknowledged=writes.acknowledged,
+        refused=writes.refused,
+        unknown=writes.unknown,
+        lost=writes.lost,
+        read_back=writes.read_back,
+        resolution_ms=case.cadence_before_faults_ms(),
+        stall_ms=case.longest_stall_ms(),
+        checks=checks,
+        distributions={name: [round(v, 3) for v in values] for name, values in distributions.items()},
+        faults=sum(len(trial.faults) for trial in case.trials if trial.complete),
+        power_cuts=total_power_cuts(case.record.events),
+    )

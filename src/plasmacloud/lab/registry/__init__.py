@@ -1,0 +1,1 @@
+"""The lists of all targets, scenarios and suites, by name."""

@@ -1,0 +1,117 @@
+"""The suites that the lab can run, and their own reports beside the lab's. A new one is a package and a line here."""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from plasmacloud.lab.engine.suite import Suite
+from plasmacloud.lab.report.fingerprint import difference
+from plasmacloud.lab.targets.election.val13.scenarios import Val13
+from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
+from plasmacloud.lab.targets.iam.scenarios import IamAskingService, IamFailover
+from plasmacloud.lab.targets.patroni.scenarios import PatroniEtcdSuite, PatroniSuite
+from plasmacloud.lab.targets.prismnet.migration import NetworkMigration
+from plasmacloud.lab.targets.prismnet.scenarios import NETWORK_SUITES
+from plasmacloud.lab.targets.vmc.disk_scenarios import (
+    VmSharedDirectory,
+    VmStoragelessMigration,
+    VmStorageLost,
+    VmThreeMachines,
+)
+from plasmacloud.lab.targets.vmc.infrastructure_scenarios import (
+    ServiceRestart,
+    VmControlPlaneRestart,
+    VmReplicaFailover,
+    VmStorageCutOff,
+)
+from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad, VmPowerCut, VmPowerCutAll
+from plasmacloud.lab.targets.vmc.migration_scenarios import VmDrain, VmLiveMigration, VmMigrationFaults
+from plasmacloud.lab.targets.vmc.scenarios import (
+    VmAgentKill,
+    VmHostCutOff,
+    VmHostDeath,
+    VmHostFreeze,
+    VmHostIsolated,
+    VmKeeperFreeze,
+    VmKeeperKill,
+    VmQemuKill,
+    VmSecondCopy,
+    VmStoreLost,
+)
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import Judgement
+
+_ALL: tuple[Suite, ...] = (
+    VmPowerCut(),
+    VmPowerCutAll(),
+    VmMigrationUnderLoad(),
+    VmHostDeath(),
+    VmHostFreeze(),
+    VmHostCutOff(),
+    VmHostIsolated(),
+    VmStorageCutOff(),
+    VmQemuKill(),
+    VmAgentKill(),
+    VmKeeperKill(),
+    VmKeeperFreeze(),
+    VmLiveMigration(),
+    VmDrain(),
+    VmMigrationFaults(),
+    VmStoreLost(),
+    VmControlPlaneRestart(),
+    VmReplicaFailover(),
+    VmThreeMachines(),
+    VmStoragelessMigration(),
+    VmSharedDirectory(),
+    VmStorageLost(),
+    ServiceRestart(),
+    VmSecondCopy(),
+    *NETWORK_SUITES,
+    NetworkMigration(),
+    IamFailover(),
+    IamAskingService(),
+    Val13(),
+    Val13x(),
+    PatroniSuite(),
+    PatroniEtcdSuite(),
+)
+SUITES: dict[str, Suite] = {suite.name: suite for suite in _ALL}
+
+
+def write_suite_reports(directory: Path, judgement: "Judgement") -> None:
+    """Write what the suite's specification asks for; nothing for a scenario that is no suite."""
+    for name, content in _reports(judgement).items():
+        (directory / name).write_bytes(content)
+
+
+def suite_reports_differ(directory: Path, judgement: "Judgement") -> str | None:
+    """In which fact a stored report of a suite is not what the evidence says; None when there is none such."""
+    for name, content in _reports(judgement).items():
+        if not name.endswith(".json"):
+            continue  # the same in words
+        try:
+            found = difference(msgspec.json.decode((directory / name).read_bytes()), msgspec.json.decode(content))
+        except (OSError, ValueError) as error:
+            found = str(error)
+        if found is not None:
+            return f"{directory.name}/{name} does not follow from the evidence: {found}"
+    return None
+
+
+def is_of_vms(result: "Judgement") -> bool:
+    """Whether its outages are those of virtual machines."""
+    return result.scenario in SUITES and SUITES[result.scenario].of_vms
+
+
+def headlines(results: Iterable["Judgement"]) -> list[tuple[str, "Judgement"]]:
+    """The sentences that stand above everything else, with what they are about."""
+    said = ((SUITES[result.scenario].headline(result), result) for result in results if result.scenario in SUITES)
+    return [(text, result) for text, result in said if text]
+
+
+def _reports(judgement: "Judgement") -> dict[str, bytes]:
+    suite = SUITES.get(judgement.scenario)
+    return suite.reports(judgement) if suite is not None else {}

@@ -1,0 +1,1 @@
+"""Runs the fault schedule of a storm again, and shrinks one that fails."""

@@ -1,0 +1,49 @@
+"""What a run that is under way has come to so far: everything up to the last trial whose writes have been read back."""
+
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.lab.engine.evidence import load_run, scenario_directories
+from plasmacloud.lab.engine.recorder import Record, load_record
+from plasmacloud.lab.engine.result import Judgement
+from plasmacloud.lab.evaluation import judge_directory, judge_record
+from plasmacloud.lab.registry.suites import SUITES
+from plasmacloud.lab.report.html.page import Facts, render_page
+from plasmacloud.verify.checks import combine
+
+
+def up_to_last_trial(record: Record) -> Record | None:
+    """The record as if no more trials had been planned than are over; None before the first is. Pure."""
+    if not record.readings:
+        return None
+    last = record.readings[-1]
+    done = {event.trial for event in record.events if event.trial and event.at_ns <= last.began_ns}
+    return msgspec.structs.replace(
+        record,
+        plan=msgspec.structs.replace(record.plan, trials=max(1, len(done))),
+        events=[event for event in record.events if event.at_ns <= last.began_ns],
+        history=[op for op in record.history if op.invoke_ns <= last.began_ns],
+        statuses=[sample for sample in record.statuses if sample.at_ns <= last.began_ns],
+    )
+
+
+def page_so_far(root: Path) -> str:
+    """The page of the run in ``root``. Raises `UnreadableEvidence` while there is nothing to show, and when a file was
+    being written."""
+    run = load_run(root)
+    begun = scenario_directories(root, run)
+    results: list[Judgement] = [judge_directory(directory) for directory in begun[:-1]]
+    doing = ""
+    if begun:
+        doing = str(begun[-1].relative_to(root))
+        if begun[-1].name not in SUITES:
+            record = load_record(begun[-1])
+            known = up_to_last_trial(record)
+            if known is not None:
+                results.append(judge_record(known, begun[-1]))
+                doing += f", {known.plan.trials} of {record.plan.trials} trials"
+    to_come = [name for name in run.scenarios if root / name not in begun]
+    verdict = combine(result.verdict for result in results)
+    under_way = f"Under way: {doing or 'the start'}." + (f" To come: {', '.join(to_come)}." if to_come else "")
+    return render_page(root, Facts(run, verdict, False, (), results, under_way=under_way))

@@ -1,0 +1,90 @@
+"""Changes the wall clock of one process, and puts it right again.
+
+It takes the rights of a debugger of the process: its user's, and where only parents may debug (Yama), those of the lab,
+which started it.
+"""
+
+import functools
+import os
+import platform
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from plasmacloud.lab.sandbox.clocks.vdso import MACHINE, patches
+
+
+class Library(NamedTuple):
+    """The vDSO of a process."""
+
+    at: int
+    image: bytes
+
+
+def library(pid: int) -> Library:
+    """Raises `OSError`."""
+    for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
+        if line.endswith("[vdso]"):
+            begin, end = (int(word, 16) for word in line.split()[0].split("-"))
+            with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+                memory.seek(begin)
+                return Library(begin, memory.read(end - begin))
+    raise OSError(f"process {pid} has no vDSO")
+
+
+def places(pid: int) -> list[int]:
+    """Which instruction each thread of a stopped process will go on with."""
+    found = []
+    for file in Path(f"/proc/{pid}/task").glob("*/syscall"):
+        words = file.read_text().split()
+        if len(words) < 3:
+            raise BlockingIOError(f"a thread of process {pid} runs")
+        found.append(int(words[-1], 16))
+    return found
+
+
+def write(pid: int, wanted: dict[int, bytes]) -> bool:
+    """Put code into the vDSO of a stopped process; False when a thread is just there. Raises `OSError`."""
+    at, _ = library(pid)
+    spans = [range(at + place, at + place + len(code)) for place, code in wanted.items()]
+    if any(place in span for place in places(pid) for span in spans):
+        return False
+    with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
+        for place, code in wanted.items():
+            memory.seek(at + place)
+            memory.write(code)
+    return True
+
+
+def shift(pid: int, seconds: int) -> dict[int, bytes]:
+    """Set the wall clock of a stopped process ahead by so much, or back; returns the code that was there, for `write`.
+    Raises `OSError` and `ValueError`; nothing has changed then."""
+    image = library(pid).image
+    wanted = patches(image, seconds)
+    if not write(pid, wanted):
+        raise BlockingIOError(f"a thread of process {pid} is reading the clock")
+    return {place: image[place : place + len(code)] for place, code in wanted.items()}
+
+
+@functools.lru_cache(maxsize=1)
+def clocks_problem() -> str | None:
+    """Why no process can have a wall clock of its own here; None when it can. Tried out once for each process."""
+    if platform.machine() != MACHINE:
+        return f"the lab can change clocks on {MACHINE} only"
+    program = "print(flush=True); input()"
+    with subprocess.Popen(
+        [sys.executable, "-I", "-S", "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as waiting:
+        assert waiting.stdout is not None
+        try:
+            waiting.stdout.readline()
+            os.kill(waiting.pid, signal.SIGSTOP)
+            os.waitid(os.P_PID, waiting.pid, os.WSTOPPED | os.WNOWAIT)
+            shift(waiting.pid, 1)
+        except (OSError, ValueError) as error:
+            return f"no process can be given another clock: {error}"
+        finally:
+            waiting.kill()
+    return None

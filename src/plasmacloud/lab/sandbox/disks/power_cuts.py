@@ -1,0 +1,59 @@
+"""The lab's side of power cuts: which programs are tracked, and what became of their unsynced writes."""
+
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.lab.sandbox.disks.protocol import Dropped
+from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
+
+NOT_TRACKED: Final = Dropped(problem="this scenario does not track writes")
+
+
+class PowerCuts:
+    """Drops the unsynced writes of nodes whose processes were killed.
+
+    Tracking slows the nodes down, so it is off until `enable` is called. While it is off, or where this machine does
+    not allow it, commands run unchanged and `drop_unsynced` says why only processes were killed.
+    """
+
+    def __init__(self, logs: Path) -> None:
+        self.supervisor: SupervisedSyncs | None = None
+        self._log = logs / "supervisor.log"
+        self._otherwise = NOT_TRACKED
+
+    def enable(self, *, failing_syncs: bool = False) -> None:
+        """Start the supervisor. This must happen on the main thread, before the first call of `inside`."""
+        if (problem := syncs_problem()) is not None:
+            self._otherwise = Dropped(problem=problem)
+        else:
+            self.supervisor = SupervisedSyncs(self._log, failing_syncs=failing_syncs)
+
+    def inside(self, node: str, *directories: Path, io_uring: bool = False) -> tuple[str, ...]:
+        """Return the words before a command that keeps a node's data in ``directories``.
+
+        The command must inherit `pass_fds`. Set ``io_uring`` for programs that may not work without it.
+        """
+        return self.supervisor.inside(node, directories, io_uring=io_uring) if self.supervisor is not None else ()
+
+    @property
+    def pass_fds(self) -> tuple[int, ...]:
+        return (self.supervisor.nodes.fileno(),) if self.supervisor is not None else ()
+
+    async def drop_unsynced(self, node: str) -> Dropped:
+        """Roll the files of a node back to their last sync. All of its processes must have been killed."""
+        return (await self.supervisor.power_off(node)).dropped if self.supervisor is not None else self._otherwise
+
+    def close(self) -> None:
+        """End the supervisor, after the nodes: a node that still runs cannot write any more."""
+        if self.supervisor is not None:
+            self.supervisor.close()
+
+
+def describe(dropped: Dropped) -> str:
+    """Return what a power cut did to the files of a node, as a clause for the proof of the fault."""
+    if dropped.problem:
+        return f"only processes were killed: {dropped.problem}"
+    text = (
+        f"{dropped.dropped_bytes:,} unsynced bytes were dropped from {dropped.files} file{'s' * (dropped.files != 1)}"
+    )
+    return f"{text}; only processes were killed for {', '.join(dropped.untracked)}" if dropped.untracked else text

@@ -1,0 +1,93 @@
+"""The lab's side of supervised syncs: how nodes are started, and orders for their disks."""
+
+import asyncio
+import functools
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.lab.sandbox.disks.launch import NO_IO_URING, SEPARATE_SYNCS, TRACK_WRITES
+from plasmacloud.lab.sandbox.disks.protocol import Do, Order, Registration, Syncs
+
+_LAUNCH: Final = Path(__file__).with_name("launch.py")
+_ANSWER_S: Final = 20.0
+_TRY_S: Final = 20.0
+_END_S: Final = 5.0
+_POLL_S: Final = 0.005
+
+
+class SupervisedSyncs:
+    """One supervisor for all nodes of a cluster, from now on until `close`.
+
+    ``failing_syncs`` says that syncs will be delayed or made to fail, and not only be observed.
+    """
+
+    def __init__(self, log: Path, *, failing_syncs: bool = True) -> None:
+        self._failing_syncs = failing_syncs
+        self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.nodes, starts = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._control.setblocking(False)
+        self._turn = asyncio.Lock()
+        fds = theirs.fileno(), starts.fileno()
+        argv = [sys.executable, "-m", "plasmacloud.lab.sandbox.disks.supervisor", *map(str, fds)]
+        self._process = ManagedProcess("the supervisor of disks", argv, log_path=log, pass_fds=fds)
+        try:
+            self._process.start()
+        finally:
+            theirs.close()
+            starts.close()
+
+    def inside(self, node: str, directories: Sequence[Path] = (), *, io_uring: bool = True) -> tuple[str, ...]:
+        """Return the words before a command of a node. The command must inherit `nodes`.
+
+        `power_off` drops the unsynced writes to files below ``directories``. Without ``io_uring``, the command finds
+        io_uring unavailable; a command that does use it cannot be tracked.
+        """
+        wanted = {TRACK_WRITES: bool(directories), SEPARATE_SYNCS: self._failing_syncs, NO_IO_URING: not io_uring}
+        features = ",".join(feature for feature, on in wanted.items() if on)
+        registration = msgspec.json.encode(Registration(node, tuple(str(each.resolve()) for each in directories)))
+        return sys.executable, "-I", "-S", str(_LAUNCH), str(self.nodes.fileno()), features, registration.decode()
+
+    async def power_off(self, node: str) -> Syncs:
+        """Wait until the killed processes of a node have ended, then remove what never reached its disk."""
+        deadline = time.monotonic() + _END_S
+        while (await self.tell(node, Do.LOOK)).running and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        return await self.tell(node, Do.POWER_OFF)
+
+    async def tell(self, node: str, do: Do, *, delay_ms: float = 0.0) -> Syncs:
+        """Give an order; returns what has become of the node's syncs."""
+        loop = asyncio.get_running_loop()
+        async with self._turn, asyncio.timeout(_ANSWER_S):
+            await loop.sock_sendall(self._control, msgspec.json.encode(Order(node, do, delay_ms)))
+            return msgspec.json.decode(await loop.sock_recv(self._control, 1 << 16), type=Syncs)
+
+    def close(self) -> None:
+        """End the supervisor. Nodes that still run can sync nothing any more."""
+        self._process.kill()
+        self._control.close()
+        self.nodes.close()
+
+
+@functools.lru_cache(maxsize=1)
+def syncs_problem() -> str | None:
+    """Why syncs cannot be supervised here; None when they can. Tried out once for each process."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        argv = [sys.executable, "-I", "-S", str(_LAUNCH), str(theirs.fileno()), "", "try", "true"]
+        try:
+            done = subprocess.run(argv, pass_fds=[theirs.fileno()], capture_output=True, text=True, timeout=_TRY_S)
+        except (OSError, subprocess.SubprocessError) as error:
+            return str(error)
+    if done.returncode == 0:
+        return None
+    said = done.stderr.strip().splitlines()
+    return f"system calls cannot be supervised: {said[-1] if said else done.returncode} ({os.uname().machine})"

@@ -1,0 +1,292 @@
+"""Machines that can lose their power: hosts with network, processes, mounts and a name of their own, behind one bridge.
+
+To a `NamespaceNetwork` this adds a PID namespace for each host, with its own /proc, and its own boot id. A host's first
+process forwards to its services and reaps orphans. When that one is killed, the kernel kills everything else in there
+at once, as a power cut would. Nobody can leave such a namespace, so there is nothing that survives.
+
+Programs are started by the words of `inside`. They share the file system and the clocks with the real machine.
+"""
+
+import asyncio
+import contextlib
+import functools
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.process import ProcessError
+from plasmacloud.lab.sandbox.disks.power_cuts import NOT_TRACKED, describe
+from plasmacloud.lab.sandbox.disks.protocol import Dropped
+from plasmacloud.lab.sandbox.network.base import Stopped, isolate
+from plasmacloud.lab.sandbox.network.namespaces import (
+    COMMAND_S,
+    SWITCH,
+    FirstProcess,
+    NamespaceNetwork,
+    environment,
+    namespaces_problem,
+    variant,
+)
+from plasmacloud.lab.sandbox.network.processes import (
+    all_stopped,
+    child_of,
+    none_runs,
+    pid_namespace,
+    processes_of,
+    thread_states,
+)
+
+_ENTER = Path(__file__).with_name("enter.py")
+_OWN = ("unshare", "--net", "--uts", "--ipc", "--mount", "--pid", "--", sys.executable, "-I", "-S", str(_ENTER), "0")
+_NEW_BOOT = """mount -t proc proc /proc
+cat /proc/sys/kernel/random/uuid > "$0"
+mount --bind "$0" /proc/sys/kernel/random/boot_id
+exec "$@"
+"""
+_POLL_S = 0.005
+_DEATH_S = 10.0
+_FREEZE_S = 5.0
+
+
+class PowerOff(msgspec.Struct, frozen=True):
+    """What proves that a host lost its power. Times are CLOCK_MONOTONIC."""
+
+    host: str
+    at_ns: int
+    """Just before its cable was taken, which is before anything in there was killed."""
+    gone_ns: int
+    status: int
+    """Of its first process, as waitpid gave it."""
+    processes: int
+    """How many there were."""
+    left: int
+    """How many there are."""
+    stopped: Stopped
+    """What the dying host still sent or was sent, and what did not arrive."""
+    dropped: Dropped = NOT_TRACKED
+    """What became of its unsynced writes. `Machines` only kills processes; the owner of the disks fills this in."""
+
+    @property
+    def landed(self) -> bool:
+        """Whether it was one."""
+        return self.status == -signal.SIGKILL and self.processes > 0 and self.left == 0
+
+    @property
+    def text(self) -> str:
+        """In words, for the evidence."""
+        return (
+            f"waitpid: the first process of {self.host} ended with status {self.status}; /proc: {self.left} of its "
+            f"{self.processes} processes are left; {self.stopped.packets} frames from and to it were stopped; "
+            f"{describe(self.dropped)}"
+        )
+
+
+class Frozen(msgspec.Struct, frozen=True):
+    """The processes of a host while nothing moves in there: the states of their threads, by PID."""
+
+    host: str
+    at_ns: int
+    states: dict[int, str]
+
+    @property
+    def landed(self) -> bool:
+        """Whether every thread stands still."""
+        return any(map(all_stopped, self.states.values())) and all(map(none_runs, self.states.values()))
+
+    @property
+    def text(self) -> str:
+        """In words, for the evidence."""
+        found = ", ".join(f"{pid} {states or 'gone'}" for pid, states in self.states.items())
+        return f"/proc: threads of the processes of {self.host} are in states: {found}"
+
+
+class Machines(NamespaceNetwork):
+    """See `NamespaceNetwork`. ``services``: for each host, which port on loopback leads to which port of the host.
+
+    Each method that changes a host is for one caller at a time. `inside` and `pid` change with every `power_on`.
+    """
+
+    kind = "machines in namespaces"
+
+    def __init__(
+        self,
+        hosts: Sequence[str],
+        logs: Path,
+        services: Mapping[str, Mapping[int, int]] | None = None,
+        *,
+        with_user: bool | None = None,
+    ) -> None:
+        self._ports = {host: dict((services or {}).get(host, {})) for host in hosts}
+        super().__init__({host: tuple(ports) for host, ports in self._ports.items()}, logs, with_user=with_user)
+        self._boots = dict.fromkeys(hosts, 0)
+        self._pids: dict[str, int] = {}
+
+    def open(self) -> None:
+        problem = machines_problem()
+        if problem is not None:
+            raise ConfigError(f"no machines in namespaces here: {problem}")
+        super().open()
+
+    def pid(self, host: str) -> int:
+        """Of the host's first process, as seen from outside: whoever kills it with SIGKILL takes the host's power."""
+        return self._pids[host]
+
+    def running(self, host: str) -> bool:
+        """Whether the host has power."""
+        return host in self._first and self._first[host].running
+
+    def inside(self, host: str, *, refuses_root: bool = False) -> tuple[str, ...]:
+        """The words before a command that is to run on the host.
+
+        The process that they start stands for the command: it passes signals on (but for SIGSTOP), and ends as it ends.
+        When it is killed, so is the command, a moment later."""
+        words = (sys.executable, "-I", "-S", str(_ENTER), str(self._pids[host]))
+        return (*words, *self._without_root(refuses_root))
+
+    def reach(self, src: str, dst: str, port: int) -> tuple[str, int]:
+        assert src in self.hosts
+        return self.address(dst), port
+
+    # -- power -------------------------------------------------------------------------------------------------
+
+    async def power_off(self, host: str) -> PowerOff:
+        """Take the cable, so that no closing packet leaves, and then kill every process at once.
+
+        Raises `ProcessError` when the host has no power, or does not lose it."""
+        return (await self.power_off_all([host]))[0]
+
+    async def power_off_all(self, hosts: Sequence[str]) -> list[PowerOff]:
+        """As `power_off`, for several hosts at the same instant. Returns their proofs in the same order."""
+        for host in hosts:
+            if not self.running(host):
+                raise ProcessError(f"{host} has no power")
+        namespaces = {host: pid_namespace(self.pid(host)) for host in hosts}
+        before, cables = self.ways, frozenset(way for host in hosts for way in isolate(host, self.hosts))
+        at_ns = time.monotonic_ns()
+        await self.cut(cables)
+        processes = {host: len(processes_of(namespaces[host])) for host in hosts}
+        for host in hosts:
+            _send(self.pid(host), signal.SIGKILL)
+        ends = {host: (await self._first[host].wait_async(_DEATH_S), time.monotonic_ns()) for host in hosts}
+        counters = (await self.stopped()).values()
+        left = {host: len(processes_of(namespaces[host])) for host in hosts}
+        # The kernel still sends what was in the sockets: the cable must be gone before the cut ends.
+        for host in hosts:
+            await asyncio.to_thread(self._disconnect, host)
+        self.ways -= cables - before
+        await self._apply()
+        stopped = Stopped(sum(each.packets for each in counters), sum(each.bytes for each in counters))
+        return [
+            PowerOff(host, at_ns, gone_ns, status, processes[host], left[host], stopped)
+            for host, (status, gone_ns) in ends.items()
+        ]
+
+    async def power_on(self, host: str) -> None:
+        """Start the host anew, with a new boot id and nothing running. Does nothing when it has power. Raises
+        `ConfigError` when a port on loopback has been taken meanwhile."""
+        if self.running(host):
+            return
+        try:
+            self._start(host)
+        except OSError as error:
+            raise ConfigError(f"cannot give {host} its power back: {error}") from error
+        while not self._first[host].ready():  # noqa: ASYNC110 - it is known by what it writes
+            await asyncio.sleep(_POLL_S)
+        await asyncio.to_thread(self._connect, host)
+
+    # -- freezing ----------------------------------------------------------------------------------------------
+
+    async def freeze(self, host: str) -> Frozen:
+        """SIGSTOP to every process of the host, until none runs. The kernel goes on: it answers for their sockets.
+
+        Raises `ProcessError` when some still run after five seconds."""
+        namespace = pid_namespace(self.pid(host))
+        deadline = time.monotonic() + _FREEZE_S
+        while True:
+            states = {pid: thread_states(pid) for pid in processes_of(namespace)}
+            found = Frozen(host, time.monotonic_ns(), states)
+            if found.landed:
+                return found
+            if time.monotonic() > deadline:
+                raise ProcessError(f"{host} does not stand still: {found.text}")
+            for pid, letters in states.items():
+                if not none_runs(letters):
+                    _send(pid, signal.SIGSTOP)
+            await asyncio.sleep(0)
+
+    def states(self, host: str) -> Frozen:
+        """What the processes of the host are doing now."""
+        namespace = pid_namespace(self.pid(host))
+        return Frozen(host, time.monotonic_ns(), {pid: thread_states(pid) for pid in processes_of(namespace)})
+
+    def thaw(self, host: str) -> int:
+        """SIGCONT to every process of the host, the youngest first: those run before the ones that watch over them.
+        Returns the time just before, in ns."""
+        pids = processes_of(pid_namespace(self.pid(host)))
+        at_ns = time.monotonic_ns()
+        for pid in sorted(pids, key=_started, reverse=True):
+            _send(pid, signal.SIGCONT)
+        return at_ns
+
+    # -- parts of the network ----------------------------------------------------------------------------------
+
+    def _start(self, host: str) -> None:
+        self._boots[host] += 1
+        boot = f"{host}-{self._boots[host]}"
+        boot_id = str((self._logs / f"boot-id-{boot}").absolute())
+        before = [*self._enter(SWITCH, net=False), *_OWN, "sh", "-e", "-c", _NEW_BOOT, boot_id]
+        process = FirstProcess(host, self.address(host), before, self._ports[host], self._log(boot), pid_inside=1)
+        self._first[host] = process
+        process.start()
+
+    def _pid(self, name: str) -> int:
+        return self._first[name].pid if name == SWITCH else self._pids[name]
+
+    def _connect(self, host: str) -> None:
+        child = child_of(self._first[host].pid)
+        if child is None:
+            raise ConfigError(f"{host} lost its power at once")
+        self._pids[host] = child
+        self._disconnect(host)
+        super()._connect(host)
+
+    def _disconnect(self, host: str) -> None:
+        """Take the cable away, if the kernel has not done so by itself: that happens in its own time."""
+        self._run(SWITCH, f"ip link del {self._port(host)} 2>/dev/null || true")
+
+
+def _send(pid: int, signum: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signum)
+
+
+def _started(pid: int) -> tuple[int, int]:
+    """When a process was started; those of the same moment in the order of their PIDs."""
+    try:
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]), pid
+    except OSError:
+        return 0, pid
+
+
+@functools.lru_cache(maxsize=1)
+def machines_problem() -> str | None:
+    """Why there can be no machines here; None when there can. Tried out once for each process."""
+    problem = namespaces_problem()
+    if problem is not None:
+        return problem
+    user = ["unshare", "--user", "--map-root-user", "--"] if variant() else []
+    try:
+        command = [*user, *_OWN, "mount", "-t", "proc", "proc", "/proc"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_S, env=environment())
+    except (OSError, subprocess.SubprocessError) as error:
+        return str(error)
+    if done.returncode == 0:
+        return None
+    return f"no process namespaces: {(done.stderr.strip().splitlines() or [f'exit status {done.returncode}'])[-1]}"

@@ -1,0 +1,40 @@
+"""A command with processes of its own: all that it starts ends with it, however it ends.
+
+Programs such as Patroni start servers that outlive them. In a PID namespace the kernel kills everybody at once when the
+first process is killed, as a power cut would, and also when the lab itself is killed.
+"""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.lab.sandbox.network.namespaces import variant
+from plasmacloud.lab.sandbox.network.processes import child_of, pid_namespace, processes_of
+from plasmacloud.postgres.privileges import NAMESPACE
+
+_ENTER = Path(__file__).with_name("enter.py")
+_DEATH_S = 10.0
+
+
+def own_processes() -> tuple[str, ...]:
+    """The words before the command, which runs without the rights of root. See `machines_problem` for where it can."""
+    user = ("--user", "--map-root-user") if variant() else ()
+    first = (sys.executable, "-I", "-S", str(_ENTER), "0")
+    own_proc = ("sh", "-e", "-c", 'mount -t proc proc /proc; exec "$@"', "sh")
+    return "unshare", *user, "--ipc", "--mount", "--pid", "--", *first, *own_proc, *NAMESPACE
+
+
+async def kill_all(process: ManagedProcess) -> tuple[bool, str]:
+    """SIGKILL to everything that a command with processes of its own has started: whether that is so, and the proof."""
+    first = child_of(process.pid)
+    if first is None:
+        raise ProcessError(f"{process.name} has no processes")
+    namespace = pid_namespace(first)
+    count = len(processes_of(namespace))
+    os.kill(first, signal.SIGKILL)
+    status = await process.wait_async(_DEATH_S)
+    left = len(processes_of(namespace))
+    text = f"waitpid: {process.name} ended with status {status}; /proc: {left} of its {count} processes are left"
+    return status == -signal.SIGKILL and count > 0 and not left, text

@@ -1,0 +1,197 @@
+"""Hosts that are only names, on loopback, and one proxy for every way that is used: for kernels without namespaces.
+
+A way that is cut accepts connections and forwards nothing. What has arrived waits, as it would in the sender's kernel,
+and goes on when the way is healed; the end of a connection waits too, since nobody could have heard of it. Unlike a
+real cut, a new connection seems to open; one that is given up before the way is healed never gets there. The counters
+count what waits.
+
+On an impaired way a piece that is lost comes later instead, as if TCP had sent it again.
+"""
+
+import asyncio
+import random
+import socket
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from plasmacloud.base.process import free_ports
+from plasmacloud.lab.sandbox.network.base import LOOPBACK, Network, Stopped, Way
+from plasmacloud.lab.sandbox.network.impairment import Carried, Line, lines_for
+
+_CHUNK_BYTES = 65_536
+_EARLY_BYTES = 1 << 20
+"""So much is taken from a caller whose connection cannot be made yet."""
+_UNDER_WAY = 64
+"""Pieces of one connection that are on a slow way at a time."""
+_SENT_AGAIN_S = 0.2
+"""The shortest time after which TCP sends something again."""
+_BACKLOG = 512
+
+
+class ProxyNetwork(Network):
+    """See `Network`. Ways are made by `reach`, so that must be called before `start`."""
+
+    kind = "proxies on loopback"
+    unit = "pieces"
+
+    def __init__(self, services: Mapping[str, Sequence[int]]) -> None:
+        super().__init__(services)
+        self._listeners: dict[tuple[str, str, int], socket.socket] = {}
+        self._servers: list[asyncio.Server] = []
+        self._carrying: set[asyncio.Task[None]] = set()
+        self._changed = asyncio.Event()
+        self._held: dict[Way, list[int]] = defaultdict(lambda: [0, 0])
+        self._lines: dict[Way, Line] = {}
+        self._rng = random.Random()
+
+    def open(self) -> None:
+        pass
+
+    async def start(self) -> None:
+        for (src, dst, port), listener in self._listeners.items():
+            serve = self._handler(src, dst, port)
+            self._servers.append(await asyncio.start_server(serve, sock=listener))
+
+    def inside(self, host: str, *, refuses_root: bool = False) -> tuple[str, ...]:
+        return ()
+
+    def listen(self, host: str) -> str:
+        return LOOPBACK
+
+    def reach(self, src: str, dst: str, port: int) -> tuple[str, int]:
+        assert src in self.hosts
+        assert port in self.services[dst], f"nobody listens on port {port} of {dst}"
+        key = src, dst, port
+        if key not in self._listeners:
+            (own,) = free_ports(1)
+            self._listeners[key] = socket.create_server((LOOPBACK, own), backlog=_BACKLOG)
+        return LOOPBACK, int(self._listeners[key].getsockname()[1])
+
+    async def _apply(self) -> None:
+        self._held.clear()
+        self._lines = lines_for(self.impaired, self._lines, self._rng)
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def stopped(self) -> dict[Way, Stopped]:
+        return {way: Stopped(*self._held[way]) for way in self.ways}
+
+    async def carried(self) -> dict[Way, Carried]:
+        return {way: line.carried for way, line in self._lines.items()}
+
+    def close(self) -> None:
+        for task in self._carrying:
+            task.cancel()
+        for server in self._servers:
+            server.close()
+        for listener in self._listeners.values():
+            listener.close()
+        self._servers.clear()
+        self._listeners.clear()
+
+    # -- carrying ----------------------------------------------------------------------------------------------
+
+    def _handler(self, src: str, dst: str, port: int):  # type: ignore[no-untyped-def]
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            task = asyncio.current_task()
+            assert task is not None
+            self._carrying.add(task)
+            task.add_done_callback(self._carrying.discard)
+            await self._carry(Way(src, dst), port, reader, writer)
+
+        return serve
+
+    async def _carry(self, way: Way, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """One connection, until both sides are done or one of them breaks."""
+        back = Way(way.dst, way.src)
+        other: asyncio.StreamWriter | None = None
+        try:
+            early = await self._opened(way, back, reader)
+            if early is None:
+                return
+            inner, other = await asyncio.open_connection(LOOPBACK, port)
+            other.write(early)
+            await asyncio.gather(self._pump(way, reader, other), self._pump(back, inner, writer))
+        except OSError:
+            pass
+        except asyncio.CancelledError:
+            pass  # the network is closed
+        finally:
+            for each in (writer, other):
+                if each is not None:
+                    each.transport.abort()
+
+    async def _opened(self, way: Way, back: Way, reader: asyncio.StreamReader) -> bytes | None:
+        """Wait until a connection can be made; returns what has come by then, or None when it was given up."""
+
+        async def pass_both() -> None:
+            await self._pass(way, 0)
+            await self._pass(back, 0)
+
+        early = b""
+        passing = asyncio.create_task(pass_both())
+        reading: asyncio.Task[bytes] | None = None
+        try:
+            await asyncio.sleep(0)
+            while not passing.done() and len(early) < _EARLY_BYTES:
+                reading = asyncio.create_task(reader.read(_CHUNK_BYTES))
+                await asyncio.wait({passing, reading}, return_when=asyncio.FIRST_COMPLETED)
+                if reading.done():
+                    early += (data := reading.result())
+                    if not data:
+                        return None
+            await passing
+            return early
+        finally:
+            passing.cancel()
+            if reading is not None and not reading.done():
+                reading.cancel()
+                await asyncio.wait({reading})  # nobody else may read before it has ended
+
+    async def _pump(self, way: Way, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """All that comes, each piece when it is due; then the end of the connection."""
+        coming: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_UNDER_WAY)
+
+        async def read() -> None:
+            while data := await reader.read(_CHUNK_BYTES):
+                await coming.put((self._arrival_s(way, len(data)), data))
+            await coming.put((self._arrival_s(way, 0), b""))
+
+        async def write() -> None:
+            while True:
+                due_s, data = await coming.get()
+                await asyncio.sleep(due_s - time.monotonic())
+                await self._pass(way, len(data))
+                if not data:
+                    return
+                writer.write(data)
+                await writer.drain()
+
+        try:
+            async with asyncio.TaskGroup() as both_ends:
+                both_ends.create_task(read())
+                both_ends.create_task(write())
+        except* ConnectionError as broken:
+            await self._pass(way, 0)  # that a connection broke is news, too
+            raise ConnectionError(str(broken)) from broken
+        writer.write_eof()
+
+    def _arrival_s(self, way: Way, size: int) -> float:
+        """When a piece that is sent now arrives."""
+        now_s = time.monotonic()
+        line = self._lines.get(way)
+        if line is None:
+            return now_s
+        return line.arrival_s(now_s, size) + _SENT_AGAIN_S * line.loses(now_s)
+
+    async def _pass(self, way: Way, size: int) -> None:
+        """Wait until the way is open, and count what waits. Nought bytes: the beginning or the end of a connection."""
+        counted = False
+        while way in self.ways:
+            if not counted:
+                counted = True
+                held = self._held[way]
+                held[0] += 1
+                held[1] += size
+            await self._changed.wait()

@@ -1,0 +1,109 @@
+"""Carries frames on impaired ways, inside the switch of a `NamespaceNetwork`. Run as a program.
+
+The bridge drops what passes on such a way, as if it were cut; this process sees each frame before that, and puts it on
+the cable of the receiver when it is due. So neither netem nor any other module of the kernel is needed.
+
+Each line on standard input is a `Lines`, all ways that are impaired from then on; it is answered with what has been
+carried on each. The process ends when its standard input does, which is when the lab ends.
+"""
+
+import heapq
+import itertools
+import os
+import random
+import select
+import socket
+import sys
+import time
+from typing import Final
+
+import msgspec
+
+from plasmacloud.lab.sandbox.network.impairment import Line, Lines, lines_for
+
+SOL_PACKET: Final = 263
+PACKET_VNET_HDR: Final = 15
+"""Frames keep what the kernel has put off: checksums, and the cutting of large segments."""
+_VNET_HEADER_BYTES: Final = 10
+_ALL_FRAMES: Final = 3
+_FRAME_BYTES: Final = 1 << 17
+_AT_ONCE: Final = 64
+
+
+def receivers(frame: bytes, ways: list[tuple[int, int]], src: int) -> list[int]:
+    """The numbers of the hosts for which a frame from ``src`` is, among the ends of ``ways``. A host's number is the
+    last byte of its address. Pure."""
+    ends = [dst for start, dst in ways if start == src]
+    return ends if frame[0] & 1 else [dst for dst in ends if dst == frame[5]]
+
+
+class Relay:
+    """All impaired ways."""
+
+    def __init__(self) -> None:
+        self._sockets: dict[int, socket.socket] = {}
+        self._lines: dict[tuple[int, int], Line] = {}
+        self._due: list[tuple[float, int, int, bytes]] = []
+        self._order = itertools.count()
+        self._rng = random.Random()
+
+    def run(self) -> None:
+        """Until standard input ends."""
+        while True:
+            wait_s = max(0.0, self._due[0][0] - time.monotonic()) if self._due else None
+            ready, _, _ = select.select([0, *(each.fileno() for each in self._sockets.values())], [], [], wait_s)
+            if 0 in ready:
+                said = os.read(0, 1 << 16)
+                if not said:
+                    return
+                self._set(msgspec.json.decode(said, type=Lines))
+            for number, each in self._sockets.items():
+                if each.fileno() in ready:
+                    self._take(number, each)
+            self._deliver()
+
+    def _set(self, wanted: Lines) -> None:
+        for number, port in wanted.ports.items():
+            if number not in self._sockets:
+                self._sockets[number] = _open(port)
+        ways = {(int(name.split(">")[0]), int(name.split(">")[1])): each for name, each in wanted.ways.items()}
+        self._lines = lines_for(ways, self._lines, self._rng)
+        carried = {f"{src}>{dst}": line.carried for (src, dst), line in self._lines.items()}
+        sys.stdout.buffer.write(msgspec.json.encode(carried) + b"\n")
+        sys.stdout.buffer.flush()
+
+    def _take(self, src: int, port: socket.socket) -> None:
+        """What a host has sent."""
+        for _ in range(_AT_ONCE):
+            try:
+                data, (_, _, kind, _, _) = port.recvfrom(_FRAME_BYTES)
+            except BlockingIOError:
+                return
+            if kind == socket.PACKET_OUTGOING:  # the switch has sent it to this host
+                continue
+            now_s = time.monotonic()
+            for dst in receivers(data[_VNET_HEADER_BYTES:], [*self._lines], src):
+                line = self._lines[src, dst]
+                if not line.loses(now_s):
+                    heapq.heappush(self._due, (line.arrival_s(now_s, len(data)), next(self._order), dst, data))
+
+    def _deliver(self) -> None:
+        while self._due and self._due[0][0] <= time.monotonic():
+            _, _, dst, data = heapq.heappop(self._due)
+            try:
+                self._sockets[dst].send(data)
+            except OSError:
+                continue  # a full queue loses frames, as any switch does
+
+
+def _open(port: str) -> socket.socket:
+    """All frames that pass a port of the switch."""
+    opened = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
+    opened.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
+    opened.bind((port, _ALL_FRAMES))
+    opened.setblocking(False)
+    return opened
+
+
+if __name__ == "__main__":
+    Relay().run()

@@ -1,0 +1,206 @@
+"""rolling-upgrade: a cluster of the last release becomes one of today's program, one node after the other, under load.
+
+Before the last node is upgraded some go back to the release and up again: until then that has to be possible. Clients
+retry as in `rolling-restart`. All the time every node is asked which program it runs and which version its cluster has,
+which may only rise when the last node has been upgraded. What comes with it, leases, is tried at every node at the end.
+"""
+
+import asyncio
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import ClassVar
+
+from plasmacloud.client import Client, ClientError
+from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
+from plasmacloud.lab.engine.rig import Leadership, Rig
+from plasmacloud.lab.engine.workload import KEY_PREFIX
+from plasmacloud.lab.faults.base import Fault
+from plasmacloud.lab.faults.upgrade import ReplaceProgram
+from plasmacloud.lab.scenarios.failover import FailoverScenario, one_trial, start_under_load
+from plasmacloud.lab.scenarios.leader_term import check_clean_exit
+from plasmacloud.lab.scenarios.rolling_restart import RETRY_FOR_S, check_no_failed_write
+from plasmacloud.lab.targets.chainfire.previous_release import released_command
+from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.events import FaultInjected, LeaseTried, NodeStarted, ProcessEnded, VersionSeen
+
+UP, BACK = "upgrade", "go-back"
+_LOOK_S = 0.05
+_TTL_S = 1
+_GONE_S = 15.0
+
+
+class RollingUpgrade(FailoverScenario):
+    """SIGTERM of one node at a time; it comes back with the other program. The order is drawn."""
+
+    name = "rolling-upgrade"
+    must_hold = (
+        "nodes of the last release replaced one at a time under load, some back and up again: every write succeeds, "
+        "the cluster's version rises only behind the last one, then there are leases"
+    )
+    default_trials = 7
+    upgrades = True
+    thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 1000, "rejoin_max_ms": 30_000, "rise_max_ms": 10_000}
+
+    async def drive(self, rig: Rig) -> None:
+        cluster, named = rig.cluster, rig.plan.options.get("released")
+        specs = [cluster[name].spec for name in cluster.names]
+        program = released_command(Path(named) if named else None, specs[0].data_dir.parent / "released")
+        release = cluster.target.released_as(program)
+        assert release is not None, "planned for a target without a release"
+        argv = {UP: cluster.target.argv, BACK: release.argv}
+        for spec in specs:
+            cluster.prepare(spec.name, release.argv(spec, specs))
+        rig.workload.retry_for_s = RETRY_FOR_S
+        watching = asyncio.create_task(_watch_versions(rig))
+        try:
+            await start_under_load(rig)
+            order = cluster.names
+            rig.rng.shuffle(order)
+            for number, (step, name) in enumerate(course(order, rig.plan.trials), 1):
+                fault = ReplaceProgram(step, name, argv[step](cluster[name].spec, specs))
+                await one_trial(rig, number, partial(_this, fault))
+            await _try_leases(rig)
+            await rig.finish(KEY_PREFIX)
+        finally:
+            watching.cancel()
+            await asyncio.gather(watching, return_exceptions=True)
+
+    def own_checks(self, case: Case) -> list[Check]:
+        return [
+            check_no_failed_write(case),
+            check_version(case),
+            check_leases(case),
+            check_went_back(case),
+            check_clean_exit(case),
+        ]
+
+
+def _this(fault: Fault, _rig: Rig, _leadership: Leadership) -> Fault:
+    return fault
+
+
+def course(order: list[str], trials: int) -> list[tuple[str, str]]:
+    """What is done with whom: all but the last are upgraded; some go back and up again; the last one.
+
+    What is left of the trials are restarts of upgraded nodes; with fewer than there are nodes, some stay as they are.
+    """
+    *first, last = order
+    steps = [(UP, name) for name in first]
+    for number in range((trials - len(order)) // 2):
+        name = first[-1 - number % len(first)]
+        steps += [(BACK, name), (UP, name)]
+    steps += [(UP, last), (UP, order[0])]
+    return steps[:trials]
+
+
+async def _watch_versions(rig: Rig) -> None:
+    """Record what the nodes say of themselves, whenever it changes."""
+    await asyncio.gather(*(_watch_node(rig, name) for name in rig.cluster.names))
+
+
+async def _watch_node(rig: Rig, name: str) -> None:
+    address = rig.cluster[name].spec.client
+    api, seen = NodeApi(address.host, address.port), ("", 0)
+    try:
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            with suppress(AttemptFailed):
+                status = await api.status(timeout=1.0)
+                program = status.plasmacloudVersion or status.version.partition("+chainfire.")[2]
+                says = program, status.clusterVersion or 1  # the first release does not tell
+                if says != seen:
+                    seen = says
+                    rig.record(VersionSeen, node=name, program=program, cluster_version=says[1])
+    finally:
+        await api.close()
+
+
+async def _try_leases(rig: Rig) -> None:
+    rig.doing("waiting for leases")
+    deadline = time.monotonic() + rig.plan.threshold("rise_max_ms") / 1000
+    for name in rig.cluster.names:
+        began = time.monotonic()
+        problem = await _try_lease(str(rig.cluster[name].spec.client), f"lab-lease/{name}", deadline)
+        rig.record(LeaseTried, node=name, took_ms=(time.monotonic() - began) * 1000, problem=problem)
+
+
+async def _try_lease(endpoint: str, key: str, deadline: float) -> str:
+    """What does not work; empty: a key was there, and went when its lease was over."""
+    async with Client([endpoint]) as client:
+        while True:
+            try:
+                lease = (await client.lease_grant(_TTL_S)).id
+                await client.put(key, "leased", lease=lease)
+                break
+            except ClientError as error:
+                if time.monotonic() > deadline:
+                    return str(error)
+                await asyncio.sleep(_LOOK_S)
+        until = time.monotonic() + _GONE_S
+        while time.monotonic() < until:
+            with suppress(ClientError):
+                if not (await client.get(key)).kvs:
+                    return ""
+            await asyncio.sleep(_LOOK_S)
+    return f"its key is still there after {_GONE_S:g} s"
+
+
+def check_version(case: Case) -> Check:
+    """The cluster's version is the old one as long as any node runs the release, and then rises everywhere."""
+    released = {event.node for event in case.record.events if isinstance(event, NodeStarted)}
+    next_program = dict.fromkeys(released, BACK)  # by node: of its next start
+    versions: dict[str, int] = {}
+    programs: dict[str, str] = {}
+    findings: list[str] = []
+    upgraded_ns = rose_ns = first = 0
+    for event in case.record.events:
+        match event:
+            case FaultInjected(fault=step) if step in (UP, BACK):
+                next_program.update(dict.fromkeys(event.nodes, step))
+            case ProcessEnded():
+                released.discard(event.node)
+            case NodeStarted() if next_program[event.node] == BACK:
+                released.add(event.node)
+            case NodeStarted() if not released:
+                upgraded_ns = upgraded_ns or event.at_ns
+            case VersionSeen():
+                first = first or event.cluster_version
+                versions[event.node], programs[event.node] = event.cluster_version, event.program
+                if event.cluster_version > first and released:
+                    old = ", ".join(sorted(released))
+                    findings.append(f"{event.node} has version {event.cluster_version} while {old} runs the release")
+                if not rose_ns and len(versions) == case.plan.nodes and min(versions.values()) > first:
+                    rose_ns = event.at_ns
+            case _:
+                pass
+    verdict, found = bad_if(findings)
+    limit_ms, took_ms = case.plan.threshold("rise_max_ms"), (rose_ns - upgraded_ns) / 1e6
+    if verdict is Verdict.PASS and not upgraded_ns:
+        verdict, found = Verdict.INCONCLUSIVE, ("not every node was upgraded",)
+    elif verdict is Verdict.PASS and not (rose_ns and took_ms <= limit_ms):
+        verdict, found = Verdict.FAIL, tuple(f"{n}: {programs[n]}, version {versions[n]}" for n in sorted(versions))
+    measured = f"{first} to {max(versions.values())}, {took_ms:.0f} ms after the last start" if rose_ns else "no rise"
+    return Check("version-rises-last", verdict, measured, f"behind the last upgrade, <= {limit_ms:g} ms", found)
+
+
+def check_leases(case: Case) -> Check:
+    """Every node grants leases when the version has risen, and a key goes with its lease."""
+    tried = [event for event in case.record.events if isinstance(event, LeaseTried)]
+    verdict, findings = bad_if(f"{event.node}: {event.problem}" for event in tried if event.problem)
+    if verdict is Verdict.PASS and len(tried) < case.plan.nodes:
+        verdict = Verdict.INCONCLUSIVE
+    good = sum(not event.problem for event in tried)
+    return Check("leases-work", verdict, f"at {good} of {case.plan.nodes} nodes", f"at all {case.plan.nodes}", findings)
+
+
+def check_went_back(case: Case) -> Check:
+    """Some nodes have gone back to the release and up again before the version rose."""
+    faults = [trial.fault.fault for trial in case.trials if trial.fault]
+    back, up = faults.count(BACK), faults.count(UP)
+    planned = (case.plan.trials - case.plan.nodes) // 2 > 0
+    verdict = Verdict.INCONCLUSIVE if planned and not back else Verdict.PASS
+    return Check("back-and-up", verdict, f"{up} upgrades, {back} times back", "some went back, if there is time for it")

@@ -1,0 +1,91 @@
+"""storm: faults of all kinds, drawn from a seed or read from a file, in rounds with a calm after each.
+
+Never more nodes are in trouble at once than the cluster promises to survive, so service has to go on in a round, too,
+after a short outage at most. In the calm every node must get everything.
+"""
+
+from collections.abc import Mapping
+from typing import ClassVar
+
+from plasmacloud.lab.engine.checks import (
+    Case,
+    check_completed,
+    check_fault_landed,
+    check_longest,
+    check_rto,
+    check_traffic,
+    data_checks,
+    outage_distributions,
+    write_latencies_ms,
+)
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.workload import KEY_PREFIX
+from plasmacloud.lab.scenarios.base import Scenario
+from plasmacloud.lab.scenarios.failover import start_under_load
+from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of
+from plasmacloud.lab.scenarios.storm.schedule import FILE, encode
+from plasmacloud.lab.scenarios.storm.steps import carry_out, name_nodes
+from plasmacloud.verify.checks import Check
+
+
+class Storm(Scenario):
+    """Rounds of faults that may overlap."""
+
+    name = "storm"
+    must_hold = (
+        "nodes killed, restarted, frozen and cut off at random, never more than the cluster promises to survive: short "
+        "outages, nothing lost, and everything everywhere after each round"
+    )
+    default_trials = 5
+    cuts = True
+    when_asked = True
+    thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000, "rejoin_max_ms": 30_000}
+
+    async def drive(self, rig: Rig) -> None:
+        schedule = schedule_of(rig.plan)
+        (rig.recorder.directory / FILE).write_text(encode(schedule), encoding="utf-8")
+        if rig.cluster.network is not None:
+            await rig.cluster.network.start()
+        await start_under_load(rig)
+        for number, faults in enumerate(schedule.rounds, start=1):
+            leadership = await rig.begin_trial(number)
+            over_ns = await carry_out(rig, faults, name_nodes(leadership.node, rig.cluster.names))
+            rig.doing("waiting for calm")
+            if not await rig.resumed(over_ns):
+                raise WaitedTooLong("writes did not succeed again after the faults", hint=rig.watcher.describe())
+            await rig.aftermath()
+            await rig.end_trial()
+            self.after_round(rig)
+        await rig.finish(KEY_PREFIX)
+
+    def after_round(self, rig: Rig) -> None:
+        """The cluster has recovered; the next round has not begun."""
+
+    def judge(self, case: Case) -> list[Check]:
+        behind = [trial.number for trial in case.trials if trial.caught_up is not None and not trial.caught_up.ok]
+        return [
+            check_rto(case),
+            *data_checks(case),
+            check_longest("rejoin", rejoin_ms(case), behind, case.plan.threshold("rejoin_max_ms")),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def distributions(self, case: Case) -> dict[str, list[float]]:
+        values = {
+            **outage_distributions(case),
+            "rejoin_ms": [value for _, value in rejoin_ms(case)],
+            "write_ms": write_latencies_ms(case),
+        }
+        return {name: each for name, each in values.items() if each}
+
+
+def rejoin_ms(case: Case) -> list[tuple[int, float]]:
+    """From the end of a round's last fault until every node had everything."""
+    return [
+        (trial.number, (trial.caught_up.at_ns - trial.resumed.at_ns) / 1e6 + trial.resumed.waited_ms)
+        for trial in case.trials
+        if trial.resumed is not None and trial.caught_up is not None and trial.caught_up.ok
+    ]

@@ -1,0 +1,35 @@
+"""soak: a storm that lasts for hours, and the question whether the cluster gets worse by it."""
+
+from collections.abc import Mapping
+from typing import ClassVar
+
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.sandbox.network.processes import resident_kib
+from plasmacloud.lab.scenarios.storm.scenarios import Storm, rejoin_ms
+from plasmacloud.lab.scenarios.storm.trends import check_memory, check_recovery
+from plasmacloud.lab.targets.service.processes import family, relations
+from plasmacloud.verify.checks import Check
+from plasmacloud.verify.events import MemoryUsed
+
+
+class Soak(Storm):
+    """A storm, with the memory of every node after each round."""
+
+    name = "soak"
+    must_hold = "a storm for hours: the same, and neither memory nor the time of recoveries grows without end"
+    default_trials = 720
+    thresholds: ClassVar[Mapping[str, float]] = {
+        **Storm.thresholds,
+        "memory_max_bytes_per_write": 1024,
+        "recovery_max_growth": 2,
+    }
+
+    def after_round(self, rig: Rig) -> None:
+        everybody = relations()
+        for name in rig.cluster.running():
+            pids = family(rig.cluster[name].process.pid, everybody)
+            rig.record(MemoryUsed, node=name, resident_kib=sum(map(resident_kib, pids)))
+
+    def judge(self, case: Case) -> list[Check]:
+        return [*super().judge(case), check_memory(case), check_recovery(case, rejoin_ms(case))]

@@ -1,0 +1,78 @@
+"""Carries out one round of a schedule on a rig."""
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from itertools import groupby
+
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.faults.base import Fault
+from plasmacloud.lab.faults.partition import CutWays
+from plasmacloud.lab.faults.pause import Freeze
+from plasmacloud.lab.faults.process import kill, terminate
+from plasmacloud.lab.sandbox.network.base import Way, both, isolate
+from plasmacloud.lab.scenarios.storm.schedule import CUTS, LEADER, Kind, PlannedFault, roles
+
+
+def name_nodes(leader: str, nodes: Sequence[str]) -> dict[str, str]:
+    """Which node is meant by each name in a schedule. ``leader``: empty where nobody can say who leads."""
+    first = leader or nodes[0]
+    return dict(zip(roles(len(nodes)), [first, *(node for node in nodes if node != first)], strict=True))
+
+
+def ways_of(kind: Kind, node: str, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
+    """What a cut stops. A node that is deaf is heard, one that is mute hears."""
+    match kind:
+        case Kind.DEAF:
+            return tuple(way for way in isolate(node, nodes) if way.dst == node)
+        case Kind.MUTE:
+            return tuple(way for way in isolate(node, nodes) if way.src == node)
+        case Kind.CUT_FROM_LEADER:
+            return both(node, leader)
+        case _:
+            return isolate(node, nodes)
+
+
+async def carry_out(rig: Rig, faults: Sequence[PlannedFault], named: Mapping[str, str]) -> int:
+    """Inject and undo all faults of a round, each at its time; returns when the last one was over, in ns.
+
+    What happens to one process, or to one cable, is done in order: a node that takes long to end is not killed again
+    before it has been started.
+    """
+    began = time.monotonic()
+    present: list[frozenset[Way]] = []
+
+    async def in_order(course: Sequence[PlannedFault]) -> None:
+        for planned in course:
+            fault = _fault(rig, planned, named, present)
+            await asyncio.sleep(began + planned.at_s - time.monotonic())
+            rig.record_unexpected_exits()
+            await fault.inject(rig)
+            await asyncio.sleep(began + planned.end_s - time.monotonic())
+            await fault.undo(rig)
+
+    def place(fault: PlannedFault) -> tuple[str, bool]:
+        return fault.node, fault.fault in CUTS
+
+    ordered = sorted(faults, key=lambda fault: (place(fault), fault.at_s))
+    courses = [asyncio.create_task(in_order([*course])) for _, course in groupby(ordered, key=place)]
+    try:
+        await asyncio.gather(*courses)
+    finally:
+        for course in courses:
+            course.cancel()
+    return time.monotonic_ns()
+
+
+def _fault(rig: Rig, planned: PlannedFault, named: Mapping[str, str], present: list[frozenset[Way]]) -> Fault:
+    node = named[planned.node]
+    match planned.fault:
+        case Kind.KILL:
+            return kill(node)
+        case Kind.RESTART:
+            return terminate(node)
+        case Kind.FREEZE:
+            return Freeze(node)
+        case kind:
+            ways = ways_of(kind, node, named[LEADER], rig.cluster.names)
+            return CutWays(kind.value, node, ways, planned.for_s, present)

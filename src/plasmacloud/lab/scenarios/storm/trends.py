@@ -1,0 +1,64 @@
+"""Whether a long run gets worse: more memory for the same work, and longer recoveries. Pure."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from statistics import median
+from typing import Final
+
+from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.verify.checks import Check, Verdict
+from plasmacloud.verify.events import MemoryUsed
+
+ROUNDS_MIN: Final = 12
+"""Fewer say nothing about a trend."""
+MEMORY_SPREAD_MIB: Final = 64
+"""Less growth is caches that fill."""
+RECOVERY_SPREAD_MS: Final = 500
+"""Rounds have different faults, so recoveries differ by so much without a trend."""
+
+
+def ends(values: Sequence[float]) -> tuple[float, float]:
+    """The medians of the first and of the last third."""
+    third = -(-len(values) // 3)
+    return median(values[:third]), median(values[-third:])
+
+
+def memory_mib(case: Case) -> dict[str, list[float]]:
+    """By node, after each round."""
+    found: dict[str, list[float]] = defaultdict(list)
+    for event in case.record.events:
+        if isinstance(event, MemoryUsed):
+            found[event.node].append(event.resident_kib / 1024)
+    return dict(found)
+
+
+def check_memory(case: Case) -> Check:
+    """Data takes memory, so growth is held against what was written: that of a leak does not stop where writes do."""
+    limit_bytes = case.plan.threshold("memory_max_bytes_per_write")
+    written = max(1, case.outcomes.ok * 2 // 3)  # between the middles of the first third and of the last
+    findings, said = [], []
+    samples = memory_mib(case)
+    for node, values in sorted(samples.items()):
+        first, last = ends(values)
+        each_bytes = max(0.0, last - first) * 2**20 / written
+        said.append(f"{node} {first:.0f} -> {last:.0f} MiB")
+        if last - first > MEMORY_SPREAD_MIB and each_bytes > limit_bytes:
+            findings.append(f"{node} grew by {last - first:.0f} MiB, {each_bytes:.0f} bytes for each write")
+    verdict, found = bad_if(findings)
+    if verdict is Verdict.PASS and min(map(len, samples.values()), default=0) < ROUNDS_MIN:
+        verdict, found = Verdict.INCONCLUSIVE, (f"fewer than {ROUNDS_MIN} rounds",)
+    return Check("memory-trend", verdict, ", ".join(said) or "not measured", f"<= {limit_bytes:g} bytes a write", found)
+
+
+def check_recovery(case: Case, rejoin_ms: Sequence[tuple[int, float]]) -> Check:
+    """Late recoveries take no longer than early ones."""
+    factor = case.plan.threshold("recovery_max_growth")
+    limit = f"<= {factor:g} x the first third"
+    if len(rejoin_ms) < ROUNDS_MIN:
+        return Check(
+            "recovery-trend", Verdict.INCONCLUSIVE, "not measured", limit, (f"fewer than {ROUNDS_MIN} rounds",)
+        )
+    first, last = ends([value for _, value in rejoin_ms])
+    worse = [f"recoveries took {first:.0f} ms at first and {last:.0f} ms at last"]
+    verdict, found = bad_if(worse if last > factor * first + RECOVERY_SPREAD_MS else [])
+    return Check("recovery-trend", verdict, f"p50 {first:.0f} ms, then {last:.0f} ms", limit, found)

@@ -1,0 +1,108 @@
+"""The shape of scenarios in which a fault lasts: the service goes on meanwhile, and is as before once it is over."""
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import ClassVar
+
+from plasmacloud.lab.engine.checks import (
+    Case,
+    check_completed,
+    check_fault_landed,
+    check_longest,
+    check_rto,
+    check_traffic,
+    data_checks,
+    outage_distributions,
+    write_latencies_ms,
+)
+from plasmacloud.lab.engine.rig import Leadership, Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.workload import KEY_PREFIX
+from plasmacloud.lab.faults.base import Fault
+from plasmacloud.lab.scenarios.base import Scenario
+from plasmacloud.lab.scenarios.failover import start_under_load
+from plasmacloud.verify.checks import Check
+
+HELD_S = 2.0
+ALONE_S = 1.0
+HELD_ELECTION_TIMEOUTS = 4
+"""A silence that is to be noticed lasts longer than an election timeout."""
+
+
+class HeldFaultScenario(Scenario):
+    """Subclasses say which fault. ``rto_max_ms`` bounds the outage while it lasts."""
+
+    default_trials = 4
+    thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000, "rejoin_max_ms": 30_000}
+
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+        """The fault of one trial."""
+        raise NotImplementedError
+
+    async def prepare(self, rig: Rig) -> None:
+        """Before the nodes start."""
+        if rig.cluster.network is not None:
+            await rig.cluster.network.start()
+
+    async def drive(self, rig: Rig) -> None:
+        await self.prepare(rig)
+        await start_under_load(rig)
+        for number in range(1, rig.plan.trials + 1):
+            leadership = await rig.begin_trial(number)
+            fault = self.fault(rig, leadership, number)
+            await self._trial(rig, fault)
+        await rig.finish(KEY_PREFIX)
+
+    async def _trial(self, rig: Rig, fault: Fault) -> None:
+        held_s = max(HELD_S, HELD_ELECTION_TIMEOUTS * rig.plan.traits.election_timeout_ms / 1e3)
+        fault_ns = await fault.inject(rig)
+        if len(rig.cluster.names) == 1:  # perhaps nobody serves before it is over
+            await asyncio.sleep(ALONE_S)
+            await fault.undo(rig)
+        if not await rig.resumed(fault_ns):
+            raise WaitedTooLong("writes did not succeed during the fault", hint=rig.watcher.describe())
+        await asyncio.sleep(held_s - (time.monotonic_ns() - fault_ns) / 1e9)
+        await rig.aftermath()
+        await rig.end_trial(fault)
+
+    def judge(self, case: Case) -> list[Check]:
+        behind = [trial.number for trial in case.trials if trial.caught_up is not None and not trial.caught_up.ok]
+        return [
+            check_rto(case),
+            *data_checks(case),
+            check_longest("rejoin", rejoin_ms(case), behind, case.plan.threshold("rejoin_max_ms")),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def distributions(self, case: Case) -> dict[str, list[float]]:
+        values = {
+            **outage_distributions(case),
+            "rejoin_ms": [value for _, value in rejoin_ms(case)],
+            "write_ms": write_latencies_ms(case),
+        }
+        return {name: each for name, each in values.items() if each}
+
+
+class OneNodeScenario(HeldFaultScenario):
+    """A fault of the leader in every other trial, else of a follower."""
+
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+        names = rig.cluster.names
+        leader = leadership.node or names[0]
+        return self.of(leader if trial % 2 or len(names) == 1 else rig.rng.choice(rig.cluster.others(leader)), trial)
+
+    def of(self, node: str, trial: int) -> Fault:
+        """The fault of a node."""
+        raise NotImplementedError
+
+
+def rejoin_ms(case: Case) -> list[tuple[int, float]]:
+    """From the end of the fault until every node had everything."""
+    return [
+        (trial.number, trial.caught_up.waited_ms)
+        for trial in case.trials
+        if trial.caught_up is not None and trial.caught_up.ok
+    ]

@@ -1,0 +1,155 @@
+"""How their nodes are started, and how they say that all copies are there."""
+
+import re
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, ClassVar
+
+import msgspec
+
+from plasmacloud import __version__
+from plasmacloud.base.extras import flaredb_problem
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed
+from plasmacloud.lab.engine.http_connection import HttpLink
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.target import NodeSpec
+from plasmacloud.lab.targets.chainfire.target import PROGRAM
+from plasmacloud.lab.targets.data_services.clients import (
+    ACCESS_KEY,
+    SECRET_KEY,
+    ObjectClient,
+    SampleClient,
+    SmallObjectClient,
+)
+from plasmacloud.lab.targets.service.definition import Definition, Load, Read, Ready, Thresholds, Write
+from plasmacloud.lab.targets.service.target import ServiceTarget
+
+
+class DataService(ServiceTarget):
+    """``command``: the word behind `plasma`, and in the names of its metrics and scenarios."""
+
+    command: ClassVar[str]
+    flags: ClassVar[tuple[str, ...]]
+
+    def __init__(self, name: str, describe: str, client: type[Any], *, linearizable: bool) -> None:
+        definition = Definition(
+            name=name,
+            start="{python} {host}",  # `argv` has the rest
+            nodes=3,
+            quorum=True,
+            io_uring=False,
+            env={"PLASMA_S3_ROOT_USER": ACCESS_KEY, "PLASMA_S3_ROOT_PASSWORD": SECRET_KEY},
+            ready=Ready(http="GET /readyz", within="3m"),
+            write=Write(repeatable=True),
+            read=Read(linearizable=linearizable),
+            load=Load(rate=40, timeout="2s"),
+            thresholds=Thresholds(outage="10s", rejoin="60s"),
+        )
+        super().__init__(definition, "", Path(__file__).parent)
+        self.describe, self.context.client, self.polls_s = describe, client, (0.2, 0.1)
+        self.behind_proxies = False
+        self._store_ports: dict[str, list[int]] = {}
+
+    def version(self) -> str:
+        return __version__
+
+    def lacks(self, scenario: str) -> str | None:
+        if scenario.startswith(f"{self.command}-") or super().lacks(scenario) is None:
+            return None
+        return "needs a store with one leader"
+
+    def adjusted(self, plan: ScenarioPlan) -> ScenarioPlan:
+        return msgspec.structs.replace(super().adjusted(plan), options=plan.options)
+
+    def argv(self, node: NodeSpec, cluster: Sequence[NodeSpec]) -> list[str]:
+        super().argv(node, cluster)
+        members = {each.name: self._store(each) for each in cluster}
+        (client, peer), data = members[node.name], node.data_dir.absolute()
+        store = [
+            "chainfire",
+            "serve",
+            "--data-dir",
+            str(data / "store"),
+            "--listen-client",
+            client,
+            "--listen-peer",
+            peer,
+        ]
+        store += ["--initial-cluster", ",".join(f"{name}={each[1]}" for name, each in members.items())]
+        service = [self.command, "serve", "--data-dir", str(data / "data"), "--copies", str(len(cluster)), *self.flags]
+        service += ["--listen", str(node.client), "--listen-peer", str(node.peer), "--timeout", "2s"]
+        service += ["--endpoints", ",".join(each[0] for each in members.values())]
+        both = ["--name", node.name, "--insecure"]  # on loopback, or on a network that nobody else reaches
+        return [
+            sys.executable,
+            "-m",
+            "plasmacloud.lab.targets.data_services.machine",
+            *store,
+            *both,
+            "--",
+            *service,
+            *both,
+        ]
+
+    async def is_whole(self, node: NodeSpec) -> bool:
+        return await self.gauge(node, "safe") == 1
+
+    async def gauge(self, node: NodeSpec, name: str) -> float:
+        """One of its metrics; NaN: it does not answer."""
+        link = HttpLink(*node.client)
+        try:
+            page = (await link.request("GET", "/metrics", timeout=5)).body.decode()
+        except AttemptFailed:
+            page = ""
+        finally:
+            link.drop()
+        found = re.search(rf"^plasma_{self.command}_{name} (\S+)", page, re.MULTILINE)
+        return float(found[1] if found else "nan")
+
+    async def operate(self, nodes: Sequence[NodeSpec], log: Path, *words: str) -> None:
+        """A command of the operator. Raises `WaitedTooLong` if it fails."""
+        endpoints = ",".join(self._store(node)[0] for node in nodes)
+        child = ManagedProcess("plasma", [*PROGRAM, self.command, *words, "--endpoints", endpoints], log_path=log)
+        child.start()
+        try:
+            if await child.wait_async(60):
+                raise WaitedTooLong(f"plasma {self.command} {' '.join(words)} has failed: see {log}")
+        finally:
+            child.kill()
+
+    def _store(self, node: NodeSpec) -> list[str]:
+        if node.name not in self._store_ports:
+            self._store_ports[node.name] = free_ports(2)
+        return [f"{node.client.host}:{port}" for port in self._store_ports[node.name]]
+
+
+class LightningStor(DataService):
+    """Objects."""
+
+    command, flags = "s3", ()
+
+    def __init__(self) -> None:
+        super().__init__(
+            "lightningstor", "three machines with LightningStor and ChainFire", ObjectClient, linearizable=True
+        )
+        self.context.readers = 64  # each read waits for a quorum: on long lines few would fall behind the writers
+
+    def fit_load(self, scenario: str) -> str:
+        is_narrow = scenario == "rate"
+        self.context.client = SmallObjectClient if is_narrow else ObjectClient
+        return "bodies have about 4 KiB at most: the usual ones would not fit through the lines" if is_narrow else ""
+
+
+class FlareDb(DataService):
+    """Metrics. Checkpoints come often, so that faults hit them."""
+
+    command, flags = "flaredb", ("--no-monitoring", "--seal-every", "3s", "--rebuild-after", "2s")
+
+    def __init__(self) -> None:
+        super().__init__("flaredb", "three machines with FlareDB and ChainFire", SampleClient, linearizable=False)
+
+    def missing(self) -> str | None:
+        return flaredb_problem()

@@ -1,0 +1,92 @@
+"""What the suites on leader election have in common: election servers on a PostgreSQL of the lab's own."""
+
+import importlib.metadata
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.suite import Suite
+from plasmacloud.postgres import find_usable
+from plasmacloud.verify.checks import Check
+from plasmacloud.verify.statistics import Summary
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+WRITES_PER_S = 100
+OP_TIMEOUT_MS = 500
+CLIENTS = 60
+
+
+class ElectionSuite(Suite):
+    """One validation of two election servers on PostgreSQL."""
+
+    target = "election"
+    target_is = "leader election on PostgreSQL"
+
+    def missing(self) -> str | None:
+        try:
+            find_usable()
+        except ConfigError as error:
+            return f"{error} ({error.hint})"
+        return None
+
+    def missing_for(self, request: "RunRequest") -> str | None:
+        return self.missing() if request.postgres is None else None
+
+    def make_plan(
+        self,
+        request: "RunRequest",
+        ports: Sequence[int],
+        nodes: int,
+        options: Mapping[str, str],
+        *,
+        shortened: str = "",
+    ) -> ScenarioPlan:
+        """What all plans of this kind have in common. ``options``: those of the suite, beside ports and programs."""
+        version = importlib.metadata.version("plasmacloud")
+        return ScenarioPlan(
+            target=self.target,
+            target_version=f"plasmacloud {version} on {find_usable(request.postgres)}",
+            traits=Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=1500),
+            scenario=self.name,
+            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+            nodes=nodes,
+            clients=CLIENTS,
+            rate_per_s=WRITES_PER_S,
+            seed=request.seed,
+            thresholds=self.changed_thresholds(request),
+            op_timeout_ms=OP_TIMEOUT_MS,
+            shortened=shortened,
+            options={"ports": " ".join(map(str, ports)), "postgres": str(request.postgres or ""), **options},
+        )
+
+
+def count_writes(judgement: "Judgement") -> dict[str, int]:
+    """What became of the writes."""
+    return {
+        "acknowledged": judgement.acknowledged,
+        "refused": judgement.refused,
+        "unknown": judgement.unknown,
+        "lost": judgement.lost,
+    }
+
+
+def times_text(summaries: Mapping[str, Summary], width: int) -> list[str]:
+    """A line for each distribution of milliseconds, for people."""
+    lines = []
+    for name, each in summaries.items():
+        star = "*" if each.p99_is_maximum else ""
+        figures = f"n {each.n}  min {each.minimum:.0f}  p50 {each.p50:.0f}  p99 {each.p99:.0f}{star}"
+        lines.append(f"  {name:<{width}}  {figures}  max {each.maximum:.0f}")
+    if any(each.p99_is_maximum for each in summaries.values()):
+        lines.append("  * below 100 trials the nearest-rank p99 is the maximum")
+    return lines
+
+
+def check_text(check: Check, width: int) -> list[str]:
+    """A check and what was found, for people."""
+    head = f"{check.name:<{width}}  {check.verdict.value:<12}  {check.measured}  ({check.threshold})"
+    return [head, *(f"          {finding}" for finding in check.findings)]

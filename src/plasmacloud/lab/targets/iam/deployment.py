@@ -1,0 +1,136 @@
+"""What runs: a store of three members, two identity servers, and a service that asks who its callers are.
+
+Each is a host of a network that can be cut, and is started by its command line as an operator starts it. The lab
+reaches all of them, whatever is cut.
+"""
+
+import os
+import secrets
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.lab.engine.cluster import Cluster
+from plasmacloud.lab.registry.targets import find_target
+from plasmacloud.lab.sandbox.network.base import Network, Way, both
+from plasmacloud.lab.targets.chainfire.target import PROGRAM
+from plasmacloud.lab.targets.iam.administrators import NAME
+from plasmacloud.lab.targets.iam.servers import IdentityServers
+
+MEMBERS: Final = 3
+SERVERS: Final = ("iam1", "iam2")
+SERVICE: Final = "service"
+TIMEOUT_MS: Final = 1000
+"""How long servers and service wait for the store."""
+_COMMAND_S: Final = 60.0
+
+
+class Site:
+    """Nothing runs but the network. ``asking``: the service is the broken one (`canary_service`)."""
+
+    def __init__(self, store: str, data: Path, logs: Path, *, asking: bool = False) -> None:
+        self.ports = dict(zip((*SERVERS, SERVICE), free_ports(len(SERVERS) + 1), strict=True))
+        beside = {name: (port,) for name, port in self.ports.items()}
+        self.store = Cluster(find_target(store), MEMBERS, data / "store", logs, cuttable=True, beside=beside)
+        assert self.store.network is not None, "the suite looks whether there can be one"
+        self.network: Network = self.store.network
+        self.listening: set[str] = set()
+        """Identity servers that do."""
+        self.password = secrets.token_urlsafe(24)
+        self._data = data
+        self._commands = 0
+        self.programs = {name: self._program(name, self._identity_server(name), logs) for name in SERVERS}
+        serve = self._asking_service() if asking else self._service()
+        self.programs[SERVICE] = self._program(SERVICE, serve, logs)
+
+    @property
+    def endpoints(self) -> list[str]:
+        """Of the store, from outside."""
+        return [str(node.spec.client) for node in self.store.nodes.values()]
+
+    def servers(self, *names: str) -> IdentityServers:
+        """These, or all, for a client of its own."""
+        return IdentityServers({name: self.ports[name] for name in names or SERVERS}, self.listening)
+
+    def processes(self) -> Mapping[str, ManagedProcess]:
+        """All of them by name."""
+        return {**{name: node.process for name, node in self.store.nodes.items()}, **self.programs}
+
+    def ways_to_store(self, hosts: Sequence[str]) -> tuple[Way, ...]:
+        """Between some hosts and the members of the store."""
+        return tuple(way for host in hosts for member in self.store.names for way in both(host, member))
+
+    async def plasma(self, *arguments: str, password: bool = False) -> tuple[int, str]:
+        """Run `plasma` as an administrator does; returns its exit status and what it printed. ``password``: his own is
+        in the file that ends the command line."""
+        self._commands += 1
+        words = list(arguments)
+        if password:
+            file = self._data / "password"
+            file.touch(mode=0o600)
+            file.write_text(self.password)
+            words.append(str(file))
+        log = self._data / f"command-{self._commands}.out"
+        env = {**os.environ, "XDG_CONFIG_HOME": str(self._data), "COLUMNS": "100", "NO_COLOR": "1"}
+        child = ManagedProcess("plasma", [*PROGRAM, *words], log_path=log, env=env)
+        child.start()
+        try:
+            status = await child.wait_async(_COMMAND_S)
+        finally:
+            child.kill()
+        return status, log.read_text(errors="replace").strip()
+
+    async def initialize(self) -> tuple[int, str]:
+        """Make the first administrator."""
+        endpoints = ",".join(self.endpoints)
+        return await self.plasma("iam", "init", NAME, "--endpoints", endpoints, "--new-password-file", password=True)
+
+    async def log_in(self) -> tuple[int, str]:
+        """For the commands of the administrator."""
+        urls = ",".join(f"http://127.0.0.1:{port}" for port in map(self.ports.__getitem__, SERVERS))
+        return await self.plasma("login", NAME, "--server", urls, "--password-file", password=True)
+
+    def close(self) -> None:
+        """Kill whatever runs, and remove the network."""
+        try:
+            for process in self.programs.values():
+                process.kill()
+        finally:
+            self.store.kill_all()
+
+    # -- command lines -----------------------------------------------------------------------------------------
+
+    def _program(self, name: str, argv: Sequence[str], logs: Path) -> ManagedProcess:
+        return ManagedProcess(name, [*self.network.inside(name), *argv], log_path=logs / f"{name}.log")
+
+    def _identity_server(self, name: str) -> list[str]:
+        return [*PROGRAM, "iam", "serve", *self._listening(name), *self._storing(name)]
+
+    def _service(self) -> list[str]:
+        return [*PROGRAM, "vm", "serve", "--iam", *self._listening(SERVICE), *self._storing(SERVICE)]
+
+    def _asking_service(self) -> list[str]:
+        servers = [self.network.reach(SERVICE, name, self.ports[name]) for name in SERVERS]
+        asked = ",".join(f"{host}:{port}" for host, port in servers)
+        listen = f"{self.network.listen(SERVICE)}:{self.ports[SERVICE]}"
+        return [
+            sys.executable,
+            "-m",
+            "plasmacloud.lab.targets.iam.canary_service",
+            "--listen",
+            listen,
+            "--servers",
+            asked,
+        ]
+
+    def _listening(self, name: str) -> list[str]:
+        """On a network that nobody else reaches."""
+        return ["--listen", f"{self.network.listen(name)}:{self.ports[name]}", "--insecure"]
+
+    def _storing(self, name: str) -> list[str]:
+        specs = [self.store[member].spec for member in self.store.names]
+        reached = [self.network.reach(name, spec.name, spec.client.port) for spec in specs]
+        endpoints = ",".join(f"{host}:{port}" for host, port in reached)
+        return ["--endpoints", endpoints, "--timeout", f"{TIMEOUT_MS}ms"]

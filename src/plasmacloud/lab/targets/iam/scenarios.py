@@ -1,0 +1,158 @@
+"""The suite as the lab runs it, and its own test: the same with a service that is broken on purpose."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.lab.engine.checks import (
+    Case,
+    check_completed,
+    check_fault_landed,
+    check_integrity,
+    check_rpo,
+    check_traffic,
+)
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.suite import AnyRig, Suite
+from plasmacloud.lab.registry.targets import find_target
+from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
+from plasmacloud.lab.targets.iam.checks import (
+    back_ms,
+    check_back,
+    check_let_in,
+    check_logins,
+    check_refused_clearly,
+    check_revoked,
+    check_rto,
+    degraded_states,
+    heard_revocations,
+    taken_again_ms,
+)
+from plasmacloud.lab.targets.iam.deployment import MEMBERS, Site
+from plasmacloud.lab.targets.iam.faults import COURSE
+from plasmacloud.lab.targets.iam.observations import load
+from plasmacloud.lab.targets.iam.rig import IamRig
+from plasmacloud.lab.targets.iam.steps import drive
+from plasmacloud.lab.targets.iam.table import render_states
+from plasmacloud.verify.checks import Check, Verdict, combine
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import DegradedState, Judgement
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+STORE = "chainfire"
+STATES_TEXT = "states.md"
+ADMINISTRATORS = 4
+CHANGES_PER_S = 10
+CHANGE_TIMEOUT_MS = 3000
+MIN_CHANGES = 10
+AWAY_S = 4.0
+RECOVERY_S = 30.0
+
+
+class IamFailover(Suite):
+    """One after the other, everything that identities depend on goes away, under load."""
+
+    name = "iam-failover"
+    target = "iam"
+    target_is = "two identity servers, and a service that lets in whom they know"
+    must_hold = (
+        "whatever is away, no caller with a good token is refused; who is disabled is refused within a second; changes "
+        "that nobody can take are refused clearly; everything recovers by itself"
+    )
+    default_trials = len(COURSE)
+    thresholds: ClassVar[dict[str, float]] = {
+        "revoked_max_ms": 1000,
+        "refused_max_ms": 5000,
+        "rto_max_ms": 5000,
+        "back_max_ms": 10_000,
+    }
+    asking = False
+    """Whether the service is the broken one."""
+
+    def missing(self) -> str | None:
+        return namespaces_problem()
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        problem = self.missing()
+        if problem is not None:
+            raise ConfigError(f"{self.name} cannot run here: no network that can be cut: {problem}")
+        store = find_target(STORE)
+        return ScenarioPlan(
+            target=self.target,
+            target_version=store.version(),
+            traits=Traits(
+                term_lags=False,
+                graceful_statuses=(0,),
+                election_timeout_ms=store.traits().election_timeout_ms,
+                numbered=False,
+            ),
+            scenario=self.name,
+            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+            nodes=MEMBERS,
+            clients=ADMINISTRATORS,
+            rate_per_s=CHANGES_PER_S,
+            seed=request.seed,
+            thresholds=self.changed_thresholds(request),
+            op_timeout_ms=CHANGE_TIMEOUT_MS,
+            min_traffic=MIN_CHANGES,
+            load_s=AWAY_S,
+            recovery_deadline_s=RECOVERY_S,
+            shortened=request.preset.shortened,
+        )
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        return IamRig(plan, recorder, Site(STORE, data, recorder.directory / LOGS, asking=self.asking))
+
+    async def drive(self, rig: AnyRig) -> None:
+        assert isinstance(rig, IamRig)
+        await drive(rig)
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        evidence = load(directory)
+        return [
+            check_let_in(evidence),
+            check_revoked(case, evidence),
+            check_logins(case, evidence),
+            check_refused_clearly(case, evidence),
+            check_rto(case, evidence),
+            check_back(case, evidence),
+            check_rpo(case),
+            check_integrity(case),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def verdict(self, checks: Sequence[Check]) -> Verdict:
+        """PASS only if all pass."""
+        return combine(check.verdict for check in checks)
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        evidence = load(directory)
+        values = {
+            "rto_ms": [took for _, took in taken_again_ms(case, evidence)],
+            "revoked_ms": [took for _, took in heard_revocations(evidence) if took is not None],
+            "back_ms": [took for state in evidence.states if (took := back_ms(case, evidence, state)) is not None],
+        }
+        return {name: each for name, each in values.items() if each}
+
+    def degraded(self, case: Case, directory: Path) -> list["DegradedState"]:
+        return degraded_states(case, load(directory))
+
+    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+        """The states as a table."""
+        return {STATES_TEXT: render_states(judgement.degraded).encode()}
+
+
+class IamAskingService(IamFailover):
+    """The lab's own test: a service that asks an identity server about every caller. Must FAIL."""
+
+    name = "iam-asking-service"
+    target = "iam-canary"
+    target_is = "the same with a service that asks them about every caller: must FAIL"
+    must_hold = "nothing can: the service asks an identity server about every caller, and the judge must see it"
+    default_trials = 3
+    asking = True

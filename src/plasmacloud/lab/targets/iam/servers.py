@@ -1,0 +1,120 @@
+"""The identity servers as their clients see them: any of them will do, and a login outlives its tokens."""
+
+import asyncio
+from collections.abc import Mapping, Set
+from typing import Any, Final
+
+import msgspec
+
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.http_connection import Answer, HttpLink
+
+PROBLEM: Final = "urn:plasma:problem:"
+STORE_AWAY: Final = "store-unavailable"
+UNAUTHENTICATED: Final = 401
+
+
+class ProblemDocument(msgspec.Struct):
+    """A problem document, as far as clients look at it."""
+
+    type: str = ""
+    detail: str = ""
+    outcome: str = ""
+
+    @property
+    def kind(self) -> str:
+        return self.type.removeprefix(PROBLEM)
+
+
+def read_refusal(answer: Answer) -> ProblemDocument:
+    """What an answer says that is none of success."""
+    try:
+        return msgspec.json.decode(answer.body, type=ProblemDocument)
+    except msgspec.DecodeError:
+        return ProblemDocument(detail=f"status {answer.status}")
+
+
+class IdentityServers:
+    """Of one client, which asks the one that answered last, and then the others.
+
+    Another one is only asked where it is certain that nothing was executed, as `plasma` does it.
+
+    ``listening``: names of those that do. The way into a host of the lab's network takes connections for any port,
+    where a kernel refuses them if nobody listens.
+    """
+
+    def __init__(self, ports: Mapping[str, int], listening: Set[str]) -> None:
+        self._links = {name: HttpLink("127.0.0.1", port) for name, port in ports.items()}
+        self._listening = listening
+        self.asked = next(iter(ports))
+        """Whoever was asked last."""
+
+    async def ask(self, method: str, path: str, body: object = None, *, token: str = "", timeout: float) -> Answer:
+        """An answer that is a success. Raises `AttemptFailed`."""
+        problem: AttemptFailed | None = None
+        first = [*self._links].index(self.asked)
+        for name in [*self._links][first:] + [*self._links][:first]:
+            self.asked = name
+            try:
+                return await self._ask(name, method, path, body, token, timeout)
+            except AttemptFailed as failed:
+                problem = failed
+                if failed.known is Known.UNKNOWN or isinstance(failed, Refused):
+                    raise
+        assert problem is not None, "there is always a server"
+        raise problem
+
+    async def _ask(self, name: str, method: str, path: str, body: object, token: str, timeout: float) -> Answer:
+        headers = {"accept": "application/json"}
+        if token:
+            headers["authorization"] = f"Bearer {token}"
+        payload = b""
+        if body is not None:
+            headers["content-type"] = "application/json"
+            payload = msgspec.json.encode(body)
+        if name not in self._listening:
+            raise AttemptFailed(f"{name}: connection refused", Known.NOT_EXECUTED, answered=False)
+        answer = await self._links[name].send(method, path, headers, payload, timeout=timeout)
+        if answer.status < 400:
+            return answer
+        said = read_refusal(answer)
+        words = f"{name}: {said.kind}: {said.detail}"
+        if said.kind == STORE_AWAY:
+            raise AttemptFailed(words, Known.NOT_EXECUTED, answered=True)
+        if said.outcome == "not-executed":
+            raise Refused(words, answer.status)
+        raise AttemptFailed(words, Known.UNKNOWN, answered=True)
+
+    def close(self) -> None:
+        """Drop the connections."""
+        for link in self._links.values():
+            link.drop()
+
+
+class Refused(AttemptFailed):
+    """A server has said no, and the others would."""
+
+    def __init__(self, words: str, status: int) -> None:
+        super().__init__(words, Known.NOT_EXECUTED, answered=True)
+        self.status = status
+
+
+class Login:
+    """Of a user who has typed his password once; others may use it, too. ``token``: the newest."""
+
+    def __init__(self, servers: IdentityServers, name: str, password: str) -> None:
+        self._servers = servers
+        self._request = {"grant_type": "password", "username": name, "password": password}
+        self._renewing = asyncio.Lock()
+        self.token = ""
+
+    async def renew(self, refused: str = "", *, timeout: float) -> None:
+        """Bring another pair of tokens, unless there is another one than the ``refused`` already. Raises
+        `AttemptFailed`."""
+        async with self._renewing:
+            if self.token != refused:
+                return
+            answer = await self._servers.ask("POST", "/v1/token", self._request, timeout=timeout)
+            tokens: dict[str, Any] = answer.json()
+            self._request = {"grant_type": "refresh_token", "refresh_token": tokens["refresh_token"]}
+            self.token = tokens["access_token"]

@@ -1,0 +1,113 @@
+"""Asks every PostgreSQL, all the time, whether it takes writes, in which timeline, and how far it is."""
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.targets.patroni.workload import TIMELINE
+from plasmacloud.postgres.errors import PostgresError
+from plasmacloud.postgres.sessions import ask, open_session
+from plasmacloud.verify.observations import StatusSample
+
+_PAUSE_S = 0.1
+_TIMEOUT_S = 1.0
+_ASK = f"""
+SELECT r,
+  CASE WHEN r THEN coalesce((SELECT received_tli FROM pg_stat_wal_receiver), 0)::bigint ELSE {TIMELINE} END,
+  pg_wal_lsn_diff(CASE WHEN r THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, '0/0')::bigint,
+  (SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming')
+FROM pg_is_in_recovery() AS r
+"""
+
+
+class Primaries:
+    """The newest answer of each node. In the record a primary is a leader, its timeline the term."""
+
+    def __init__(self, urls: Mapping[str, str], passfile: Path, recorder: Recorder) -> None:
+        self.latest: dict[str, StatusSample] = {}
+        self.replicas: dict[str, int] = {}
+        """How many stream from a node."""
+        self._urls = dict(urls)
+        self._passfile = str(passfile)
+        self._recorder = recorder
+        self._changes = Changes()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
+        """Begin to ask."""
+        self._tasks = [
+            asyncio.create_task(self._watch(name, number)) for number, name in enumerate(self._urls, start=1)
+        ]
+
+    async def stop(self) -> None:
+        """End."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def forget(self, name: str) -> None:
+        """Drop the answer of a node that is about to be hit."""
+        self.latest.pop(name, None)
+
+    def primary(self) -> StatusSample | None:
+        """The one node that takes writes; None when there is none, or more than one."""
+        found = [sample for sample in self.latest.values() if sample.claims_leadership]
+        return found[0] if len(found) == 1 else None
+
+    def settled(self) -> bool:
+        """Whether all others stream from one primary."""
+        primary = self.primary()
+        everybody = len(self.latest) == len(self._urls)
+        return everybody and primary is not None and self.replicas.get(primary.node) == len(self._urls) - 1
+
+    async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
+        """Wait until ``condition`` holds; it is evaluated after every answer. Raises `WaitedTooLong`."""
+        if not await self._changes.until(condition, timeout=timeout):
+            raise WaitedTooLong(f"not within {timeout:g} s: {what}", hint=self.describe())
+
+    def describe(self) -> str:
+        """One line about every node."""
+        parts = []
+        for name in self._urls:
+            sample = self.latest.get(name)
+            role = "does not answer" if sample is None else "takes writes" if sample.leader else "is a replica"
+            timeline = f" in timeline {sample.term}" if sample is not None else ""
+            parts.append(f"{name} {role}{timeline}")
+        return "; ".join(parts)
+
+    async def _watch(self, name: str, number: int) -> None:
+        session: Any = None
+        quiet = False  # the last question was not answered, and that has been recorded
+        try:
+            while True:
+                sent_ns = time.monotonic_ns()
+                try:
+                    if session is None:
+                        session = await open_session(self._urls[name], timeout=_TIMEOUT_S, passfile=self._passfile)
+                    ((replica, timeline, position, streaming),) = await ask(session, _ASK, timeout=_TIMEOUT_S)
+                except PostgresError as error:
+                    if session is not None:
+                        session.terminate()
+                        session = None
+                    self.latest.pop(name, None)
+                    if not quiet:
+                        sample = StatusSample(sent_ns, time.monotonic_ns(), name, 1, error=str(error) or "no answer")
+                        self._recorder.status(sample)
+                    quiet = True
+                else:
+                    leader = 0 if replica else number
+                    at_ns = time.monotonic_ns()
+                    sample = StatusSample(sent_ns, at_ns, name, 1, number, leader, timeline, position or 0)
+                    self._recorder.status(sample)
+                    self.latest[name], self.replicas[name] = sample, streaming
+                    quiet = False
+                self._changes.tell()
+                await asyncio.sleep(_PAUSE_S)
+        finally:
+            if session is not None:
+                session.terminate()

@@ -1,0 +1,56 @@
+"""Where Patroni is: beside the lab's own Python (extra ``patroni``), or in PATH from an environment of its own."""
+
+import shutil
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+
+from plasmacloud.base.errors import ConfigError
+
+INSTALL = "pip install '.[patroni]' in a checkout, or any Patroni with etcd3 and psycopg in PATH"
+_ASK_S = 30.0
+
+
+class Patroni:
+    """One installation: ``patroni`` and ``patronictl`` in one directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self.daemon = str(directory / "patroni")
+        self.control = str(directory / "patronictl")
+
+    @property
+    def version(self) -> str:
+        """As it says: ``patroni 4.1.5``. Raises `ConfigError` when it does not run."""
+        return _version(self.daemon)
+
+
+def find_patroni() -> Patroni | None:
+    """The first that is there."""
+    beside = Path(sys.executable).parent
+    found = shutil.which("patroni")
+    for directory in (beside, *((Path(found).parent,) if found else ())):
+        if (directory / "patroni").is_file() and (directory / "patronictl").is_file():
+            return Patroni(directory)
+    return None
+
+
+def patroni_problem() -> str | None:
+    """Why there is no Patroni to be run here; None when there is."""
+    patroni = find_patroni()
+    if patroni is None:
+        return f"there is no Patroni ({INSTALL})"
+    try:
+        _version(patroni.daemon)
+    except ConfigError as error:
+        return str(error)
+    return None
+
+
+@cache
+def _version(program: str) -> str:
+    try:
+        done = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=_ASK_S, check=True)
+    except (OSError, subprocess.SubprocessError) as error:
+        raise ConfigError(f"{program} does not run: {error}", hint=INSTALL) from error
+    return done.stdout.strip()

@@ -1,0 +1,134 @@
+"""The suite as the lab runs it: on ChainFire, and the same on etcd, so that one can be held against the other."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.lab.engine.checks import (
+    Case,
+    check_completed,
+    check_fault_landed,
+    check_integrity,
+    check_order,
+    check_replicas,
+    check_traffic,
+)
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.suite import AnyRig, Suite
+from plasmacloud.lab.registry.targets import find_target
+from plasmacloud.lab.sandbox.network.machines import machines_problem
+from plasmacloud.lab.targets.patroni.checks import check_one_primary, check_rows, outages_ms, time_checks
+from plasmacloud.lab.targets.patroni.programs import find_patroni, patroni_problem
+from plasmacloud.lab.targets.patroni.rig import STORE, PatroniRig
+from plasmacloud.lab.targets.patroni.steps import CRASH, SWITCHOVER, drive
+from plasmacloud.postgres import find_usable
+from plasmacloud.verify.checks import Check, Verdict, combine
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+NODES = 3
+CLIENTS = 6
+ROWS_PER_S = 100
+TIMEOUT_MS = 1000
+RECOVERY_S = 120.0
+
+
+class PatroniSuite(Suite):
+    """Switchovers and crashes of a PostgreSQL whose Patroni keeps its state in ChainFire."""
+
+    name = "patroni"
+    target = "patroni"
+    target_is = "three nodes with Patroni and PostgreSQL, on ChainFire and on etcd"
+    must_hold = (
+        "PostgreSQL under unmodified Patroni: after a switchover no row is lost, after a crash a replica takes over, "
+        "even if the store loses its leader too, and never are there two primaries"
+    )
+    default_trials = 3
+    thresholds: ClassVar[dict[str, float]] = {
+        "rto_max_ms": 45_000,
+        "switchover_max_ms": 15_000,
+        "unreplicated_max_ms": 1000,
+    }
+    store = "chainfire"
+
+    def missing(self) -> str | None:
+        problem = patroni_problem() or find_target(self.store).missing() or machines_problem()
+        if problem is None:
+            try:
+                find_usable()
+            except PlasmaError as error:
+                return f"{error}" + (f" ({error.hint})" if error.hint else "")
+        return problem
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        problem = self.missing()
+        if problem is not None:
+            raise ConfigError(f"{self.name} cannot run here: {problem}")
+        patroni = find_patroni()
+        assert patroni is not None, "nothing was missing"
+        store = find_target(self.store)
+        return ScenarioPlan(
+            target=self.target,
+            target_version=f"{patroni.version}, {find_usable()}, {store.version()}",
+            traits=Traits(
+                term_lags=False, graceful_statuses=(0,), election_timeout_ms=store.traits().election_timeout_ms
+            ),
+            scenario=self.name,
+            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+            nodes=NODES,
+            clients=CLIENTS,
+            rate_per_s=ROWS_PER_S,
+            seed=request.seed,
+            thresholds=self.changed_thresholds(request),
+            op_timeout_ms=TIMEOUT_MS,
+            recovery_deadline_s=RECOVERY_S,
+            shortened=request.preset.shortened,
+            options={STORE: self.store},
+        )
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        return PatroniRig(plan, data, recorder)
+
+    async def drive(self, rig: AnyRig) -> None:
+        assert isinstance(rig, PatroniRig)
+        await drive(rig)
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        return [
+            *time_checks(case),
+            check_rows(case),
+            check_one_primary(case),
+            check_integrity(case),
+            check_replicas(case),
+            check_order(case),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def verdict(self, checks: Sequence[Check]) -> Verdict:
+        """PASS only if all pass."""
+        return combine(check.verdict for check in checks)
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        values = {
+            "switchover_ms": [value for _, value in outages_ms(case, SWITCHOVER)],
+            "rto_ms": [value for _, value in outages_ms(case, CRASH)],
+            "rejoin_ms": [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None],
+        }
+        return {name: each for name, each in values.items() if each}
+
+    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+        return {}
+
+
+class PatroniEtcdSuite(PatroniSuite):
+    """The same on etcd."""
+
+    name = "patroni-etcd"
+    must_hold = "the same on etcd, to compare with"
+    store = "etcd"

@@ -1,0 +1,153 @@
+"""Rows: clients that insert one after the other, each on its own, and write down what they know about every row.
+
+A client finds the primary as programs do that are given all hosts: it asks them in turn. Whoever is no primary refuses.
+
+The revision of a row is the timeline of PostgreSQL that it was written in, and the number of its transaction. Both
+grow, so it tells the order of writes across promotions, and under which primary a row was written.
+"""
+
+import asyncio
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import asyncpg
+
+from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.postgres.errors import PostgresError
+from plasmacloud.postgres.sessions import SESSION_FAILURES, open_session
+from plasmacloud.verify.history import Op, Outcome
+
+KEY_PREFIX = "lab/"
+TIMELINE = "('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::bigint"
+TIMELINE_SHIFT = 40
+CREATE = "CREATE TABLE lab_rows (key text PRIMARY KEY, value text NOT NULL, revision bigint NOT NULL)"
+READ = "SELECT key, value, revision FROM lab_rows ORDER BY key"
+_CONNECT_S = 10.0
+"""A new session costs the server a process: who gave up early would only ask for another."""
+_INSERT = (
+    f"INSERT INTO lab_rows SELECT $1, $2, ({TIMELINE} << {TIMELINE_SHIFT}) + pg_current_xact_id()::text::bigint "
+    "RETURNING revision"
+)
+
+
+class RowWriters:
+    """All clients, and the counters that a course waits for. ``urls``: of each node's database, by name."""
+
+    def __init__(self, urls: Mapping[str, str], passfile: Path, recorder: Recorder, plan: ScenarioPlan) -> None:
+        self.trial = 0
+        self.acknowledged = 0
+        self.newest_invoke_acknowledged_ns = 0
+        self._urls = dict(urls)
+        self._passfile = str(passfile)
+        self._recorder = recorder
+        self._timeout_s = plan.op_timeout_ms / 1000
+        self._clients = plan.clients
+        self._period_s = plan.clients / plan.rate_per_s
+        self._seed = plan.seed
+        self._stopping = False
+        self._under_way: Counter[int] = Counter()
+        self._changes = Changes()
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
+        """Begin to write."""
+        self._tasks = [asyncio.create_task(self._run(number)) for number in range(self._clients)]
+
+    async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
+        """Wait until ``condition`` holds; it is evaluated after every write. False: not within the deadline. Raises
+        what broke a client: that is a fault of the lab."""
+
+        def holds() -> bool:
+            for task in self._tasks:
+                if task.done():
+                    task.result()
+            return condition()
+
+        return await self._changes.until(holds, timeout=timeout)
+
+    async def begin_trial(self, trial: int) -> None:
+        """Count from here on for ``trial``; returns when no write of an earlier one is under way."""
+        self.trial = trial
+        await self.wait(lambda: self._under_way.total() == self._under_way[trial], timeout=30.0)
+
+    async def stop(self) -> None:
+        """Let the writes under way finish, then end."""
+        self._stopping = True
+        await asyncio.gather(*self._tasks)
+
+    async def abort(self) -> None:
+        """End now; writes under way are recorded with an unknown outcome."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _run(self, number: int) -> None:
+        """One client: one row in each turn, at the node that took the last one."""
+        rng = random.Random(f"{self._seed}/rows/{number}")
+        loop = asyncio.get_running_loop()
+        due = loop.time() + self._period_s * number / self._clients
+        names, at, seq = list(self._urls), number, 0
+        sessions: dict[str, Any] = {}
+        try:
+            while not self._stopping:
+                await asyncio.sleep(max(0.0, due - loop.time()))
+                seq += 1
+                value = f"{number}.{seq}.{rng.getrandbits(48):012x}"
+                if not await self._write(number, seq, names[at % len(names)], value, sessions):
+                    at += 1
+                due = max(due + self._period_s, loop.time())
+        finally:
+            for session in sessions.values():
+                session.terminate()
+
+    async def _write(self, client: int, seq: int, node: str, value: str, sessions: dict[str, Any]) -> bool:
+        """Insert one row; whether it was acknowledged. ``sessions``: of this client, by node; a session that lives is
+        kept, also with a replica, which may be the next primary."""
+        trial, invoke_ns = self.trial, time.monotonic_ns()
+        key = f"{KEY_PREFIX}{trial:04d}/{client:03d}/{seq:06d}"
+        outcome, revision, problem, answered = Outcome.FAIL, 0, "cancelled while connecting", False
+        self._under_way[trial] += 1
+        try:
+            if node not in sessions:
+                sessions[node] = await open_session(self._urls[node], timeout=_CONNECT_S, passfile=self._passfile)
+            outcome, problem = Outcome.INFO, "cancelled"
+            revision = await sessions[node].fetchval(_INSERT, key, value, timeout=self._timeout_s)
+            outcome, problem, answered = Outcome.OK, "", True
+        except asyncpg.ReadOnlySQLTransactionError as error:
+            outcome, problem, answered = Outcome.FAIL, str(error), True
+        except (PostgresError, *SESSION_FAILURES) as error:
+            problem = str(error) or type(error).__name__
+        finally:
+            self._finished(
+                Op(
+                    trial=trial,
+                    client=client,
+                    seq=seq,
+                    node=node,
+                    key=key,
+                    value=value,
+                    invoke_ns=invoke_ns,
+                    return_ns=time.monotonic_ns(),
+                    outcome=outcome,
+                    revision=revision,
+                    error=problem,
+                    answered=answered,
+                )
+            )
+        if node in sessions and sessions[node].is_closed():
+            sessions.pop(node).terminate()
+        return outcome is Outcome.OK
+
+    def _finished(self, op: Op) -> None:
+        self._under_way[op.trial] -= 1
+        self._recorder.op(op)
+        if op.outcome is Outcome.OK:
+            self.acknowledged += 1
+            self.newest_invoke_acknowledged_ns = max(self.newest_invoke_acknowledged_ns, op.invoke_ns)
+        self._changes.tell()

@@ -1,0 +1,85 @@
+"""The programs on a `Site`, started as an operator starts them: the store, and `plasma network serve` on each host."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.process import free_ports
+from plasmacloud.client import Client, ClientError
+from plasmacloud.common.network_model.health import judge_networks
+from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.registry.targets import find_target
+from plasmacloud.lab.targets.chainfire.target import PROGRAM
+from plasmacloud.lab.targets.prismnet.machines import OUTSIDE, Site
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.deployment import Hosts
+
+SUPERVISOR: Final = "supervisor"
+_SETTLE_S: Final = 60.0
+
+
+class Cloud(Hosts):
+    """``more``: machines besides three hosts and the outside. Nothing runs before `start`."""
+
+    def __init__(self, more: Sequence[str], data: Path, logs: Path) -> None:
+        logs.mkdir(exist_ok=True)
+        ports = dict(zip(names.HOSTS, free_ports(len(names.HOSTS)), strict=True))
+        self.site = Site(
+            (*names.HOSTS, OUTSIDE, *more), logs, {host: {port: names.STORE_PORT} for host, port in ports.items()}
+        )
+        super().__init__(self.site, find_target("chainfire"), ports, data, logs)
+        self.site.open()
+
+    def start(self, host: str) -> None:
+        if host in names.STORAGES:
+            super().start(host)
+        else:
+            self.start_member(host)
+            self.start_supervisor(host)
+
+    def start_supervisor(self, host: str) -> None:
+        """Also again, when it has ended."""
+        flags = {
+            "name": host,
+            "data-dir": self.directory(host),
+            "address": self.site.address(host),
+            "datapath": "userspace",
+            "tunnel-interface": "eth1",
+            "tunnel-address": self.site.tunnel_address(host),
+            "uplink": "eth2",
+            "endpoints": self._inside(host),
+        }
+        words = (f"--{flag}={value}" for flag, value in flags.items())
+        self._run(host, SUPERVISOR, [*PROGRAM, "network", "serve", "--insecure", *words])
+
+    def directory(self, host: str) -> Path:
+        """Of its OVN."""
+        return self.data / f"{host}-network"
+
+    def processes(self, host: str, piece: str) -> tuple[int, ...]:
+        """Of one of OVN's programs, or of the supervisor."""
+        return self.running(host, " network serve " if piece == SUPERVISOR else f"--pidfile={piece}.pid")
+
+    def close(self) -> None:
+        """OVN's own logs are kept with the others."""
+        super().close()
+        for file in self.data.glob("*-network/*.log"):
+            (self._logs / f"{file.parent.name}-{file.name}").write_bytes(file.read_bytes())
+
+
+async def settled(client: Client, also: Callable[[NetworkState], object] = lambda _: True) -> NetworkState:
+    """Wait until nothing is wrong and every host obeys. Raises `WaitedTooLong`."""
+    deadline_s, said = time.monotonic() + _SETTLE_S, "the store does not answer"
+    while time.monotonic() < deadline_s:
+        with contextlib.suppress(ClientError):
+            state = await read_state(client)
+            behind = [f"{name} is behind" for name, it in state.statuses.items() if it.revision < state.revision]
+            said = "; ".join((*judge_networks(state).problems, *behind))
+            if state.hosts and not said and also(state):
+                return state
+        await asyncio.sleep(0.1)
+    raise WaitedTooLong(f"the networks have not settled within {_SETTLE_S:g} s: {said or 'no host complains'}")

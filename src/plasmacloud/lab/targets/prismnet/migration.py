@@ -1,0 +1,130 @@
+"""A Linux guest in a security group moves from host to host, with three TCP connections that must last.
+
+One comes from its own network, one from outside through a floating address, and one it has opened itself.
+"""
+
+import os
+import shutil
+import time
+from pathlib import Path
+from typing import ClassVar, Final
+
+import msgspec
+
+from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import FloatingAddress, SecurityGroup
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.engine.suite import AnyRig
+from plasmacloud.lab.targets.prismnet import stream
+from plasmacloud.lab.targets.prismnet.deployment import settled
+from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE
+from plasmacloud.lab.targets.prismnet.observations import Expectation
+from plasmacloud.lab.targets.prismnet.rig import TOPOLOGY, CloudRig
+from plasmacloud.lab.targets.prismnet.scenarios import NetworkSuite
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.scenarios import find_qemu
+from plasmacloud.verify.events import (
+    CaughtUp,
+    FaultInjected,
+    FaultProof,
+    Note,
+    ServiceResumed,
+    TrialBegan,
+    WindowClosed,
+)
+
+IMAGE: Final = "PLASMA_LINUX_IMAGE"
+VM: Final = "vm"
+FLOWS: Final = (f"a>{VM}", f"{OUTSIDE}>{VM}", f"{VM}>a")
+_FLOATING: Final = "192.0.2.20"
+_BOOT_S: Final = 120.0
+_SECOND_NS: Final = 1_000_000_000
+
+
+def linux_image() -> Path:
+    """Where it is looked for."""
+    return Path(os.environ.get(IMAGE, "build/linux.img")).absolute()
+
+
+class MigrationRig(CloudRig):
+    """The hosts run VMs, too."""
+
+    more = ("a", names.STORAGE)
+
+    async def plasma(self, *words: str) -> None:
+        """As an operator enters it. Raises `WaitedTooLong` if it fails."""
+        said = await self.cloud.plasma(*words, "--endpoints", ",".join(self.cloud.endpoints))
+        self.record(Note, text=said)
+        if not said.endswith("exit status 0"):
+            raise WaitedTooLong(said)
+
+    async def start_all(self) -> NetworkState:
+        """Returns when all three connections carry."""
+        (images := self.cloud.disks[0].with_name("images")).mkdir(parents=True)
+        shutil.copyfile(linux_image(), images / "linux.raw")
+        self.cloud.start(names.STORAGE)
+        await self.start_hosts()
+        for host in GUESTS:
+            self.cloud.start_keeper(host)
+        group, floating = SecurityGroup((VM,), (f"tcp/{stream.ECHO_PORT}",)), FloatingAddress(_FLOATING, VM)
+        wanted = msgspec.structs.replace(TOPOLOGY, group={"echo": group}, floating={"echo": floating})
+        await change(self.client, lambda _: wanted)
+        await self.plug("h1")
+        self.doing("booting Linux")
+        await self.plasma("vm", "launch", "linux", VM, "--memory", "128MiB", "--network", "lan")
+        state = await settled(self.client)
+        ends = (("a", state.members[VM].address), (OUTSIDE, _FLOATING), ("a", ""))
+        for flow, (machine, address) in zip(FLOWS, ends, strict=True):
+            await self.workload.start(flow, self.site.inside(machine), (stream.__file__, flow, address))
+        if not await self.workload.carry(FLOWS, 0, timeout=_BOOT_S):
+            console = self.cloud.console(state.members[VM].hosts[0], VM)[-500:].decode(errors="replace")
+            raise WaitedTooLong(
+                f"of the guest's connections only {[*self.workload.heard_ns]} carry; it says: {console}"
+            )
+        return state
+
+
+class NetworkMigration(NetworkSuite):
+    """Each trial is one `plasma vm migrate`, to the next host."""
+
+    thresholds: ClassVar[dict[str, float]] = {"interruption_max_ms": 1000}
+    flows = len(FLOWS)
+
+    def __init__(self) -> None:
+        super().__init__(
+            "prismnet-migration", "a Linux guest moves while it runs: no TCP connection breaks, or waits for 1 s"
+        )
+
+    def missing(self) -> str | None:
+        lacks = (
+            f"there is no Linux guest: `tools/make_linux_image build/linux.img` makes one, {IMAGE} names it elsewhere"
+        )
+        return super().missing() or find_qemu()[1] or (None if linux_image().exists() else lacks)
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        return MigrationRig(plan, data, recorder)
+
+    async def drive(self, rig: AnyRig) -> None:
+        assert isinstance(rig, MigrationRig)
+        host, hosts = (await rig.start_all()).members[VM].hosts[0], [*GUESTS]
+        for number in range(1, rig.plan.trials + 1):
+            rig.trial = rig.progress.trial = rig.workload.trial = number
+            rig.expect(Expectation(number, [*FLOWS]))
+            began = rig.record(TrialBegan, leader=host, leader_member=hosts.index(host) + 1, term=number)
+            await rig.workload.carry(FLOWS, began.at_ns + _SECOND_NS, timeout=rig.plan.recovery_deadline_s)
+            at_ns = rig.record(FaultInjected, fault=names.MIGRATE, nodes=(host,)).at_ns
+            host = hosts[hosts.index(host) - 1]
+            rig.doing(f"moving to {host}")
+            await rig.plasma("vm", "migrate", VM, "--to", host)
+            ok = await rig.workload.carry(
+                FLOWS, time.monotonic_ns() + 2 * _SECOND_NS, timeout=rig.plan.recovery_deadline_s
+            )
+            where = [guest.host for guest in rig.cloud.guests()]
+            rig.record(FaultProof, fault=names.MIGRATE, landed=where == [host], evidence=f"/proc: QEMU runs on {where}")
+            rig.record(ServiceResumed, ok=ok, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)
+            rig.record(WindowClosed)
+            rig.record(CaughtUp, ok=ok, revision=number, waited_ms=0.0)
+            rig.record_ends()

@@ -1,0 +1,72 @@
+"""From the echoes of each flow to interruptions, and to the time until a rule held. Reads evidence only."""
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.trials import Trial
+from plasmacloud.verify.files import read_lines
+
+EXPECTATIONS: Final = "expectations.jsonl"
+
+
+class Expectation(msgspec.Struct, frozen=True):
+    """Written before the fault. Flows that must not notice it, that need another gateway, and that a rule opens."""
+
+    trial: int
+    steady: list[str]
+    failing_over: list[str] = []
+    opened: list[str] = []
+    own: list[str] = []
+    """Of a host whose switch is hit, and has to come back by itself."""
+
+
+class Measured(NamedTuple):
+    """Of one trial. ``times_ms``: the worst flow of each kind. ``early``: flows that passed before they were
+    allowed."""
+
+    trial: int
+    fault: str
+    times_ms: dict[str, float]
+    early: list[str]
+
+
+def longest_silence_ms(echoes_ns: Sequence[int], from_ns: int, to_ns: int) -> float:
+    """Of those that reach into this time; one that has not ended counts as far as it has come."""
+    first, last = bisect_left(echoes_ns, from_ns), bisect_left(echoes_ns, to_ns)
+    moments = [echoes_ns[first - 1] if first else from_ns, *echoes_ns[first:last], to_ns]
+    return max(later - earlier for earlier, later in pairwise(moments)) / 1e6
+
+
+def measure(case: Case, directory: Path) -> list[Measured]:
+    """Of each trial that got past its fault."""
+    echoes: dict[str, list[int]] = defaultdict(list)
+    for op in sorted(case.record.history, key=lambda op: op.return_ns):
+        echoes[op.node].append(op.return_ns)
+    trials = {trial.number: trial for trial in case.trials if trial.closed_ns}
+    expected: list[Expectation] = list(read_lines(directory / EXPECTATIONS, Expectation)) if trials else []
+    return [measure_trial(trials[each.trial], each, echoes) for each in expected if each.trial in trials]
+
+
+def measure_trial(trial: Trial, expected: Expectation, echoes: Mapping[str, Sequence[int]]) -> Measured:
+    """``echoes``: by flow, in order. Pure."""
+    assert trial.fault is not None
+    assert trial.closed_ns is not None
+    at_ns, closed_ns = trial.fault.at_ns, trial.closed_ns
+    whole_ns = closed_ns if trial.caught_up is None else trial.caught_up.at_ns
+    first = {flow: next((ns for ns in echoes[flow] if ns > trial.began_ns), closed_ns) for flow in expected.opened}
+    times = {
+        "interruption": [longest_silence_ms(echoes[flow], at_ns, whole_ns) for flow in expected.steady],
+        "change": [(ns - at_ns) / 1e6 for ns in first.values()],
+        "gateway": [longest_silence_ms(echoes[flow], at_ns, closed_ns) for flow in expected.failing_over],
+        "own_host": [longest_silence_ms(echoes[flow], at_ns, whole_ns) for flow in expected.own],
+        "return": [longest_silence_ms(echoes[flow], closed_ns, whole_ns) for flow in expected.failing_over],
+    }
+    early = [flow for flow, ns in first.items() if ns < at_ns]
+    return Measured(trial.number, trial.fault.fault, {name: max(each) for name, each in times.items() if each}, early)

@@ -1,0 +1,117 @@
+"""The rig: a guest on each host, two networks behind a router with NAT, and a security group around all guests."""
+
+import asyncio
+import contextlib
+import time
+from itertools import permutations
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import Client, ClientError
+from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.health import gateways
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import Network, Port, Router, SecurityGroup, Topology
+from plasmacloud.lab.engine.base_rig import ObservedLoad
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.targets.prismnet.deployment import Cloud, settled
+from plasmacloud.lab.targets.prismnet.flows import Flows
+from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, OUTSIDE_ADDRESS
+from plasmacloud.lab.targets.prismnet.observations import EXPECTATIONS, Expectation
+from plasmacloud.lab.targets.prismnet.probe import PORTS
+from plasmacloud.verify.events import NodeStarted, UnexpectedExit
+from plasmacloud.verify.files import encode_lines
+
+ROUTER: Final = "gw"
+TOPOLOGY: Final = Topology(
+    network={"lan": Network("10.0.1.0/24"), "back": Network("10.0.2.0/24")},
+    router={ROUTER: Router(("lan", "back"), "192.0.2.10/24", OUTSIDE_ADDRESS)},
+    port={"a": Port("lan", "h1", "10.0.1.2"), "b": Port("lan", "h2", "10.0.1.3"), "c": Port("back", "h3", "10.0.2.2")},
+)
+BETWEEN: Final = {f"{one}>{other}": TOPOLOGY.port[other].address for one, other in permutations(GUESTS.values(), 2)}
+OUTWARDS: Final = {f"{guest}>{OUTSIDE}": OUTSIDE_ADDRESS for guest in GUESTS.values()}
+STEADY: Final = {flow: (address, PORTS[0]) for flow, address in (BETWEEN | OUTWARDS).items()}
+
+
+class CloudRig(ObservedLoad):
+    """The machines are open; nothing runs on them before `start_hosts`."""
+
+    more: tuple[str, ...] = tuple(GUESTS.values())
+
+    def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> None:
+        super().__init__(plan, recorder)
+        self.cloud = Cloud(self.more, data, recorder.directory / LOGS)
+        self.site = self.cloud.site
+        self.client = Client(self.cloud.endpoints)
+        self.workload: Flows = Flows(recorder)
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start_hosts(self) -> None:
+        """Returns when OVN is whole."""
+        self._tasks.append(asyncio.create_task(self.watch_stalls()))
+        self.doing("starting the store and OVN")
+        for host in GUESTS:
+            self.cloud.start(host)
+            self.record(NodeStarted, node=host, pid=self.site.pid(host), incarnation=1)
+        await settled(self.client)
+
+    async def plug(self, host: str) -> None:
+        """Its guest."""
+        member = NetworkState({}, TOPOLOGY).members[GUESTS[host]]
+        await self.site.plug(GUESTS[host], member, str(TOPOLOGY.network[member.network].gateway))
+
+    def expect(self, expectation: Expectation) -> None:
+        """For the judge."""
+        with (self.recorder.directory / EXPECTATIONS).open("ab") as file:
+            file.write(encode_lines([expectation]))
+
+    def record_ends(self) -> None:
+        """Between two trials: programs that have ended although nobody told them to."""
+        for name, process in self.cloud.ended():
+            self.record(UnexpectedExit, node=name, pid=process.pid, status=process.returncode or 0)
+
+    async def stop(self) -> None:
+        """Whatever state it is in."""
+        try:
+            await cancel_all(*self._tasks)
+            await self.workload.stop()
+            await self.client.close()
+        finally:
+            self.cloud.close()
+            self.recorder.flush()
+
+
+class NetworkRig(CloudRig):
+    """With `TOPOLOGY`, and the `STEADY` flows."""
+
+    async def start_all(self) -> None:
+        """Up to the first packets."""
+        await self.start_hosts()
+        await self.allow(PORTS[0], "h1")
+        for host in GUESTS:
+            await self.plug(host)
+        for machine in (*GUESTS.values(), OUTSIDE):
+            await self.workload.start(machine, self.site.inside(machine))
+        self.workload.send(STEADY)
+
+    async def allow(self, port: int, through: str) -> None:
+        """Let guests reach this port too, as an operator does who uses the store's member on one host."""
+        group = SecurityGroup(tuple(GUESTS.values()), (f"udp/{PORTS[0]} from guests", f"udp/{port} from guests"))
+        deadline_s = time.monotonic() + self.plan.recovery_deadline_s
+        async with Client([f"127.0.0.1:{self.cloud.ports[through]}"]) as client:
+            while time.monotonic() < deadline_s:
+                with contextlib.suppress(ClientError):
+                    await change(client, lambda _: TOPOLOGY.with_one("group", "guests", group))
+                    return
+                await asyncio.sleep(0.05)
+        raise WaitedTooLong(f"the store takes no change on {through}")
+
+    async def whole(self, quiet_s: float = 1.0) -> NetworkState:
+        """Wait until nothing is wrong, and every flow still carries a moment later. Raises `WaitedTooLong`."""
+        await settled(self.client)
+        if not await self.workload.carry([*STEADY], time.monotonic_ns() + int(quiet_s * 1e9), timeout=30.0):
+            raise WaitedTooLong("no host complains, but not every flow carries")
+        return await settled(self.client, lambda state: ROUTER in gateways(state))

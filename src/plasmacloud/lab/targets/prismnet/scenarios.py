@@ -1,0 +1,168 @@
+"""PrismNet's suites. Each takes its faults in turn, one for each trial."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from signal import SIGKILL, SIGSTOP
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from plasmacloud import __version__
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.lab.engine.checks import (
+    Case,
+    bad_if,
+    check_completed,
+    check_fault_landed,
+    check_longest,
+    check_traffic,
+)
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
+from plasmacloud.lab.report.metrics import OF_FAULT, metric_words
+from plasmacloud.lab.targets.prismnet.faults import Cut, CutLink, HitProcess, LoseQuorum, NetworkFault, PowerCut, Role
+from plasmacloud.lab.targets.prismnet.machines import GUESTS, ovn_version, site_problem
+from plasmacloud.lab.targets.prismnet.observations import measure
+from plasmacloud.lab.targets.prismnet.probe import EVERY_S
+from plasmacloud.lab.targets.prismnet.rig import STEADY, NetworkRig
+from plasmacloud.lab.targets.prismnet.steps import drive
+from plasmacloud.verify.checks import Check, Verdict, combine
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+
+class NetworkSuite(Suite):
+    """Its distributions are ``MEASURE_ms``, and for each fault ``FAULT:_MEASURE_ms``."""
+
+    target = "prismnet"
+    target_is = "three hosts with OVN, on networks for management, tunnels and the outside"
+    thresholds: ClassVar[dict[str, float]] = {"interruption_max_ms": 300, "change_max_ms": 2000, "gateway_max_ms": 1000}
+    flows = len(STEADY)
+
+    def __init__(self, name: str, must_hold: str, faults: Sequence[NetworkFault] = ()) -> None:
+        self.name = name
+        self.must_hold = must_hold
+        self.faults = faults
+        self.default_trials = max(3, len(faults))
+
+    def missing(self) -> str | None:
+        return site_problem()
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        if (problem := self.missing()) is not None:
+            raise ConfigError(f"{self.name} cannot run here: {problem}")
+        return ScenarioPlan(
+            target=self.target,
+            target_version=f"plasmacloud {__version__}, {ovn_version()}",
+            traits=Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=1200),
+            scenario=self.name,
+            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+            nodes=len(GUESTS),
+            clients=self.flows,
+            rate_per_s=round(self.flows / EVERY_S),
+            seed=request.seed,
+            thresholds=self.changed_thresholds(request),
+            min_traffic=5 * self.flows,
+            recovery_deadline_s=30.0,
+            shortened=request.preset.shortened,
+        )
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        rig = NetworkRig(plan, data, recorder)
+        if any(fault.cuts_power for fault in self.faults):
+            rig.cloud.track_unsynced_writes()
+        return rig
+
+    async def drive(self, rig: AnyRig) -> None:
+        assert isinstance(rig, NetworkRig)
+        await drive(rig, self.faults)
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        measured, checks = measure(case, directory), []
+        for name in (threshold.removesuffix("_max_ms") for threshold in self.thresholds):
+            values = [(each.trial, each.times_ms[name]) for each in measured if name in each.times_ms]
+            if values or name == "interruption":
+                checks.append(check_longest(name, values, (), case.plan.threshold(f"{name}_max_ms")))
+        wrong = [f"trial {each.trial}: {flow} passed before it was allowed" for each in measured for flow in each.early]
+        waits = [wait for trial in case.trials for wait in (trial.resumed, trial.caught_up) if wait is not None]
+        wrong += [f"trial {wait.trial}: an allowed flow did not carry again" for wait in waits if not wait.ok]
+        verdict, findings = bad_if(wrong)
+        checks.append(Check("flows", verdict, f"{len(wrong)} wrong", "what is allowed passes, nothing else", findings))
+        return [*checks, check_fault_landed(case), check_traffic(case), check_completed(case, case.plan.trials)]
+
+    def verdict(self, checks: Sequence[Check]) -> Verdict:
+        """PASS only if all pass."""
+        return combine(check.verdict for check in checks)
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        values = defaultdict(list)
+        for each in measure(case, directory):
+            values["rto_ms"].append(max(each.times_ms.get(name, 0.0) for name in ("interruption", "gateway")))
+            for name, value in each.times_ms.items():
+                values[f"{name}_ms"].append(value)
+                values[f"{each.fault}{OF_FAULT}{name}_ms"].append(value)
+        return dict(values)
+
+    def headline(self, judgement: "Judgement") -> str:
+        metrics = [threshold.replace("_max_", "_") for threshold in self.thresholds]
+        worst = [
+            f"{metric_words(it)} {max(times):.0f} ms" for it in metrics if (times := judgement.distributions.get(it))
+        ]
+        return f"{self.name}, at worst: {', '.join(worst)}" if worst else ""
+
+    def counts(self, case: Case, directory: Path) -> WriteCounts:
+        """Packets are no writes: nothing keeps them."""
+        return WriteCounts(0, 0, 0, 0, 0)
+
+    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+        return {}
+
+
+class LinkSuite(NetworkSuite):
+    """Leaders may be chosen several times, until they hear each other."""
+
+    thresholds: ClassVar[dict[str, float]] = {"interruption_max_ms": 300, "change_max_ms": 15_000}
+
+
+def _kill_and_freeze(**pieces: Role) -> list[NetworkFault]:
+    return [HitProcess(piece, role, how) for how in (SIGKILL, SIGSTOP) for piece, role in pieces.items()]
+
+
+NETWORK_SUITES: Final = (
+    NetworkSuite(
+        "prismnet-ovn-leader",
+        "a leader of OVN's databases is killed, frozen or loses its host: traffic goes on, a new rule holds within 2 s",
+        [*_kill_and_freeze(nb="nb", sb="sb"), PowerCut("nb"), PowerCut("sb")],
+    ),
+    NetworkSuite(
+        "prismnet-partition",
+        "a host is cut off on the management or the data network, also one way: the others go on, and take new rules",
+        [
+            *(Cut("management", "both", "sb"), Cut("data", "both", "gateway")),
+            *(Cut("management", "out", "nb"), Cut("data", "out", "gateway")),
+            *(Cut("management", "in", "sb"), Cut("data", "in", "gateway")),
+        ],
+    ),
+    LinkSuite(
+        "prismnet-link",
+        "a leader loses half of its links: traffic goes on, and all hosts take new rules",
+        [CutLink("nb"), CutLink("sb")],
+    ),
+    NetworkSuite(
+        "prismnet-gateway",
+        "a router's gateway host is lost: another one leads outside within 1 s",
+        [PowerCut("gateway")],
+    ),
+    NetworkSuite(
+        "prismnet-processes",
+        "each other process is killed, and frozen: traffic of other hosts goes on, a new rule holds within 2 s",
+        _kill_and_freeze(northd="sb", controller="gateway", vswitchd="gateway", conf="gateway", supervisor="nb"),
+    ),
+    NetworkSuite(
+        "prismnet-store-lost",
+        "the store has no quorum: traffic goes on, and changes hold once it is back",
+        [LoseQuorum()],
+    ),
+)

@@ -1,0 +1,185 @@
+"""One node of a service, as the lab speaks to all: a `plasmacloud.lab.engine.connection.Connection`.
+
+A service has no revisions; everything is at `NO_REVISION`. It cannot list what it has either, so it is asked for every
+key that anybody has tried to write.
+"""
+
+import asyncio
+import secrets
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.target import NodeSpec
+from plasmacloud.lab.targets.service.definition import Definition, NodeRequest
+from plasmacloud.lab.targets.service.placeholders import fill
+from plasmacloud.lab.targets.service.python_class import PythonClient
+from plasmacloud.lab.targets.service.replies import Reply, check_written, says_yes, value_in
+from plasmacloud.lab.targets.service.sql_link import SqlLink
+from plasmacloud.lab.targets.service.transports import (
+    CommandTransport,
+    HttpTransport,
+    RedisTransport,
+    SqlTransport,
+    Transport,
+)
+from plasmacloud.rpc.proto import rpc_pb2
+from plasmacloud.verify.history import NO_REVISION
+from plasmacloud.verify.observations import KeyRecord
+
+_PAUSE_S: Final = 0.05
+
+
+class ServiceContext:
+    """What all connections to one service have in common. ``client``: the class that writes and reads, if there is one.
+
+    ``keys``: all that were ever written, by anybody. ``started``: the processes that were started on its behalf.
+    ``readers``: how many read back at once.
+    """
+
+    def __init__(self, definition: Definition, client: type[Any] | None) -> None:
+        self.definition = definition
+        self.client = client
+        self.readers = 8
+        self.keys: set[str] = set()
+        self.started: set[int] = set()
+        self.mark = secrets.token_hex(3)
+
+    def service_key(self, key: str) -> str:
+        """The key as the service gets it: letters, digits and hyphens, which fit into a path or a command line. The
+        mark at its end makes it new, also for a service that keeps its data elsewhere and has seen the lab before."""
+        return f"{key.replace('/', '-')}-{self.mark}"
+
+
+class ServiceConnection:
+    """``number``: of the node, from 1. ``values``: what the placeholders mean for it."""
+
+    def __init__(self, node: NodeSpec, number: int, values: Mapping[str, str], context: ServiceContext) -> None:
+        self._node = node
+        self._number = number
+        self._values = values
+        self._context = context
+        self._definition = context.definition
+        self._client = (
+            None if context.client is None else PythonClient(context.client, node.client.host, node.client.port)
+        )
+        self._transports: dict[str, Transport] = {}
+        self.last_reply: Reply | None = None
+        """The last answer as it came."""
+
+    async def put(self, key: str, value: str, *, timeout: float) -> int:
+        """Write a key; returns `NO_REVISION`."""
+        self._context.keys.add(key)
+        if self._client is not None:
+            await self._client.write(self._context.service_key(key), value, timeout)
+            return NO_REVISION
+        write = self._definition.write
+        assert write is not None
+        check_written(write, await self._ask("write", timeout, key=self._context.service_key(key), value=value))
+        return NO_REVISION
+
+    async def put_once(self, key: str, value: str, *, timeout: float) -> int:
+        """The same: only services whose writes are repeatable get into scenarios that repeat them."""
+        return await self.put(key, value, timeout=timeout)
+
+    async def read(self, key: str, *, timeout: float) -> tuple[int, str | None]:
+        """`NO_REVISION`, and the value or None."""
+        if self._client is not None:
+            return NO_REVISION, await self._client.read(self._context.service_key(key), timeout)
+        read = self._definition.read
+        assert read is not None
+        return NO_REVISION, value_in(read, await self._ask("read", timeout, key=self._context.service_key(key)))
+
+    async def holds(self, key: str, *, timeout: float) -> str | None:
+        """The value that this node has itself, or None."""
+        local = self._definition.local
+        if local is None:
+            return (await self.read(key, timeout=timeout))[1]
+        return value_in(local, await self._ask("local", timeout, key=self._context.service_key(key)))
+
+    async def status(self, *, timeout: float) -> rpc_pb2.StatusResponse:
+        """Answers when the node is ready. It names itself as the leader, or nobody."""
+        ready, leader = self._definition.ready, self._definition.leader
+        if ready.ways:
+            reply = await self._ask("ready", timeout)
+            if not says_yes(ready, reply):
+                raise AttemptFailed(f"not ready: {reply}", Known.NOT_EXECUTED, answered=True)
+        elif leader is None:
+            await self._accepts(timeout)
+        leads = False
+        if leader is not None:
+            leads = says_yes(leader, await self._ask("leader", timeout))
+        elif self._client is not None and self._client.can_lead:
+            leads = await self._client.leads(timeout)
+        header = rpc_pb2.ResponseHeader(member_id=self._number)
+        return rpc_pb2.StatusResponse(header=header, leader=self._number if leads else 0)
+
+    async def read_prefix(self, prefix: str, revision: int, *, timeout: float) -> list[KeyRecord]:
+        """Every key under ``prefix`` that anybody has tried to write and that is there, by several readers at once. A
+        read that fails is repeated for up to ``timeout`` seconds."""
+        wanted = iter(sorted(key for key in self._context.keys if key.startswith(prefix)))
+        readers = [
+            ServiceConnection(self._node, self._number, self._values, self._context)
+            for _ in range(self._context.readers)
+        ]
+        tasks = [asyncio.create_task(reader._read_some(wanted, timeout)) for reader in readers]
+        try:
+            found = await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(*(reader.close() for reader in readers))
+        return sorted((record for some in found for record in some), key=lambda record: record.key)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        for way in self._transports.values():
+            await way.close()
+        if self._client is not None:
+            await self._client.close()
+
+    async def _read_some(self, keys: Iterable[str], timeout: float) -> list[KeyRecord]:
+        """Read the next key until there is none left."""
+        found = []
+        for key in keys:
+            give_up = time.monotonic() + timeout
+            while True:
+                try:
+                    value = await self.holds(key, timeout=timeout)
+                    break
+                except AttemptFailed:
+                    if time.monotonic() >= give_up:
+                        raise
+                    await asyncio.sleep(_PAUSE_S)
+            if value is not None:
+                found.append(KeyRecord(key, value, NO_REVISION, NO_REVISION, 1))
+        return found
+
+    async def _ask(self, section: str, timeout: float, **more: str) -> Reply:
+        """What a section of the file says, asked of this node."""
+        if section not in self._transports:
+            self._transports[section] = self.transport(getattr(self._definition, section))
+        self.last_reply = await self._transports[section].ask({**self._values, **more}, timeout)
+        return self.last_reply
+
+    def transport(self, request: NodeRequest, inside: Sequence[str] = ()) -> Transport:
+        """Return a new transport for a request; the caller closes it. A command runs behind the words ``inside``."""
+        if request.http:
+            return HttpTransport(request, self._node)
+        if request.redis:
+            return RedisTransport(request, self._node)
+        if request.sql:
+            link = SqlLink(fill(self._definition.database, self._values), self._definition.setup_statement)
+            return SqlTransport(request, self._node, link)
+        return CommandTransport(request, self._node, self._context.started.add, inside)
+
+    async def _accepts(self, timeout: float) -> None:
+        """Whether the node's port accepts connections."""
+        try:
+            async with asyncio.timeout(timeout):
+                _, writer = await asyncio.open_connection(self._node.client.host, self._node.client.port)
+        except (OSError, TimeoutError) as error:
+            raise AttemptFailed(str(error) or "no connection", Known.NOT_EXECUTED, answered=False) from error
+        writer.close()

@@ -1,0 +1,60 @@
+"""Placeholders in a target's file, such as ``{port}``. Other braces stay as they are, so that JSON needs no escapes."""
+
+import re
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.lab.engine.target import NodeSpec
+
+OF_A_MEMBER: Final = ("node", "number", "host", "port", "peer_port", "dir")
+OF_A_NODE: Final = (*OF_A_MEMBER, "here", "python", "peers", "members")
+_PLACEHOLDER: Final = re.compile(r"\{([a-z_]+)(?::([\w-]+))?\}")
+
+
+def fill(text: str, values: Mapping[str, str]) -> str:
+    """The text with every placeholder that has a value."""
+    return _PLACEHOLDER.sub(lambda match: values.get(match[0][1:-1], match[0]), text)
+
+
+def fill_all(texts: Iterable[str], values: Mapping[str, str]) -> list[str]:
+    """The same for each of several words."""
+    return [fill(text, values) for text in texts]
+
+
+def quoted(values: Mapping[str, str]) -> dict[str, str]:
+    """For a line that a shell runs."""
+    return {name: shlex.quote(value) for name, value in values.items()}
+
+
+def named(text: str) -> list[str]:
+    """The placeholders in a text, without braces; ``{port:n1}`` is ``port``."""
+    return [match[1] for match in _PLACEHOLDER.finditer(text)]
+
+
+def nodes_named(text: str) -> list[str]:
+    """The nodes whose placeholders are in a text: ``n2`` for ``{port:n2}``."""
+    return [match[2] for match in _PLACEHOLDER.finditer(text) if match[2]]
+
+
+def values_for(node: NodeSpec, cluster: Sequence[NodeSpec], member: str, here: Path, python: str) -> dict[str, str]:
+    """What the placeholders mean for one node. ``{port:n2}`` is the port of another one."""
+    values = {"here": str(here), "python": python, **_own(node, cluster)}
+    for other in cluster:
+        values |= {f"{name}:{other.name}": value for name, value in _own(other, cluster).items()}
+    entries = {other.name: fill(member, _own(other, cluster)) for other in cluster}
+    values["members"] = ",".join(entries.values())
+    values["peers"] = ",".join(entry for name, entry in entries.items() if name != node.name)
+    return values
+
+
+def _own(node: NodeSpec, cluster: Sequence[NodeSpec]) -> dict[str, str]:
+    return {
+        "node": node.name,
+        "number": str([other.name for other in cluster].index(node.name) + 1),
+        "host": node.client.host,
+        "port": str(node.client.port),
+        "peer_port": str(node.peer.port),
+        "dir": str(node.data_dir.absolute()),
+    }

@@ -1,0 +1,51 @@
+"""What an answer means: acknowledged, refused, or neither. Pure."""
+
+import re
+
+import msgspec
+
+from plasmacloud.base.printable import without_commands
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.targets.service.definition import LocalRead, NodeRequest, Write
+
+_SHOWN = 200
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """An answer: an HTTP status, the exit status of a command, or 0 and 1 for an answer and an error of a database.
+
+    ``text`` is None for nil, or no row. ``refused``: by the protocol's own promise nothing was executed.
+    """
+
+    status: int
+    text: str | None
+    refused: bool = False
+
+    def __str__(self) -> str:
+        text = without_commands(" ".join((self.text or "").split()))
+        return f"status {self.status}" + (f": {text[:_SHOWN]}" if text else "")
+
+
+def says_yes(request: NodeRequest, reply: Reply) -> bool:
+    """Whether the answer has one of the statuses that mean yes, and contains what it must."""
+    good = reply.status in request.ok if request.ok else reply.status == 0 or 200 <= reply.status < 300
+    return good and (not request.match or re.search(request.match, reply.text or "") is not None)
+
+
+def check_written(write: Write, reply: Reply) -> None:
+    """Raises `AttemptFailed` unless the write was acknowledged."""
+    if not says_yes(write, reply):
+        refused = reply.refused or reply.status in write.refused
+        raise AttemptFailed(str(reply), Known.NOT_EXECUTED if refused else Known.UNKNOWN, answered=True)
+
+
+def value_in(read: LocalRead, reply: Reply) -> str | None:
+    """The value that was read; None: there is no such key. Raises `AttemptFailed` for an answer that is neither."""
+    if reply.text is None or (reply.status in read.absent and reply.status not in read.ok):
+        return None
+    if not says_yes(msgspec.structs.replace(read, match=""), reply):
+        raise AttemptFailed(str(reply), Known.NOT_EXECUTED, answered=True)
+    if not read.match:
+        return reply.text.strip()
+    found = re.search(read.match, reply.text)
+    return found[1] if found else None

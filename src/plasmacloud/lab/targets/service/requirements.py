@@ -1,0 +1,85 @@
+"""Which scenarios a target's file makes possible, and what the others would need. Pure."""
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from plasmacloud.lab.targets.service.definition import Definition, Setup, words
+from plasmacloud.lab.targets.service.placeholders import named
+
+_LOOPBACK: Final = re.compile(r"127\.0\.0\.1|localhost|::1")
+
+
+class Abilities:
+    """What a service can do, as its file says it."""
+
+    def __init__(self, definition: Definition, *, class_leads: bool = False) -> None:
+        """``class_leads``: the Python class of the file can say who leads."""
+        self.nodes = definition.nodes
+        self.leader = definition.leader is not None or class_leads
+        self.hands_over = definition.leader is not None and definition.leader.hands_over
+        self.times_out = definition.leader is not None and bool(definition.leader.timeout)
+        self.repeatable = definition.write is not None and definition.write.repeatable
+        self.linearizable = definition.read is not None and definition.read.linearizable
+        self.quorum = definition.quorum
+        self.addresses = has_own_addresses(definition)
+
+
+def has_own_addresses(definition: Definition) -> bool:
+    """Whether the nodes listen where they are told, and find each other by addresses and not on loopback."""
+    setup = definition.setup_step or Setup()
+    texts = " ".join([*words(definition.start), *definition.env.values(), definition.member])
+    joining = " ".join([*words(setup.command), *words(setup.redis), setup.body, setup.sql, setup.member])
+    return "host" in named(texts) and not _LOOPBACK.search(f"{texts} {joining}")
+
+
+Need = tuple[Callable[[Abilities], bool], str]
+
+_NODES: Final[Need] = (lambda can: can.nodes > 1, "needs nodes = 2 or more")
+_MAJORITY: Final[Need] = (lambda can: can.nodes > 2, "needs nodes = 3 or more")
+_LEADER: Final[Need] = (lambda can: can.leader, "needs [leader], which says whether a node leads")
+_HANDS_OVER: Final[Need] = (lambda can: can.hands_over, "needs hands_over = true in [leader]")
+_TIMEOUT: Final[Need] = (lambda can: can.times_out, "needs timeout in [leader]: after so long a silent one is replaced")
+_REPEATABLE: Final[Need] = (lambda can: can.repeatable, "needs repeatable = true in [write]")
+_LINEARIZABLE: Final[Need] = (lambda can: can.linearizable, "needs linearizable = true in [read]")
+_QUORUM: Final[Need] = (lambda can: can.quorum, "needs quorum = true: nothing is acknowledged without a majority")
+_ADDRESSES: Final[Need] = (
+    lambda can: can.addresses,
+    "needs {host} in place of 127.0.0.1 in start, member and [setup]: each node then has an address of its own",
+)
+
+NEEDS: Final[Mapping[str, tuple[Need, ...]]] = {
+    "write-replicate-commit": (),
+    "leader-kill": (_NODES, _LEADER),
+    "leader-term": (_NODES, _LEADER, _HANDS_OVER),
+    "follower-kill": (_NODES, _LEADER),
+    "node-kill": (_NODES,),
+    "power-loss": (),
+    "quorum-loss": (_MAJORITY, _QUORUM, _LINEARIZABLE, _LEADER, _TIMEOUT),
+    "pause": (_NODES, _LEADER, _TIMEOUT, _LINEARIZABLE),
+    "restart-storm": (),
+    "rolling-restart": (_REPEATABLE,),
+    "partition": (_MAJORITY, _ADDRESSES, _QUORUM),
+    "flapping": (_MAJORITY, _ADDRESSES, _QUORUM),
+    "delay": (_NODES, _ADDRESSES),
+    "loss": (_NODES, _ADDRESSES),
+    "rate": (_NODES, _ADDRESSES),
+    "wan": (_MAJORITY, _ADDRESSES, _QUORUM),
+    "disk-full": (),
+    "slow-disk": (),
+    "fsync-error": (),
+    "torn-write": (),
+    "clock-jump": (),
+    "cpu-starved": (_NODES,),
+    "memory-pressure": (),
+    "storm": (_NODES,),
+    "soak": (_NODES,),
+}
+"""Other scenarios need etcd's protocol."""
+
+
+def lacking(scenario: str, can: Abilities) -> str | None:
+    """The first thing that the file does not say and the scenario needs; None: it can run."""
+    if scenario not in NEEDS:
+        return "needs etcd's protocol"
+    return next((text for has, text in NEEDS[scenario] if not has(can)), None)

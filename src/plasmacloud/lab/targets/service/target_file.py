@@ -1,0 +1,280 @@
+"""Reads a target's file, and finds every mistake in it before anything is started.
+
+A mistake has the number of its line, and says what would be right.
+"""
+
+import difflib
+import re
+import tomllib
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.targets.service.definition import (
+    Definition,
+    Leader,
+    Load,
+    LocalRead,
+    NodeRequest,
+    Read,
+    Ready,
+    Setup,
+    Thresholds,
+    Write,
+    milliseconds,
+    words,
+)
+from plasmacloud.lab.targets.service.placeholders import OF_A_MEMBER, OF_A_NODE, named, nodes_named
+from plasmacloud.lab.targets.service.target import HERE, TEXT, ServiceTarget
+
+SECTIONS: Final[Mapping[str, type[msgspec.Struct]]] = {
+    "setup": Setup,
+    "ready": Ready,
+    "write": Write,
+    "read": Read,
+    "local": LocalRead,
+    "leader": Leader,
+    "load": Load,
+    "thresholds": Thresholds,
+}
+_DATABASE: Final = re.compile(r"postgres(ql)?://([^/@]+@)?(\{host\}|127\.0\.0\.1|localhost):\{(peer_)?port\}(/\S*)?")
+_A_DATABASE: Final = "postgres://USER@{host}:{port}/NAME"
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
+_PORT: Final = r":(\d{1,5}|\{(peer_)?port(:[\w-]+)?\})"
+_HTTP: Final = re.compile(rf"[A-Z]+ +({_PORT})?/\S*")
+_REDIS: Final = re.compile(rf"(?!:)|{_PORT} ")
+_DURATIONS: Final = ("within", "timeout", "outage", "rejoin")
+_TABLE: Final = re.compile(r"\s*\[{1,2}\s*([\w-]+)\s*\]")
+_KEY: Final = re.compile(r"\s*[\"']?([\w-]+)[\"']?\s*[=.]")
+_AT_LINE: Final = re.compile(r"(.*) \(at line (\d+), column \d+\)")
+
+
+class Mistake(msgspec.Struct, frozen=True):
+    """``line`` is 0 where there is none to name."""
+
+    line: int
+    what: str
+
+    def __str__(self) -> str:
+        return f"line {self.line}: {self.what}" if self.line else self.what
+
+
+class BadTargetFile(ConfigError):
+    """The file has mistakes."""
+
+    def __init__(self, file: str, mistakes: list[Mistake]) -> None:
+        more = f" (and {len(mistakes) - 1} more)" if len(mistakes) > 1 else ""
+        super().__init__(f"{file}: {mistakes[0]}{more}", hint=f"plasma lab check {file} lists all that is wrong")
+        self.mistakes = mistakes
+
+
+def open_target(file: Path) -> ServiceTarget:
+    """The target that a file describes. Raises `ConfigError`, for mistakes in it `BadTargetFile`."""
+    try:
+        text = decode_text(file.read_bytes())
+    except OSError as error:
+        raise ConfigError(
+            f"cannot read {file}: {error.strerror}", hint="plasma lab init writes a target's file"
+        ) from error
+    return make_target(text, file.parent.absolute(), str(file))
+
+
+def make_target(text: str, here: Path, file: str) -> ServiceTarget:
+    """The target that a text describes, whose paths are relative to ``here``. Raises `BadTargetFile`."""
+    values, mistakes = _parse(text)
+    if not mistakes:
+        mistakes = sorted(_mistakes(values, text, here), key=lambda each: each.line or len(text))
+    if mistakes:
+        raise BadTargetFile(file, mistakes)
+    try:
+        return ServiceTarget(msgspec.convert(values, Definition), text, here)
+    except ConfigError as error:
+        raise BadTargetFile(file, [Mistake(line_of(text, "", "python"), str(error))]) from error
+
+
+def described_target(plan: ScenarioPlan) -> ServiceTarget | None:
+    """The target of a plan that was made from a file, as the file was then; None for the lab's own targets."""
+    if TEXT not in plan.options:
+        return None
+    return make_target(plan.options[TEXT], Path(plan.options[HERE]), plan.target)
+
+
+def _parse(text: str) -> tuple[dict[str, Any], list[Mistake]]:
+    try:
+        return tomllib.loads(text), []
+    except tomllib.TOMLDecodeError as error:
+        found = _AT_LINE.fullmatch(str(error))
+        what, line = (found[1], int(found[2])) if found else (str(error), 0)
+        return {}, [Mistake(line, f"this is no TOML: {what[:1].lower()}{what[1:]}")]
+
+
+def _mistakes(values: Mapping[str, Any], text: str, here: Path) -> Iterator[Mistake]:
+    """Those of form first; those of meaning only where the form is right."""
+    badly_formed = [*_form(values, "", Definition, text)]
+    for name, kind in SECTIONS.items():
+        if isinstance(values.get(name), dict):
+            badly_formed += _form(values[name], name, kind, text)
+    yield from badly_formed
+    if not badly_formed:
+        yield from _meaning(msgspec.convert(values, Definition), text, here)
+
+
+def _form(table: Mapping[str, Any], section: str, kind: type[msgspec.Struct], text: str) -> Iterator[Mistake]:
+    """Names that are not known, values of another type, and what is missing."""
+    fields = {field.name: field for field in msgspec.structs.fields(kind)}
+    where = f"[{section}] " if section else ""
+    for name, value in table.items():
+        line = line_of(text, section, name)
+        if name not in fields:
+            close = difflib.get_close_matches(name, fields, n=1)
+            hint = f"did you mean {close[0]!r}?" if close else f"known are {', '.join(fields)}"
+            yield Mistake(line, f"{where}there is no {name!r}: {hint}")
+        elif section or name not in SECTIONS:
+            try:
+                msgspec.convert(value, fields[name].type)
+            except msgspec.ValidationError as error:
+                problem = re.sub(r" - at `\$.*`", "", str(error))
+                yield Mistake(line, f"{where}{name}: {problem[:1].lower()}{problem[1:]}")
+        elif not isinstance(value, dict) and not (name == "setup" and isinstance(value, str)):
+            yield Mistake(line, f"{name} is a section: write [{name}] on a line of its own")
+    for name, field in fields.items():
+        if field.required and name not in table:
+            yield Mistake(line_of(text, section, ""), f"{where}{name!r} is missing")
+
+
+def _meaning(said: Definition, text: str, here: Path) -> Iterator[Mistake]:
+    """What types do not say."""
+
+    def mistake(section: str, name: str, what: str) -> Mistake:
+        return Mistake(line_of(text, section, name), f"{f'[{section}] ' if section else ''}{name}: {what}")
+
+    if not _NAME.fullmatch(said.name):
+        yield mistake("", "name", f"{said.name!r} is not made of small letters, digits and hyphens")
+    yield from _check_command_line(said, here, mistake)
+    if said.database and not _DATABASE.fullmatch(said.database):
+        yield mistake("", "database", f"this is not the database of a node, such as {_A_DATABASE}")
+    if said.port and said.port + said.nodes > 65_535:
+        yield mistake("", "port", "there are no ports for all nodes behind it")
+    for section in ("write", "read"):
+        if getattr(said, section) is None and not said.python:
+            yield Mistake(0, f"there is no [{section}]: the lab cannot {section} anything")
+    for section, request in said.requests.items():
+        yield from _check_request(section, request, said, mistake)
+    if said.setup_step is not None:
+        yield from _check_setup(said.setup_step, mistake)
+    for section in SECTIONS:
+        for name in _DURATIONS:
+            duration = getattr(getattr(said, section), name, "")
+            if duration:
+                try:
+                    milliseconds(duration)
+                except ConfigError as error:
+                    yield mistake(section, name, f"{error}; {error.hint}")
+
+
+Named = Callable[[str, str, str], Mistake]
+
+
+def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterator[Mistake]:
+    try:
+        line = words(said.start, shell=said.shell)
+    except ValueError as error:
+        yield mistake("", "start", f"{str(error).lower()}")
+        return
+    if not line or not line[0]:
+        yield mistake("", "start", "there is no program to start")
+    for word in line[1:]:
+        if not said.shell and word and not Path(word).is_absolute() and (here / word).is_file():
+            what = f"a node runs in a folder of its own, where there is no {word}: write {{here}}/{word}"
+            yield mistake("", "start", what)
+    places = [*named(" ".join(line)), *(name for value in said.env.values() for name in named(value))]
+    for name in places:
+        if name not in OF_A_NODE:
+            yield mistake("", "start", f"there is no placeholder {{{name}}}; there are {', '.join(OF_A_NODE)}")
+    texts = [*line, *said.env.values(), *(text for request in said.requests.values() for text in _all_texts(request))]
+    strangers = {*nodes_named(" ".join(texts))} - {f"n{number}" for number in range(1, said.nodes + 1)}
+    if strangers:
+        yield mistake("", "nodes", f"there is no node {min(strangers)}, which a placeholder names")
+    if not said.port and not {"port", "members", "peers"} & {*places, *named(said.member)}:
+        yield mistake("", "start", "nobody tells the service its port: use {port} in start or env, or set port")
+
+
+def _check_request(section: str, request: NodeRequest, said: Definition, mistake: Named) -> Iterator[Mistake]:
+    given = request.ways
+    if len(given) > 1:
+        yield mistake(section, given[1], f"there is {given[0]} already: a node is asked in one way")
+    by_class = bool(said.python) and section in ("write", "read")
+    if by_class and given:
+        yield mistake(section, given[0], "the class that python names does this already")
+    if not given and not by_class and section != "ready":
+        yield Mistake(0, f"[{section}] does not say how: http, command, sql or redis")
+    if request.sql and not said.database:
+        yield mistake(section, "sql", f'say where it goes, above all sections: database = "{_A_DATABASE}"')
+    if request.sql and section == "leader" and not request.match:
+        yield mistake(section, "sql", 'every node answers: say which answer means yes, such as match = "true"')
+    if request.http and not _HTTP.fullmatch(request.http):
+        yield mistake(section, "http", f"{request.http!r} is not a method and a path, such as GET /items/{{key}}")
+    try:
+        groups = re.compile(request.match).groups
+        if section in ("read", "local") and request.match and not groups:
+            yield mistake(section, "match", "the value must be in a group: put ( ) around it")
+    except re.error as error:
+        yield mistake(section, "match", f"this is no regular expression: {error}")
+    for way, lines in (("command", [request.command]), ("redis", [*_texts(request.redis)])):
+        try:
+            if getattr(request, way) and not all(map(words, lines)):
+                yield mistake(section, way, "there is an empty command")
+        except ValueError as error:
+            yield mistake(section, way, f"{str(error).lower()}")
+    if not all(_REDIS.match(line) for line in _texts(request.redis)):
+        yield mistake(section, "redis", "a port is written as :{peer_port}, with a command behind it")
+    for way in ("http", "redis", "sql"):
+        for name in named(" ".join(_texts(getattr(request, way)))):
+            if name not in (*OF_A_NODE, "key", "value"):
+                yield mistake(
+                    section, way, f"there is no placeholder {{{name}}}; there are key, value, port and others"
+                )
+    everything = " ".join(_all_texts(request))
+    for needed in {"write": ("key", "value"), "read": ("key",), "local": ("key",)}.get(section, ()) if given else ():
+        if needed not in named(everything):
+            yield mistake(section, given[0], f"{{{needed}}} is nowhere in it")
+
+
+def _check_setup(setup: Setup, mistake: Named) -> Iterator[Mistake]:
+    for name in ("key", "value"):
+        if setup.ways and name in named(" ".join(_all_texts(setup))):
+            yield mistake("setup", setup.ways[0], f"{{{name}}} has no value here, because this step writes no key")
+    for name in named(setup.member):
+        if name not in OF_A_MEMBER:
+            yield mistake("setup", "member", f"there is no placeholder {{{name}}}; there are {', '.join(OF_A_MEMBER)}")
+
+
+def _all_texts(request: NodeRequest) -> list[str]:
+    """All in which there may be placeholders."""
+    lines = [*_texts(request.command), *_texts(request.redis), request.sql]
+    return [request.http, request.body, *request.headers.values(), *lines]
+
+
+def _texts(line: str | list[str]) -> list[str]:
+    return [line] if isinstance(line, str) else line
+
+
+def line_of(text: str, section: str, name: str) -> int:
+    """The number of the line that sets ``name`` in ``section`` (empty: before all sections), or else of that on which
+    the section begins; 0 where there is neither."""
+    at, header = "", 0
+    for number, line in enumerate(text.split("\n"), start=1):
+        key = _KEY.match(line)
+        if table := _TABLE.match(line):
+            at = table[1]
+            header = number if at == (section or name) else header
+        elif key and at == section and key[1] == name:
+            return number
+        elif key and not at and key[1] == section:  # [write] as write = {...} or write.http = ...
+            header = number
+    return header

@@ -1,0 +1,145 @@
+"""Ways to ask a node: an HTTP request, a command line, SQL, or commands of Redis. One question, sent once."""
+
+import asyncio
+import contextlib
+import os
+import signal
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.http_connection import HttpLink
+from plasmacloud.lab.engine.target import NodeSpec
+from plasmacloud.lab.targets.service.definition import NodeRequest, words
+from plasmacloud.lab.targets.service.placeholders import fill, fill_all, quoted
+from plasmacloud.lab.targets.service.redis_link import RedisLink
+from plasmacloud.lab.targets.service.replies import Reply
+from plasmacloud.lab.targets.service.sql_link import SqlLink
+
+_OUTPUT_BYTES: Final = 1 << 16
+
+
+class Transport(ABC):
+    """One of the ways, for one node and one request. ``values``: what the placeholders mean."""
+
+    def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
+        self.request = request
+        self.node = node
+
+    @abstractmethod
+    async def ask(self, values: Mapping[str, str], timeout: float) -> Reply:
+        """Raises `AttemptFailed` when there is no answer within ``timeout`` seconds."""
+
+    async def close(self) -> None:  # noqa: B027 - not every way has a connection
+        """Close the connection, if there is one."""
+
+
+class HttpTransport(Transport):
+    """A path such as ``:{peer_port}/health`` asks another port than that for clients."""
+
+    def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
+        super().__init__(request, node)
+        self._link: HttpLink | None = None
+
+    async def ask(self, values: Mapping[str, str], timeout: float) -> Reply:
+        method, _, place = fill(self.request.http, values).partition(" ")
+        port, slash, path = place.strip().partition("/")
+        if self._link is None:
+            self._link = HttpLink(self.node.client.host, int(port.removeprefix(":") or self.node.client.port))
+        headers = {name: fill(value, values) for name, value in self.request.headers.items()}
+        body = fill(self.request.body, values).encode()
+        answer = await self._link.send(method, slash + path, headers, body, timeout=timeout)
+        redirected = 300 <= answer.status < 400  # somebody else would have to do it
+        return Reply(answer.status, answer.body.decode(errors="replace"), refused=redirected)
+
+    async def close(self) -> None:
+        if self._link is not None:
+            self._link.drop()
+
+
+class CommandTransport(Transport):
+    """A command line; its exit status and its output are the answer. It runs in the folder of the target's file.
+    ``started`` hears the PID of each. ``inside``: words before the command, which run it on a node's host."""
+
+    def __init__(
+        self, request: NodeRequest, node: NodeSpec, started: Callable[[int], None], inside: Sequence[str] = ()
+    ) -> None:
+        super().__init__(request, node)
+        self._started = started
+        self._inside = inside
+
+    async def ask(self, values: Mapping[str, str], timeout: float) -> Reply:
+        meant = quoted(values) if self.request.shell else values
+        argv = fill_all(words(self.request.command, shell=self.request.shell), meant)
+        pipe, null = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+        try:
+            child = await asyncio.create_subprocess_exec(
+                *self._inside,
+                *argv,
+                stdin=null,
+                stdout=pipe,
+                stderr=asyncio.subprocess.STDOUT,
+                cwd=values["here"],
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise AttemptFailed(f"cannot run {argv[0]}: {error.strerror}", Known.NOT_EXECUTED, answered=False) from None
+        self._started(child.pid)
+        assert child.stdout is not None
+        try:
+            async with asyncio.timeout(timeout):
+                output = await _some(child.stdout)
+                status = await child.wait()
+        except TimeoutError:
+            raise AttemptFailed(f"{argv[0]}: no answer within {timeout:g} s", Known.UNKNOWN, answered=False) from None
+        finally:
+            if child.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(child.pid, signal.SIGKILL)  # and what it has started
+                await child.wait()
+        return Reply(status, output.decode(errors="replace"))
+
+
+async def _some(stream: asyncio.StreamReader) -> bytes:
+    """All that comes, the first part of it kept."""
+    kept = b""
+    while data := await stream.read(_OUTPUT_BYTES):
+        kept += data[: _OUTPUT_BYTES - len(kept)]
+    return kept
+
+
+class RedisTransport(Transport):
+    """Commands of Redis, one after the other; the last answer counts. An error in answer to the first is a refusal. A
+    first word such as ``:{peer_port}`` names another port."""
+
+    def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
+        super().__init__(request, node)
+        self._link: RedisLink | None = None
+
+    async def ask(self, values: Mapping[str, str], timeout: float) -> Reply:
+        given = self.request.redis
+        commands = [fill_all(words(line), values) for line in ([given] if isinstance(given, str) else given)]
+        port = int(commands[0].pop(0)[1:]) if commands[0][0].startswith(":") else self.node.client.port
+        if self._link is None:
+            self._link = RedisLink(self.node.client.host, port)
+        error, text, answered = await self._link.run(commands, timeout=timeout)
+        return Reply(int(error), text, refused=error and answered == 1)
+
+    async def close(self) -> None:
+        if self._link is not None:
+            self._link.drop()
+
+
+class SqlTransport(Transport):
+    """One statement, which commits by itself."""
+
+    def __init__(self, request: NodeRequest, node: NodeSpec, link: SqlLink) -> None:
+        super().__init__(request, node)
+        self._link = link
+
+    async def ask(self, values: Mapping[str, str], timeout: float) -> Reply:
+        return await self._link.run(fill(self.request.sql, values), timeout=timeout)
+
+    async def close(self) -> None:
+        self._link.drop()

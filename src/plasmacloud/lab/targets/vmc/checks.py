@@ -1,0 +1,280 @@
+"""What must hold when a host dies. Pure: from the loaded evidence to checks."""
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+from plasmacloud.guests.ticker import find_flaws
+from plasmacloud.lab.engine.checks import Case, bad_if, check_longest
+from plasmacloud.lab.sandbox.network.processes import none_runs
+from plasmacloud.lab.targets.vmc.failovers import (
+    Evidence,
+    Failover,
+    acknowledged_ticks,
+    boot_of,
+    changes_of,
+    last_move,
+    owner_at,
+)
+from plasmacloud.lab.targets.vmc.observations import GuestProcess
+from plasmacloud.lab.targets.vmc.store_records import ExportSeen, OwnerSeen, ReportSeen
+from plasmacloud.verify.checks import Check, Verdict, shorten
+from plasmacloud.verify.statistics import summarize
+
+STARTING = "starting"
+
+
+def check_rto(case: Case, found: list[Failover], *, elsewhere: bool = True) -> Check:
+    """Each VM of the host that was hit ticked again, in time; usually ``elsewhere``."""
+    most, median = case.plan.threshold("rto_max_ms"), case.plan.threshold("rto_p50_ms")
+    threshold = f"p50 <= {median:g} ms, max <= {most:g} ms"
+    problems = []
+    for each in found:
+        if each.took_ms is None:
+            problems.append(f"{each} never ticked again: {_words(each.owner)}")
+        elif each.owner is None or (elsewhere and each.owner.host == each.before.host):
+            problems.append(f"{each} ticked again, but not on another host: {_words(each.owner)}")
+        elif each.took_ms > most:
+            problems.append(f"{each} ticked on {each.owner.host} after {each.took_ms:.0f} ms")
+    place = "elsewhere" if elsewhere else "again"
+    times = [each.took_ms for each in found if each.took_ms is not None]
+    if not times:
+        verdict = Verdict.FAIL if problems else Verdict.INCONCLUSIVE
+        return Check("rto", verdict, f"no VM ticked {place}", threshold, shorten(problems))
+    summary = summarize(times)
+    if summary.p50 > median:
+        problems.append(f"half of the VMs took longer than {median:g} ms")
+    verdict, findings = bad_if(problems)
+    measured = f"p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms until a tick {place}, n {summary.n}"
+    return Check("rto", verdict, measured, threshold, findings)
+
+
+def _words(owner: OwnerSeen | None) -> str:
+    if owner is None:
+        return "it has no owner"
+    reason = f" ({owner.reason})" if owner.reason else ""
+    return f"generation {owner.generation} is {owner.phase} on {owner.host or 'no host'}{reason}"
+
+
+def lost_ticks(found: list[Failover], evidence: Evidence) -> list[str]:
+    """Ticks that a dead host's console had acknowledged, and that are not on the disk."""
+    lost = []
+    for each in found:
+        log = evidence.disks.get((each.trial, each.vm))
+        printed = evidence.consoles.get((each.trial, each.vm), ())
+        if log is not None:
+            lost += [f"{each}: {flaw}" for flaw in find_flaws(log, printed) if "is lost" in flaw]
+    return lost
+
+
+def check_rpo(found: list[Failover], evidence: Evidence) -> Check:
+    """Every tick that the guest had been told was written is on the disk that it went on with."""
+    verdict, findings = bad_if(lost := lost_ticks(found, evidence))
+    total = len(acknowledged_ticks(evidence.consoles.values()))
+    unread = [str(each) for each in found if (each.trial, each.vm) not in evidence.disks]
+    silent = [str(each) for each in found if not evidence.consoles.get((each.trial, each.vm))]
+    if verdict is Verdict.PASS and (unread or silent or not found):
+        verdict = Verdict.INCONCLUSIVE
+        findings = shorten([f"{each}: its disk was not kept" for each in unread])
+        findings += shorten([f"{each}: its console on the dead host says nothing" for each in silent])
+    return Check("rpo", verdict, f"{len(lost)} of {total} acknowledged ticks lost", "0 lost", findings)
+
+
+def check_one_writer(found: list[Failover], evidence: Evidence) -> Check:
+    """Never a second copy: no tick of an older boot behind one of a newer, and none left out, on any disk."""
+    problems = []
+    for (trial, vm), log in evidence.disks.items():
+        problems += [f"trial {trial}: {vm}: {flaw}" for flaw in find_flaws(log)]
+    vms = sorted({vm for now in evidence.situations for vm in now.vms})
+    seen = 0
+    for vm in vms:
+        ticks = evidence.ticks.get(vm, [])
+        seen += len(ticks)
+        problems += [
+            f"trial {tick.trial}: {vm}: tick {tick.revision} of boot {boot_of(tick)} came after "
+            f"tick {last.revision} of boot {boot_of(last)}"
+            for last, tick in pairwise(ticks)
+            if boot_of(tick) < boot_of(last) or tick.revision < last.revision
+        ]
+    verdict, findings = bad_if(problems)
+    if verdict is Verdict.PASS and (not seen or not evidence.disks or not found):
+        verdict, findings = Verdict.INCONCLUSIVE, ("no disk was kept",)
+    kept = sum(len(log.ring) for log in evidence.disks.values())
+    measured = f"{len(problems)} contradictions in {seen} ticks seen and {kept} on kept disks"
+    return Check("one-writer", verdict, measured, "never two copies", findings)
+
+
+def check_fenced_first(found: list[Failover], evidence: Evidence) -> Check:
+    """The proof that the old copy cannot write any more was in the store before anybody was told to start a new one."""
+    problems = []
+    for each in found:
+        if each.owner is not None and each.ticked_ns is not None:
+            problems += [f"{each}: {text}" for text in fence_problems(each, each.owner.generation, evidence)]
+    verdict, findings = bad_if(problems)
+    started = sum(each.ticked_ns is not None for each in found)
+    proven = started - len({text.partition(": generation")[0] for text in problems})
+    if not found:
+        verdict = Verdict.INCONCLUSIVE
+    return Check(
+        "fenced-first", verdict, f"{proven} of {started} proven before the start", "all, before the start", findings
+    )
+
+
+def fence_problems(each: Failover, generation: int, evidence: Evidence) -> Iterator[str]:
+    """What contradicts that the older generation was fenced before this one was told to run."""
+    exports = [(change.revision, change.read(ExportSeen)) for change in changes_of(evidence, "exports", each.vm)]
+    owners = [(change.revision, change.read(OwnerSeen)) for change in changes_of(evidence, "owners", each.vm)]
+    reports = [(change.revision, change.read(ReportSeen)) for change in changes_of(evidence, "reports", each.vm)]
+    proof = next(((revision, one) for revision, one in exports if one.generation == generation and one.name), None)
+    if proof is None:
+        yield f"generation {generation} runs, and no storage has said that the older ones are closed"
+        return
+    proven, export = proof
+    old = f".g{each.before.generation}"
+    if not any(name.endswith(old) for name in export.closed):
+        yield f"the proof for generation {generation} does not name the export {old} of the dead host"
+    told = [revision for revision, owner in owners if owner.generation == generation and owner.phase == STARTING]
+    ran = [revision for revision, report in reports if report.generation == generation]
+    if min([*told, *ran], default=proven + 1) <= proven:
+        yield f"generation {generation} was started at revision {min([*told, *ran])}, the proof came at {proven}"
+    move = last_move(evidence, each.vm, generation)
+    if move is None or not move.proof:
+        yield f"nothing is written about how generation {generation} was fenced"
+
+
+def check_generation(found: list[Failover]) -> Check:
+    """A change of host raises the generation by one: nobody else tried."""
+    problems = [
+        f"{each}: generation {each.before.generation} became {each.owner.generation}"
+        for each in found
+        if each.owner is not None and each.ticked_ns is not None and each.owner.generation != each.before.generation + 1
+    ]
+    verdict, findings = bad_if(problems)
+    if not found:
+        verdict = Verdict.INCONCLUSIVE
+    return Check("generation", verdict, f"{len(found) - len(problems)} of {len(found)} rose by 1", "by 1", findings)
+
+
+def check_runs_once(evidence: Evidence) -> Check:
+    """When all hosts were back, each VM had one QEMU, on its owner's host and of its owner's generation."""
+    problems, seen = [], 0
+    for then in evidence.processes:
+        now = next((now for now in evidence.situations if now.trial == then.trial), None)
+        for vm in now.vms if now is not None else ():
+            mine = [guest for guest in then.found if guest.name.rpartition(".g")[0] == vm]
+            seen += len(mine)
+            owner = owner_at(evidence, vm, then.at_ns)
+            if owner is None or [(guest.host, guest.name) for guest in mine] != [
+                (owner.host, f"{vm}.g{owner.generation}")
+            ]:
+                problems.append(f"trial {then.trial}: {vm}: {_words(owner)}; there is {_processes(mine)}")
+    verdict, findings = bad_if(problems)
+    if not seen and not problems:
+        verdict = Verdict.INCONCLUSIVE
+    return Check(
+        "runs-once", verdict, f"{seen} processes in {len(evidence.processes)} looks", "1 for each VM", findings
+    )
+
+
+def _processes(guests: list[GuestProcess]) -> str:
+    return ", ".join(f"{guest.name} on {guest.host} (process {guest.pid})" for guest in guests) or "no process"
+
+
+def check_others(case: Case, evidence: Evidence, *, everywhere: bool = False) -> Check | None:
+    """VMs on other hosts went on: nobody is started anew because another host has died. None: there were none.
+
+    ``everywhere``: those on the host that was hit, too.
+    """
+    problems, seen = [], 0
+    closed = {trial.number: trial.closed_ns for trial in case.trials}
+    for now in evidence.situations:
+        end_ns = closed.get(now.trial)
+        for vm, before in now.vms.items():
+            if (before.host == now.host and not everywhere) or end_ns is None:
+                continue
+            seen += 1
+            last = [tick for tick in evidence.ticks.get(vm, []) if now.at_ns < tick.return_ns <= end_ns]
+            owner = owner_at(evidence, vm, end_ns)
+            if not last or boot_of(last[-1]) != before.boot or owner is None or owner.generation != before.generation:
+                problems.append(f"trial {now.trial}: {vm} on {before.host}: {_words(owner)}")
+    if not seen:
+        return None
+    verdict, findings = bad_if(problems)
+    return Check("others-undisturbed", verdict, f"{seen - len(problems)} of {seen} went on", "all go on", findings)
+
+
+def tick_gaps_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:
+    """The longest time without a tick, of each VM on the host that was hit, from just before that; with the trial."""
+    gaps = []
+    ends = {trial.number: trial.closed_ns for trial in case.trials}
+    for now in evidence.situations:
+        end_ns = ends.get(now.trial)
+        for vm, before in now.vms.items():
+            if before.host == now.host and end_ns is not None:
+                seen = [op.return_ns for op in evidence.ticks.get(vm, []) if now.at_ns < op.return_ns <= end_ns]
+                moments = [now.at_ns, *seen, end_ns]
+                gaps.append((now.trial, max(later - earlier for earlier, later in pairwise(moments)) / 1e6))
+    return gaps
+
+
+def check_agent_back(case: Case, evidence: Evidence) -> Check:
+    """The host had a new agent soon after the old one was killed."""
+    times = [(agent.trial, agent.took_ms) for agent in evidence.agents if agent.took_ms is not None]
+    never = [agent.trial for agent in evidence.agents if agent.took_ms is None]
+    return check_longest("agent-back", times, never, case.plan.threshold("agent_max_ms"))
+
+
+def check_ticking_on(case: Case, evidence: Evidence) -> Check:
+    """No guest noticed: each went on ticking."""
+    return check_longest("ticking-on", tick_gaps_ms(case, evidence), [], case.plan.threshold("gap_max_ms"))
+
+
+def check_store_back(case: Case, evidence: Evidence) -> Check:
+    """Every guest went on by itself soon after the store had a quorum again."""
+    times = [(back.trial, back.took_ms) for back in evidence.store_back if back.took_ms is not None]
+    never = [back.trial for back in evidence.store_back if back.took_ms is None]
+    return check_longest("ticking-again", times, never, case.plan.threshold("back_max_ms"))
+
+
+def check_stood_still(evidence: Evidence) -> Check:
+    """Without the store nobody may run on: others could not know. Guests are paused, not ended."""
+    problems = [
+        f"trial {back.trial}: {vm} went on without a lease"
+        for back in evidence.store_back
+        for vm in next((now.vms for now in evidence.situations if now.trial == back.trial), {})
+        if vm not in back.stood_still
+    ]
+    verdict, findings = bad_if(problems)
+    if not evidence.store_back:
+        verdict = Verdict.INCONCLUSIVE
+    paused = sum(len(back.stood_still) for back in evidence.store_back)
+    return Check("paused", verdict, f"{paused} paused, {len(problems)} not", "all", findings)
+
+
+def check_leader_too(evidence: Evidence) -> Check:
+    """In some trials the store lost its leader with the host: the harder case."""
+    leaders = sum(now.store_leader == now.host for now in evidence.situations)
+    controllers = sum(now.controller == now.host for now in evidence.situations)
+    verdict = Verdict.PASS if leaders else Verdict.INCONCLUSIVE
+    measured = f"{leaders} with the store's leader, {controllers} with the controller, of {len(evidence.situations)}"
+    return Check("leader-too", verdict, measured, ">= 1 with the store's leader")
+
+
+def check_old_copies(case: Case, evidence: Evidence) -> Check:
+    """Whatever had run on a host that was frozen, and runs elsewhere by now, is ended soon after the host wakes up."""
+    times = [(copy.trial, copy.ended_ms) for copy in evidence.old_copies if copy.ended_ms is not None]
+    stayed = [copy.trial for copy in evidence.old_copies if copy.ended_ms is None]
+    return check_longest("old-copy-ended", times, stayed, case.plan.threshold("old_copy_max_ms"))
+
+
+def check_frozen(case: Case) -> Check:
+    """No process of the host ran in between, and that for longer than its lease."""
+    lease_ms = case.plan.traits.election_timeout_ms
+    thaws = [trial.thawed for trial in case.trials if trial.thawed is not None]
+    problems = [
+        f"trial {thaw.trial}: {thaw.frozen_ms:.0f} ms, then threads were in states {thaw.states_before}"
+        for thaw in thaws
+        if thaw.frozen_ms <= lease_ms or not none_runs(thaw.states_before)
+    ]
+    verdict, findings = bad_if(problems if thaws else ["no host was woken up"], Verdict.INCONCLUSIVE)
+    least = min((thaw.frozen_ms for thaw in thaws), default=0)
+    return Check("frozen", verdict, f"every thread, for {least:.0f} ms or more", f"> {lease_ms} ms", findings)

@@ -1,0 +1,217 @@
+"""The machines of the experiment and their programs, each started by its command line as an operator starts it.
+
+Three hosts have a member of the store and `plasma host run` each; the machine ``storage`` has `plasma pool serve`.
+"""
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.lab.engine.target import NodeSpec, Target
+from plasmacloud.lab.sandbox.disks.power_cuts import PowerCuts
+from plasmacloud.lab.sandbox.disks.protocol import Dropped
+from plasmacloud.lab.sandbox.network.machines import Machines, PowerOff
+from plasmacloud.lab.sandbox.network.processes import pid_namespace, processes_of
+from plasmacloud.lab.targets.chainfire.target import PROGRAM
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.observations import GuestProcess
+
+MEMBER = "member"
+HOST = "host"
+POOL = "pool"
+_COMMAND_S = 120.0
+_AGENT = " host agent"
+_GUEST = re.compile(r"guest=([^, ]+)")
+
+
+class Hosts:
+    """``ports``: on loopback, by host, towards the members of the ``store``. Nothing runs before `start`."""
+
+    def __init__(self, machines: Machines, store: Target, ports: Mapping[str, int], data: Path, logs: Path) -> None:
+        self.machines = machines
+        self.ports = dict(ports)
+        self.data = data
+        self.storages: Sequence[str] = [host for host in names.STORAGES if host in machines.hosts]
+        """The machines that serve disks."""
+        self.shared = False
+        """They have one directory."""
+        self._power_cuts = PowerCuts(logs)
+        self._store = store
+        self._logs = logs
+        self.programs: dict[tuple[str, str], ManagedProcess] = {}
+        self._specs = [
+            NodeSpec(
+                name,
+                Address(machines.address(name), names.STORE_PORT),
+                Address(machines.address(name), names.PEER_PORT),
+                data / f"{name}-store",
+            )
+            for name in names.HOSTS
+        ]
+
+    @property
+    def endpoints(self) -> list[str]:
+        """Of the store, from outside."""
+        return [f"127.0.0.1:{port}" for port in self.ports.values()]
+
+    @property
+    def disks(self) -> tuple[Path, ...]:
+        """Where each server of the pool keeps the VMs' disks."""
+        return tuple(self._pool(host) / "disks" for host in self.storages)
+
+    def _pool(self, host: str) -> Path:
+        return self.data / (POOL if host == names.STORAGE or self.shared else f"{POOL}-{host}")
+
+    def track_unsynced_writes(self) -> None:
+        """Make `power_off` drop the unsynced writes of store members and storage servers. Call this before `start`.
+
+        The keeper and its guests are not supervised: emulated guests would be too slow, and their console logs are the
+        lab's witness of what was acknowledged. A shared directory stands for a file server, which keeps its power.
+        """
+        self._power_cuts.enable()
+
+    def start(self, host: str) -> None:
+        """Start everything that a machine has. Must be called on the main thread: children die with their thread."""
+        if host in self.storages:
+            listen = f"{self.machines.address(host)}:{names.DISKS_PORT}"
+            words = ["pool", "serve", "--name", names.POOL, "--data-dir", str(self._pool(host)), "--listen", listen]
+            words += ["--host", host] * (host in names.HOSTS) + ["--shared"] * self.shared
+            argv = [*PROGRAM, *words, "--insecure", "--endpoints", self._inside(host)]
+            self._run(host, POOL, argv, None if self.shared else self._pool(host))
+        if host in names.HOSTS:
+            self.start_member(host)
+            self.start_keeper(host)
+
+    def start_keeper(self, host: str) -> None:
+        """`plasma host run`; also again, when it has ended."""
+        listen = f"{self.machines.address(host)}:{names.CONSOLE_PORT}"
+        words = ["host", "run", "--name", host, "--data-dir", str(self.data / host), "--listen", listen, "--insecure"]
+        self._run(host, HOST, [*PROGRAM, *words, "--cpus", "8", "--memory", "2GiB", "--endpoints", self._inside(host)])
+
+    def start_member(self, host: str) -> None:
+        """Of the store; also again, after `kill_member`."""
+        spec = next(spec for spec in self._specs if spec.name == host)
+        self._run(host, MEMBER, self._store.argv(spec, self._specs), spec.data_dir)
+
+    def kill_member(self, host: str) -> int:
+        """With SIGKILL; returns its process."""
+        process = self.programs[host, MEMBER]
+        pid = process.pid
+        process.kill()
+        return pid
+
+    def _inside(self, host: str) -> str:
+        """The store's endpoints for programs on a host: its own member first."""
+        ordered = sorted(self._specs, key=lambda spec: spec.name != host)
+        return ",".join(str(spec.client) for spec in ordered)
+
+    def _run(self, host: str, what: str, argv: list[str], data_dir: Path | None = None) -> None:
+        """Start a program on a machine. A power cut drops its unsynced writes below ``data_dir``."""
+        supervised = self._power_cuts.inside(host, data_dir) if data_dir is not None else ()
+        process = ManagedProcess(
+            f"{what} of {host}",
+            [*self.machines.inside(host), *supervised, *argv],
+            log_path=self._logs / f"{host}-{what}.log",
+            pass_fds=self._power_cuts.pass_fds if supervised else (),
+        )
+        self.programs[host, what] = process
+        process.start()
+
+    async def power_off(self, host: str) -> PowerOff:
+        """Kill everything on a machine at once, and drop its unsynced writes (see `track_unsynced_writes`)."""
+        return (await self.power_off_all([host]))[0]
+
+    async def power_off_all(self, hosts: Sequence[str]) -> list[PowerOff]:
+        """Cut the power of several machines at the same instant. All are killed before any is rolled back."""
+        proofs = await self.machines.power_off_all(hosts)
+        for (where, _), process in self.programs.items():
+            if where in hosts:
+                process.kill()
+        return [replace(proof, dropped=await self._drop_unsynced(proof.host)) for proof in proofs]
+
+    async def _drop_unsynced(self, host: str) -> Dropped:
+        if self.shared and host not in names.HOSTS:
+            return Dropped(problem="the machine keeps its data in a shared directory, which does not lose power")
+        return await self._power_cuts.drop_unsynced(host)
+
+    async def power_on(self, host: str) -> None:
+        """The host starts anew, and everything on it."""
+        await self.machines.power_on(host)
+        self.start(host)
+
+    def ended(self) -> Iterator[tuple[str, ManagedProcess]]:
+        """Programs that have ended although their machine has power."""
+        for (host, what), process in self.programs.items():
+            if not process.running and self.machines.running(host):
+                yield f"{host}-{what}", process
+
+    def console(self, host: str, vm: str) -> bytes:
+        """What a VM has printed on a host, as that host kept it; nothing where there is no such file."""
+        file = self.console_file(host, vm)
+        return file.read_bytes() if file is not None else b""
+
+    def console_file(self, host: str, vm: str) -> Path | None:
+        """Return the console log of a VM on a host, if it has ever run there."""
+        return max((self.data / host / "vms").glob(f"{vm}-*.console"), default=None)
+
+    def disk_file(self, host: str, vm: str) -> Path:
+        """Return the replica of a VM's disk on a machine that has one."""
+        return min((self._pool(host) / "disks").glob(f"{vm}-*.raw"))
+
+    def guests(self) -> tuple[GuestProcess, ...]:
+        """Every QEMU on every host."""
+        found = []
+        for host in names.HOSTS:
+            if self.machines.running(host):
+                for pid in processes_of(pid_namespace(self.machines.pid(host))):
+                    match = _GUEST.search(" ".join(command_line(pid)))
+                    if match is not None:
+                        found.append(GuestProcess(host, pid, match[1]))
+        return tuple(found)
+
+    def agents(self, host: str) -> tuple[int, ...]:
+        """The processes of a host's agent."""
+        return self.running(host, _AGENT)
+
+    def running(self, host: str, words: str) -> tuple[int, ...]:
+        """The processes on a machine that have these words in their command lines."""
+        there = processes_of(pid_namespace(self.machines.pid(host)))
+        return tuple(pid for pid in there if words in " ".join(command_line(pid)))
+
+    async def plasma(self, *arguments: str) -> str:
+        """Run `plasma` as an operator does, outside of the machines; returns the command, its output and status."""
+        output = self.data / "program.out"
+        output.unlink(missing_ok=True)
+        child = ManagedProcess(" ".join(arguments), [*PROGRAM, *arguments], log_path=output, env=environment())
+        child.start()
+        try:
+            status = await child.wait_async(_COMMAND_S)
+        finally:
+            child.kill()
+        printed = output.read_text(errors="replace").rstrip("\n")
+        return f"$ plasma {' '.join(arguments)}\n{printed}\nexit status {status}"
+
+    def close(self) -> None:
+        """End everything."""
+        self.machines.close()
+        for process in self.programs.values():
+            process.kill()
+        self._power_cuts.close()
+
+
+def command_line(pid: int) -> list[str]:
+    """Of a process; empty when it is gone."""
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
+    except OSError:
+        return []
+
+
+def environment() -> dict[str, str]:
+    """For programs of an operator, whose output is kept."""
+    return {**os.environ, "COLUMNS": "100", "NO_COLOR": "1"}

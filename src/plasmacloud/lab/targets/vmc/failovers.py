@@ -1,0 +1,195 @@
+"""What became of each VM whose host was hit, put together from the evidence: where, when, in which steps. Pure.
+
+The moment in which a VM runs elsewhere is that of its first tick: the guest's own write, seen on the disk. The steps in
+between are the controller's and the host's words, on the clock of the same machine. They are cut to what was measured,
+so that they add up to it.
+"""
+
+import gzip
+import re
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from plasmacloud.guests.ticker import Tick, TickLog, read_log
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.observations import AgentBack, OldCopy, Processes, Situation, StoreBack, VmBefore
+from plasmacloud.lab.targets.vmc.store_records import Change, MoveSeen, OwnerSeen
+from plasmacloud.verify.files import UnreadableEvidence, read_lines
+from plasmacloud.verify.history import Op
+
+T = TypeVar("T")
+
+PARTS = ("detect_ms", "fence_ms", "place_ms", "boot_ms")
+_PRINTED = re.compile(rb"boot ([0-9A-Fa-f]+)|T([0-9A-Fa-f]+)\r?\n")
+
+
+class Evidence(msgspec.Struct, frozen=True):
+    """The files of this suite, loaded."""
+
+    ticks: dict[str, list[Op]]
+    """What was seen on the disk of each VM, in the order of time."""
+    changes: list[Change]
+    situations: list[Situation]
+    processes: list[Processes]
+    old_copies: list[OldCopy]
+    agents: list[AgentBack]
+    store_back: list[StoreBack]
+    disks: dict[tuple[int, str], TickLog]
+    """By trial and VM."""
+    consoles: dict[tuple[int, str], tuple[Tick, ...]]
+    """Ticks that a VM had printed on the host that was hit; by trial and VM."""
+
+
+class Failover(msgspec.Struct, frozen=True):
+    """One VM of one trial. ``ticked_ns`` None: it never did, elsewhere."""
+
+    trial: int
+    vm: str
+    before: VmBefore
+    fault_ns: int
+    ticked_ns: int | None
+    boot: int
+    """Of the first tick elsewhere."""
+    owner: OwnerSeen | None
+    """As it was then."""
+    parts_ms: dict[str, float]
+    """Empty where a step left no time."""
+
+    @property
+    def took_ms(self) -> float | None:
+        return None if self.ticked_ns is None else (self.ticked_ns - self.fault_ns) / 1e6
+
+    def __str__(self) -> str:
+        return f"trial {self.trial}: {self.vm}"
+
+
+def load(case: Case, directory: Path) -> Evidence:
+    """Raises `UnreadableEvidence`."""
+    disks, consoles = {}, {}
+    ticks: dict[str, list[Op]] = {}
+    for tick in sorted(
+        [*case.record.history, *read_optional_lines(directory / names.OTHER_TICKS, Op)], key=lambda op: op.return_ns
+    ):
+        ticks.setdefault(tick.key.partition(" ")[0], []).append(tick)
+    situations = read_optional_lines(directory / names.SITUATIONS, Situation)
+    for now in situations:
+        for vm, before in now.vms.items():
+            disk = directory / names.disk_file(now.trial, vm)
+            if disk.exists():
+                disks[now.trial, vm] = read_log(_unpacked(disk))
+            console = directory / names.console_file(now.trial, vm, before.host)
+            if console.exists():
+                consoles[now.trial, vm] = printed_ticks(console.read_bytes())
+    return Evidence(
+        ticks,
+        read_optional_lines(directory / names.RECORDS, Change),
+        situations,
+        read_optional_lines(directory / names.PROCESSES, Processes),
+        read_optional_lines(directory / names.OLD_COPIES, OldCopy),
+        read_optional_lines(directory / names.AGENTS, AgentBack),
+        read_optional_lines(directory / names.STORE_BACK, StoreBack),
+        disks,
+        consoles,
+    )
+
+
+def read_optional_lines(path: Path, kind: type[T]) -> list[T]:
+    """Read a file of facts that a scenario writes only if it has any. Raises `UnreadableEvidence`."""
+    return read_lines(path, kind) if path.exists() else []
+
+
+def _unpacked(path: Path) -> bytes:
+    try:
+        return gzip.decompress(path.read_bytes())
+    except (OSError, EOFError) as error:
+        raise UnreadableEvidence(f"{path} cannot be read: {error}") from error
+
+
+def printed_ticks(console: bytes) -> tuple[Tick, ...]:
+    """The ticks that a console says were acknowledged, each with the boot that printed it; 0 before the first ``boot``.
+    A line that was cut short is none."""
+    boot, ticks = 0, []
+    for match in _PRINTED.finditer(console):
+        if match[1]:
+            boot = int(match[1], 16)
+        else:
+            ticks.append(Tick(int(match[2], 16), boot))
+    return tuple(ticks)
+
+
+def failovers(case: Case, evidence: Evidence) -> list[Failover]:
+    """One for each VM that was on a host when that was hit, in order."""
+    found = []
+    by_number = {trial.number: trial for trial in case.trials}
+    for now in evidence.situations:
+        trial = by_number.get(now.trial)
+        if trial is None or trial.fault is None:
+            continue
+        end_ns = trial.closed_ns or case.end_ns
+        for vm, before in now.vms.items():
+            if before.host == now.host:
+                found.append(_failover(evidence, now, vm, trial.fault.at_ns, end_ns))
+    return found
+
+
+def _failover(evidence: Evidence, now: Situation, vm: str, fault_ns: int, end_ns: int) -> Failover:
+    before = now.vms[vm]
+    first = next(
+        (tick for tick in evidence.ticks.get(vm, []) if tick.return_ns > fault_ns and boot_of(tick) > before.boot), None
+    )
+    if first is None or first.return_ns > end_ns:
+        return Failover(now.trial, vm, before, fault_ns, None, 0, owner_at(evidence, vm, end_ns), {})
+    owner = owner_at(evidence, vm, first.return_ns)
+    move = last_move(evidence, vm, owner.generation) if owner else None
+    offset_ns = now.wall_ns - now.at_ns
+    parts = split(fault_ns, first.return_ns, move, offset_ns) if move else {}
+    return Failover(now.trial, vm, before, fault_ns, first.return_ns, boot_of(first), owner, parts)
+
+
+def split(fault_ns: int, ticked_ns: int, move: MoveSeen, offset_ns: int) -> dict[str, float]:
+    """The parts of the whole, which they add up to; empty when a step was never recorded. ``offset_ns``: wall clock
+    minus the clock of the other two."""
+    steps = (move.detected_ns, move.fenced_ns, move.started_ns)
+    if not all(steps):
+        return {}
+    moments = [fault_ns]
+    for step in steps:
+        moments.append(min(max(step - offset_ns, moments[-1]), ticked_ns))
+    moments.append(ticked_ns)
+    return {name: (end - begin) / 1e6 for name, (begin, end) in zip(PARTS, pairwise(moments), strict=True)}
+
+
+def boot_of(tick: Op) -> int:
+    """How often the guest had been started."""
+    return int(tick.value)
+
+
+def changes_of(evidence: Evidence, kind: str, vm: str) -> list[Change]:
+    """Every version of a VM's record of a kind; deletions are left out."""
+    return [change for change in evidence.changes if change.of(kind) == vm and not change.deleted]
+
+
+def owner_at(evidence: Evidence, vm: str, at_ns: int) -> OwnerSeen | None:
+    """Who owned a VM at a moment, as far as the lab had been told."""
+    found = [change for change in changes_of(evidence, "owners", vm) if change.at_ns <= at_ns]
+    return found[-1].read(OwnerSeen) if found else None
+
+
+def last_move(evidence: Evidence, vm: str, generation: int) -> MoveSeen | None:
+    """The newest form of what is written about how a generation began."""
+    moves = [
+        change.read(MoveSeen)
+        for change in evidence.changes
+        if (change.of("moves") or "").startswith(f"{vm}/") and not change.deleted
+    ]
+    return next((move for move in reversed(moves) if move.generation == generation), None)
+
+
+def acknowledged_ticks(consoles: Iterable[Sequence[Tick]]) -> set[tuple[int, int]]:
+    """Different ticks in all of them, as boot and counter."""
+    return {(tick.boot, tick.counter) for ticks in consoles for tick in ticks}

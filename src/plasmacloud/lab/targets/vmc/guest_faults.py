@@ -1,0 +1,131 @@
+"""What befalls the VMs of a host, or the program that looks after them, while the host itself lives on."""
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Iterable, Sequence
+
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.observations import AgentBack, Situation, StoreBack
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.verify.events import FaultInjected, FaultProof
+
+_GONE_S = 10.0
+_BACK_S = 30.0
+_STILL_S = 2.0  # without a tick for so long, a guest stands still
+
+
+class KillGuests(HostFault):
+    """Every QEMU of the host is killed; nothing else is."""
+
+    name = names.KILL_GUEST
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        pids = [guest.pid for guest in rig.hosts.guests() if guest.host == host]
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        landed, text = await kill_processes(rig, pids)
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        for vm in vms:
+            rig.keep_console(vm, host)
+        return at_ns
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        """A VM that crashes again within a minute is started later each time: the next trial must not be that one."""
+        for vm in vms:
+            rig.note(await rig.plasma("vm", "restart", vm, "--endpoints", ",".join(rig.hosts.endpoints)))
+
+
+class KillAgent(HostFault):
+    """The host's agent is killed; its keeper starts another one, and no guest may notice."""
+
+    name = names.KILL_AGENT
+
+    def __init__(self) -> None:
+        self._killed: tuple[int, ...] = ()
+        self._at_ns = 0
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        self._killed = rig.hosts.agents(host)
+        self._at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=self._at_ns, fault=self.name, nodes=(host,))
+        landed, text = await kill_processes(rig, self._killed)
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        return self._at_ns
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        async def is_back() -> bool:
+            return bool(set(rig.hosts.agents(host)) - set(self._killed))
+
+        back = await rig.happens(is_back, timeout=_BACK_S)
+        took_ms = (time.monotonic_ns() - self._at_ns) / 1e6 if back else None
+        rig.fact(names.AGENTS, AgentBack(rig.trial, host, took_ms))
+        return back
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        """There is nothing to give back."""
+
+
+class LoseStore(HostFault):
+    """Two of three members of the store are killed, and started again when every host has lost its lease."""
+
+    name = names.LOSE_STORE
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        lost = _two_of(host)
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=lost)
+        pids = [rig.hosts.kill_member(each) for each in lost]
+        landed = not any(map(_runs, pids))
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"killed {', '.join(map(str, pids))}")
+        return at_ns
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        lease_s = rig.plan.traits.election_timeout_ms / 1000
+        await asyncio.sleep(lease_s + _STILL_S)
+        seen = dict(rig.workload.seen)
+        await asyncio.sleep(_STILL_S)
+        still = tuple(vm for vm in rig.vms if rig.workload.seen[vm] == seen[vm])
+        seen = dict(rig.workload.seen)
+        for each in _two_of(host):
+            rig.hosts.start_member(each)
+        await rig.store_leader()
+        began_ns = time.monotonic_ns()
+        ok = await rig.workload.wait(
+            lambda: all(rig.workload.seen[vm] > seen[vm] for vm in rig.vms), timeout=rig.plan.recovery_deadline_s
+        )
+        took_ms = (time.monotonic_ns() - began_ns) / 1e6 if ok else None
+        rig.fact(names.STORE_BACK, StoreBack(rig.trial, still, took_ms))
+        return ok
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        """The members are back already."""
+
+
+def _two_of(host: str) -> tuple[str, ...]:
+    """This host, and the next one."""
+    return host, names.HOSTS[(names.HOSTS.index(host) + 1) % len(names.HOSTS)]
+
+
+async def kill_processes(rig: VmRig, pids: Iterable[int]) -> tuple[bool, str]:
+    """SIGKILL, and the proof that none is left."""
+    there = list(pids)
+    for pid in there:
+        os.kill(pid, signal.SIGKILL)
+
+    async def gone() -> bool:
+        return not any(map(_runs, there))
+
+    landed = bool(there) and await rig.happens(gone, timeout=_GONE_S)
+    return landed, f"killed {', '.join(map(str, there)) or 'nobody'}; {'none' if landed else 'not all'} left"
+
+
+def _runs(pid: int) -> bool:
+    """One that nobody has reaped yet does not run."""
+    try:
+        with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
+            return file.read().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False

@@ -1,0 +1,171 @@
+"""What can befall a host: it loses its power, stands still for a while, or is cut off from the others.
+
+Smaller things befall what runs on it: `guest_faults`.
+"""
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+
+from plasmacloud.lab.sandbox.network import isolate
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.observations import GuestProcess, OldCopy, Situation
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, NodeThawed, ProcessEnded
+
+_END_S = 30.0
+
+
+class HostFault(ABC):
+    """``vms``: those that the host had."""
+
+    name: str
+    cuts_power = False
+    """The fault cuts the power of machines, so their unsynced writes must be tracked from the start."""
+
+    async def prepare(self, rig: VmRig) -> None:  # noqa: B027 - few faults need more than the rig has
+        """Before the first trial, when the VMs tick."""
+
+    async def arrange(self, rig: VmRig) -> None:  # noqa: B027
+        """Before each trial, put VMs and replicas where the fault needs them."""
+
+    def close(self) -> None:  # noqa: B027
+        """End what `prepare` has started."""
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        """Wait until what the VMs of the host had to do is done; False: not in time. Usually: to be started anew."""
+        hit = {vm: was.boot for vm, was in before.vms.items() if was.host == host}
+        return await rig.workload.wait(
+            lambda: all(rig.workload.newest[vm].boot > boot for vm, boot in hit.items()),
+            timeout=rig.plan.recovery_deadline_s,
+        )
+
+    @abstractmethod
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        """Do it, with proof. Returns the time just before, in ns."""
+
+    @abstractmethod
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        """Give the host back what it had."""
+
+
+class PowerCut(HostFault):
+    """Every process of the host ends at once, and its unsynced writes are lost. Later the host boots again."""
+
+    name = names.POWER_OFF
+    cuts_power = True
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        at_ns = await cut_power(rig, self.name, [host])
+        for vm in vms:
+            rig.keep_console(vm, host)
+        return at_ns
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        await restore_power(rig, host)
+
+
+class Freeze(HostFault):
+    """No process of the host runs until it is woken up, the guests before those that watch over them."""
+
+    name = names.FREEZE
+
+    def __init__(self) -> None:
+        self._frozen_ns = 0
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        self._frozen_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=self._frozen_ns, fault=self.name, nodes=(host,))
+        proof = await rig.machines.freeze(host)
+        rig.record(FaultProof, fault=self.name, landed=proof.landed, evidence=proof.text)
+        return self._frozen_ns
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        old = guests_on(rig, host)
+        before = "".join(rig.machines.states(host).states.values())
+        at_ns = rig.machines.thaw(host)
+        after = "".join(rig.machines.states(host).states.values())
+        rig.record(
+            NodeThawed,
+            at_ns=at_ns,
+            node=host,
+            pid=rig.machines.pid(host),
+            frozen_ms=(at_ns - self._frozen_ns) / 1e6,
+            states_before=before,
+            states_after=after,
+        )
+        await old_copies_end(rig, old, at_ns)
+        for vm in vms:
+            rig.keep_console(vm, host)
+
+
+class CutOff(HostFault):
+    """The host loses the other hosts, and with them the store, but not the storage: its VMs could go on writing."""
+
+    name = names.CUT_OFF
+    lost: tuple[str, ...] = names.HOSTS
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        await rig.machines.cut(isolate(host, self.lost))
+        return at_ns
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        landed, text = await rig.machines.proof()
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        old = guests_on(rig, host)
+        at_ns = time.monotonic_ns()
+        await rig.machines.heal()
+        await old_copies_end(rig, old, at_ns)
+        for vm in vms:
+            rig.keep_console(vm, host)
+
+
+class Isolate(CutOff):
+    """The host loses everything, and runs on: what its guests were writing may arrive when it is back."""
+
+    name = names.ISOLATE
+    lost = (*names.HOSTS, names.STORAGE)
+
+
+async def cut_power(rig: VmRig, fault: str, hosts: Sequence[str]) -> int:
+    """Cut the power of these machines at the same instant and record it. Returns the time just before, in ns."""
+    pids = {host: rig.machines.pid(host) for host in hosts}
+    proofs = await rig.hosts.power_off_all(hosts)
+    rig.record(FaultInjected, at_ns=proofs[0].at_ns, fault=fault, nodes=tuple(hosts))
+    for proof in proofs:
+        rig.record(ProcessEnded, at_ns=proof.gone_ns, node=proof.host, pid=pids[proof.host], status=proof.status)
+        rig.record_dropped(proof.host, proof.dropped)
+    evidence = "; ".join(proof.text for proof in proofs)
+    rig.record(FaultProof, fault=fault, landed=all(proof.landed for proof in proofs), evidence=evidence)
+    return proofs[0].at_ns
+
+
+async def restore_power(rig: VmRig, host: str) -> None:
+    """Boot a machine that has lost power, and record it."""
+    old = rig.machines.pid(host)
+    await rig.hosts.power_on(host)
+    rig.record(NodeRestarted, node=host, old_pid=old, new_pid=rig.machines.pid(host))
+
+
+def guests_on(rig: VmRig, host: str) -> list[GuestProcess]:
+    """Its QEMUs."""
+    return [guest for guest in rig.hosts.guests() if guest.host == host]
+
+
+async def old_copies_end(rig: VmRig, old: Sequence[GuestProcess], since_ns: int) -> None:
+    """Wait until these are gone, and write down how long each of them took."""
+    there = list(old)
+
+    async def ended() -> bool:
+        now = rig.hosts.guests()
+        for guest in [guest for guest in there if guest not in now]:
+            took_ms = (time.monotonic_ns() - since_ns) / 1e6
+            rig.fact(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, took_ms))
+            there.remove(guest)
+        return not there
+
+    if not await rig.happens(ended, timeout=_END_S):
+        for guest in there:
+            rig.fact(names.OLD_COPIES, OldCopy(rig.trial, guest.name, guest.host, None))

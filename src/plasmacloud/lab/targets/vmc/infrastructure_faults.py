@@ -1,0 +1,127 @@
+"""What all VMs stand on dies: the server of their disks, or everything that controls them."""
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from plasmacloud.lab.sandbox.network.base import both
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.host_faults import HostFault, cut_power, restore_power
+from plasmacloud.lab.targets.vmc.observations import Situation
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.lab.targets.vmc.store_records import CopiesSeen
+from plasmacloud.verify.events import FaultInjected, FaultProof
+
+_IN_SYNC_S: Final = 60.0
+_CUT_S: Final = 5.0
+_TICKS: Final = 10
+
+
+class StorageDeath(HostFault):
+    """The machine that serves the disks loses its power; another one has a copy of each."""
+
+    name = names.STORAGE_OFF
+    cuts_power = True
+
+    def __init__(self) -> None:
+        self._off = ""
+
+    async def spare_is_ready(self, rig: VmRig) -> None:
+        """Wait until another machine could take over."""
+        await all_in_sync(rig)
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        await self.spare_is_ready(rig)
+        self._off = serving(rig, vms[0])
+        return await cut_power(rig, self.name, [self._off])
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        return await _go_on(rig, host, before)
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        await restore_power(rig, self._off)
+        await self.spare_is_ready(rig)
+
+
+class StorageCutOff(HostFault):
+    """A host keeps its lease, and loses the way to the disks for longer than a lease lasts."""
+
+    name = names.STORAGE_CUT_OFF
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        await rig.machines.cut(both(host, names.STORAGE))
+        await asyncio.sleep(_CUT_S)
+        stopped = sum(each.packets for each in (await rig.machines.stopped()).values())
+        evidence = f"{stopped} {rig.machines.unit} between {host} and {names.STORAGE} were stopped in {_CUT_S:g} s"
+        rig.record(FaultProof, fault=self.name, landed=stopped > 0, evidence=evidence)
+        await rig.machines.heal()
+        return at_ns
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        return await _go_on(rig, host, before)
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        """The way is back already."""
+
+
+class RestartControlPlane(HostFault):
+    """Every agent, the controller among them, and every member of the store is killed at once, and started again."""
+
+    name = names.RESTART_CONTROL
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        agents = [pid for each in names.HOSTS for pid in rig.hosts.agents(each)]
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=names.HOSTS)
+        members = [rig.hosts.kill_member(each) for each in names.HOSTS]
+        for pid in agents:
+            os.kill(pid, signal.SIGKILL)
+        text = f"killed the agents {', '.join(map(str, agents))} and the members {', '.join(map(str, members))}"
+        rig.record(FaultProof, fault=self.name, landed=len(agents) == len(members) == len(names.HOSTS), evidence=text)
+        for each in names.HOSTS:
+            rig.hosts.start_member(each)
+        return at_ns
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        await rig.store_leader()
+        return await all_tick(rig)
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        """All is back already."""
+
+
+def serving(rig: VmRig, vm: str) -> str:
+    """The machine that serves the disk of a VM."""
+    return rig.serving(vm) or names.STORAGE
+
+
+async def all_in_sync(rig: VmRig) -> None:
+    """Wait until every disk has its second copy."""
+
+    def in_sync() -> bool:
+        copies = [rig.store.newest("copies", disk, CopiesSeen) for disk in rig.store.names("copies")]
+        return len(copies) >= len(rig.vms) and all(each is not None and each.in_sync for each in copies)
+
+    await rig.until(in_sync, timeout=_IN_SYNC_S, what="every disk has a second copy in sync")
+
+
+async def _go_on(rig: VmRig, host: str, before: Situation) -> bool:
+    over = await all_tick(rig)
+    for vm, was in before.vms.items():
+        if was.host == host:
+            rig.keep_console(vm, host)  # before its disk is kept: it runs on
+    return over
+
+
+async def all_tick(rig: VmRig) -> bool:
+    """Wait until every guest goes on; False: not in time."""
+    seen = dict(rig.workload.seen)
+    await asyncio.sleep(0)
+    return await rig.workload.wait(
+        lambda: all(rig.workload.seen[vm] >= seen[vm] + _TICKS for vm in rig.vms), timeout=rig.plan.recovery_deadline_s
+    )

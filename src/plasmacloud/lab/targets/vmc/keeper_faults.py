@@ -1,0 +1,67 @@
+"""The keeper of a host, which holds its lease and is the parent of its guests, is killed or stands still."""
+
+import os
+import signal
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.deployment import HOST
+from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
+from plasmacloud.lab.targets.vmc.host_faults import HostFault, guests_on, old_copies_end
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.verify.events import FaultInjected, FaultProof
+
+_KEEPER: Final = " host run "
+_STOPPED_S: Final = 5.0
+
+
+class KillKeeper(HostFault):
+    """Nothing else is killed, and it is started again only when its VMs run elsewhere."""
+
+    name = names.KILL_KEEPER
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        keepers = rig.hosts.running(host, _KEEPER)
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        landed, text = await kill_processes(rig, keepers)
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
+        return at_ns
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        for vm in vms:
+            rig.keep_console(vm, host)
+        rig.hosts.programs[host, HOST].kill()
+        rig.hosts.start_keeper(host)
+
+
+class FreezeKeeper(HostFault):
+    """Its guests run on, and it can neither renew the lease nor pause them."""
+
+    name = names.FREEZE_KEEPER
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        keepers = rig.hosts.running(host, _KEEPER)
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        for pid in keepers:
+            os.kill(pid, signal.SIGSTOP)
+
+        async def stopped() -> bool:
+            return bool(keepers) and all(all_stopped(thread_states(pid)) for pid in keepers)
+
+        landed = await rig.happens(stopped, timeout=_STOPPED_S)
+        states = "; ".join(f"threads of process {pid}: {thread_states(pid)}" for pid in keepers)
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"/proc: {states or 'there is no keeper'}")
+        return at_ns
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        old, at_ns = guests_on(rig, host), time.monotonic_ns()
+        for pid in rig.hosts.running(host, _KEEPER):
+            os.kill(pid, signal.SIGCONT)
+        await old_copies_end(rig, old, at_ns)
+        for vm in vms:
+            rig.keep_console(vm, host)

@@ -1,0 +1,123 @@
+"""What must hold for a Linux guest after a fault. Pure: from the loaded evidence to checks."""
+
+from collections.abc import Callable, Sequence
+
+from plasmacloud.guests.linux import Commit
+from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.targets.vmc.failovers import Evidence, boot_of
+from plasmacloud.lab.targets.vmc.linux.observations import Inspection, Observations
+from plasmacloud.verify.checks import Check, Verdict, shorten
+
+
+def lost_transactions(evidence: Evidence, seen: Observations) -> list[str]:
+    """Describe each acknowledged transaction that a later boot did not find, or that a replica lacked."""
+    lost = []
+    for vm, commits in evidence.ticks.items():
+        boots = [boot for boot in seen.boots if boot.vm == vm]
+        numbers = {boot.ordinal: boot.reported.number for boot in boots}
+        inspections = [inspection for inspection in seen.inspections if inspection.vm == vm]
+        for op in commits:
+            ordinal = boot_of(op)
+            stored = Commit(op.revision, numbers.get(ordinal, ordinal))
+            witnesses = [
+                f"trial {boot.trial}: {vm}'s boot {boot.ordinal} did not find"
+                for boot in boots
+                if boot.ordinal > ordinal and boot.reported.last_commit < op.revision
+            ]
+            witnesses += [
+                f"{each} lacks"
+                for each in inspections
+                if op.return_ns <= each.at_ns and not each.report.contains(stored)
+            ]
+            lost += [f"{witness} transaction {op.revision} of boot {ordinal}" for witness in witnesses[:1]]
+    return lost
+
+
+def count_checked(evidence: Evidence, seen: Observations) -> int:
+    """Return how many acknowledged transactions were looked for, by a later boot or on a replica."""
+    last_ns = {inspection.vm: inspection.at_ns for inspection in seen.inspections}
+    last_boot = {boot.vm: boot.ordinal for boot in seen.boots}
+    return sum(
+        op.return_ns <= last_ns.get(vm, 0) or boot_of(op) < last_boot.get(vm, 0)
+        for vm, commits in evidence.ticks.items()
+        for op in commits
+    )
+
+
+def check_transactions(case: Case, evidence: Evidence, seen: Observations) -> Check:
+    """Every acknowledged transaction is on every in-sync replica, as the boot that acknowledged it wrote it."""
+    lost = lost_transactions(evidence, seen)
+    measured = f"{len(lost)} of {count_checked(evidence, seen)} acknowledged transactions lost"
+    return _check(case, seen.inspections, "rpo", lost, measured, "0 lost")
+
+
+def check_database(case: Case, inspections: Sequence[Inspection]) -> Check:
+    """SQLite's ``PRAGMA integrity_check`` passes, and every row has its correct payload."""
+
+    def problem(inspection: Inspection) -> str:
+        report = inspection.report
+        if report.integrity != "ok":
+            return report.integrity
+        return f"{report.wrong_payloads} rows have a wrong payload" if report.wrong_payloads else ""
+
+    return _check_each(case, inspections, "integrity-check", problem)
+
+
+def check_file_system(case: Case, inspections: Sequence[Inspection]) -> Check:
+    """A forced ``e2fsck`` finds nothing to repair after the journal was replayed."""
+    return _check_each(
+        case, inspections, "e2fsck", lambda each: "" if each.report.fsck_ok else each.report.fsck_output or "it failed"
+    )
+
+
+def check_one_guest(evidence: Evidence) -> Check:
+    """Two copies of a VM never committed: no boot reported a number twice, or anything after a later boot had."""
+    problems, seen = [], 0
+    for vm, commits in evidence.ticks.items():
+        newest_boot = 0
+        reported: set[tuple[int, int]] = set()
+        for op in commits:
+            boot, what = boot_of(op), f"trial {op.trial}: {vm} on {op.node} committed transaction {op.revision}"
+            if boot < newest_boot:
+                problems.append(f"{what} in boot {boot}, after boot {newest_boot} had begun")
+            elif (boot, op.revision) in reported:
+                problems.append(f"{what} a second time in boot {boot}")
+            newest_boot = max(newest_boot, boot)
+            reported.add((boot, op.revision))
+        seen += len(commits)
+    verdict, findings = bad_if(problems)
+    measured = f"{len(problems)} contradictions in {seen} transactions"
+    return Check("one-writer", verdict if seen else Verdict.INCONCLUSIVE, measured, "never two copies", findings)
+
+
+def _check_each(
+    case: Case, inspections: Sequence[Inspection], name: str, problem: Callable[[Inspection], str]
+) -> Check:
+    problems = [f"{each}: {' '.join(text.split())[:300]}" for each in inspections if (text := problem(each))]
+    measured = f"{len(inspections) - len(problems)} of {len(inspections)} replicas clean"
+    return _check(case, inspections, name, problems, measured, "all clean")
+
+
+def _check(
+    case: Case, inspections: Sequence[Inspection], name: str, problems: Sequence[str], measured: str, threshold: str
+) -> Check:
+    """Without a problem, the check passes only if a replica was inspected after every fault."""
+    verdict, findings = bad_if(problems)
+    read = {inspection.trial for inspection in inspections}
+    missed = [f"trial {trial.number}: no replica was inspected" for trial in case.trials if trial.number not in read]
+    if verdict is Verdict.PASS and (missed or not inspections):
+        verdict, findings = Verdict.INCONCLUSIVE, shorten(missed)
+    return Check(name, verdict, measured, threshold, findings)
+
+
+def check_primary_hit(evidence: Evidence) -> Check:
+    """The machine that lost power had the VM's primary replica. Otherwise the trial was easier than its name says."""
+    problems = [
+        f"trial {now.trial}: {vm} ran on {now.host}, and its primary replica was on {before.primary}"
+        for now in evidence.situations
+        for vm, before in now.vms.items()
+        if before.host == now.host != before.primary
+    ]
+    verdict, findings = bad_if(problems if evidence.situations else ["no fault was injected"], Verdict.INCONCLUSIVE)
+    measured = f"in {len(evidence.situations) - len(problems)} of {len(evidence.situations)} trials"
+    return Check("primary-too", verdict, measured, "in all trials", findings)

@@ -1,0 +1,63 @@
+"""Follows the transactions that Linux guests report as committed on their serial consoles."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from plasmacloud.guests.linux import Boot, Commit, parse_console
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.guest_load import POLL_S, Counted, GuestLoad
+from plasmacloud.lab.targets.vmc.linux.observations import BOOTS, BootSeen
+from plasmacloud.verify.files import encode_lines
+
+
+class Commits(GuestLoad):
+    """Reads each VM's console log on every host. ``console_of`` returns that file for a host and a VM, if it exists.
+
+    A power cut leaves these logs intact, so they show what a guest was told up to its last moment.
+    """
+
+    unit = "transaction"
+
+    def __init__(self, vms: tuple[str, ...], console_of: Callable[[str, str], Path | None], recorder: Recorder) -> None:
+        super().__init__(vms, recorder)
+        self._console_of = console_of
+        self._positions: dict[Path, int] = {}
+        self._boots: dict[str, list[BootSeen]] = {vm: [] for vm in vms}
+
+    async def _read(self) -> None:
+        before_ns = time.monotonic_ns()
+        while True:
+            now_ns = time.monotonic_ns()
+            for vm in self.newest:
+                for boot, number, host in sorted(self._new_commits(vm)):
+                    self._saw(vm, host, Counted(number, boot, now_ns), before_ns)
+            before_ns = now_ns
+            await asyncio.sleep(POLL_S)
+
+    def _new_commits(self, vm: str) -> Iterator[tuple[int, int, str]]:
+        """Yield the boot's ordinal, the transaction's number and the host of each new commit. Record each new boot."""
+        boots = self._boots[vm]
+        for host in names.HOSTS:
+            for record in self._new_records(host, vm):
+                if isinstance(record, Boot):
+                    boots.append(BootSeen(self.trial, vm, len(boots) + 1, record))
+                    with (self._recorder.directory / BOOTS).open("ab") as file:
+                        file.write(encode_lines(boots[-1:]))
+                else:
+                    ordinals = (boot.ordinal for boot in reversed(boots) if boot.reported.number == record.boot)
+                    yield next(ordinals, record.boot), record.number, host
+
+    def _new_records(self, host: str, vm: str) -> list[Boot | Commit]:
+        path = self._console_of(host, vm)
+        if path is None:
+            return []
+        position = self._positions.get(path, 0)
+        with path.open("rb") as log:
+            log.seek(position)
+            data = log.read()
+        lines = data[: data.rfind(b"\n") + 1]
+        self._positions[path] = position + len(lines)
+        return parse_console(lines)

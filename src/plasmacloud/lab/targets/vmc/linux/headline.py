@@ -1,0 +1,44 @@
+"""The first line of a run's summary: what became of a VM and its data. Pure."""
+
+from typing import TYPE_CHECKING
+
+from plasmacloud.verify.checks import Verdict
+from plasmacloud.verify.statistics import summarize
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import Judgement
+
+_LINUX = "Linux VM", "SQLite committed", "transaction"
+_TICKER = "ticker VM", "ticked", "tick"
+
+
+def headline(judgement: "Judgement", fault: str) -> str:
+    """Describe the result, claiming only what passed."""
+    verdicts = {check.name: check.verdict for check in judgement.checks}
+    guest, wrote, unit = _LINUX if "e2fsck" in verdicts else _TICKER
+    running, writing = judgement.distributions.get("running_ms"), judgement.distributions.get("rto_ms")
+    if not running and verdicts.get("running") is not Verdict.FAIL:
+        return ""
+    parts = [f"{fault}: the {guest} " + (f"ran again after {_median(running)}" if running else "NEVER RAN AGAIN")]
+    if writing:
+        parts[0] += f" and {wrote} again after {_median(writing)}"
+        parts[0] += f" (medians of {len(writing)})" if len(writing) > 1 else ""
+    if running and Verdict.FAIL in (verdicts.get("running"), verdicts.get("rto")):
+        parts.append("TOO LATE, OR NOT ALWAYS")
+    if Verdict.FAIL in (verdicts.get("one-writer"), verdicts.get("runs-once")):
+        parts.append("A SECOND COPY RAN")
+    if verdicts.get("rpo") is Verdict.PASS:
+        parts.append(f"none of {judgement.read_back:,} acknowledged {unit}s lost")
+    elif judgement.lost:
+        parts.append(f"{judgement.lost:,} ACKNOWLEDGED {unit.upper()}S LOST")
+    inspected = {verdicts.get("integrity-check"), verdicts.get("e2fsck")}
+    if inspected == {Verdict.PASS}:
+        parts.append("database and file system intact")
+    elif Verdict.FAIL in inspected:
+        parts.append("DATABASE OR FILE SYSTEM DAMAGED")
+    return "; ".join(parts)
+
+
+def _median(values_ms: list[float]) -> str:
+    median_ms = summarize(values_ms).p50
+    return f"{median_ms / 1e3:.1f} s" if median_ms >= 1000 else f"{median_ms:.0f} ms"

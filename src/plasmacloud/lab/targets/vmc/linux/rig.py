@@ -1,0 +1,59 @@
+"""The rig with Linux guests: their consoles are the workload, and their disks are inspected after each fault."""
+
+import asyncio
+import time
+
+from plasmacloud.guests import linux
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.sandbox.network.machines import Machines
+from plasmacloud.lab.targets.vmc.deployment import Hosts
+from plasmacloud.lab.targets.vmc.linux.commits import Commits
+from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
+from plasmacloud.lab.targets.vmc.rig import RUNNING, VmRig
+from plasmacloud.lab.targets.vmc.store_records import ReportSeen
+
+_ATTEMPTS = 3
+
+
+class LinuxRig(VmRig):
+    """A `VmRig` whose VMs run the built-in Linux guest."""
+
+    image = linux.IMAGE
+    boot_s = 60.0
+
+    def __init__(self, plan: ScenarioPlan, recorder: Recorder, machines: Machines, hosts: Hosts) -> None:
+        super().__init__(plan, recorder, machines, hosts)
+        self.workload = Commits(self.vms, hosts.console_file, recorder)
+
+    async def inspect_disks(self) -> None:
+        """Pause each VM that runs, record what its in-sync replicas hold, and let it continue."""
+        for vm in self.vms:
+            owner = self.owner(vm)
+            if owner is None or owner.phase != RUNNING:
+                continue
+            self.doing("checking the file system and the database")
+            at_ns = time.monotonic_ns()
+            await self._order(vm, "pause", "paused")
+            for inspection in await self._inspect(vm, at_ns):
+                self.fact(INSPECTIONS, inspection)
+            await self._order(vm, "resume", RUNNING)
+
+    async def _order(self, vm: str, command: str, state: str) -> None:
+        def done() -> bool:
+            report = self.store.newest("reports", vm, ReportSeen)
+            return report is not None and report.state == state
+
+        self.note(await self.plasma("vm", command, vm, "--endpoints", ",".join(self.hosts.endpoints)))
+        await self.until(done, what=f"{vm} is {state}")
+
+    async def _inspect(self, vm: str, at_ns: int) -> list[Inspection]:
+        """A replica that falls out of sync meanwhile may be overwritten by a resync, so such a reading is discarded."""
+        for _ in range(_ATTEMPTS):
+            machines, found = self.replicas(vm), []
+            for machine in machines:
+                report = await asyncio.to_thread(linux.inspect_disk, self.hosts.disk_file(machine, vm))
+                found.append(Inspection(self.trial, vm, machine, at_ns, report))
+            if self.replicas(vm)[: len(machines)] == machines:
+                return found
+        return []

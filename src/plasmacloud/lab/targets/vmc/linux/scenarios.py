@@ -1,0 +1,229 @@
+"""The three scenarios with the Linux guest. Where that guest cannot be built, they run the ticker and say so."""
+
+import functools
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.guests import linux
+from plasmacloud.guests.ticker import Tick
+from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.engine.suite import WriteCounts
+from plasmacloud.lab.targets.vmc import checks as vm_checks
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.failovers import Evidence, Failover, failovers
+from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.linux import checks
+from plasmacloud.lab.targets.vmc.linux.faults import PrimaryPowerCut, ReplicatedMigration, TotalPowerCut
+from plasmacloud.lab.targets.vmc.linux.headline import headline
+from plasmacloud.lab.targets.vmc.linux.observations import load_observations
+from plasmacloud.lab.targets.vmc.linux.recovery import Times, check_times, paused_by_migration, until_running
+from plasmacloud.lab.targets.vmc.linux.rig import LinuxRig
+from plasmacloud.lab.targets.vmc.migration_scenarios import check_live_fence, check_moved
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.lab.targets.vmc.scenarios import MIN_TICKS, VmHostDeath
+from plasmacloud.verify.checks import Check
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+GUEST: Final = "guest"
+"""The option of the plan that names the guest's image."""
+
+
+class VmPowerCut(VmHostDeath):
+    """The machine with both the VM and its primary replica loses power."""
+
+    name = "vm-power-cut"
+    must_hold = (
+        "the machine with a VM and its primary replica loses power: the VM restarts on another one within seconds, "
+        "with every acknowledged write"
+    )
+    default_trials = 5
+    storages = names.HOSTS
+    outage_ends = "the guest's application wrote again"
+    thresholds: ClassVar[dict[str, float]] = {
+        "running_p50_ms": 6000,
+        "running_max_ms": 10_000,
+        "rto_p50_ms": 30_000,
+        "rto_max_ms": 45_000,
+    }
+
+    def fault(self) -> HostFault:
+        return PrimaryPowerCut()
+
+    def remarks(self) -> list[str]:
+        problem = guest_problem()
+        return [f"{self.name} runs the ticker instead of Linux: {problem}"] if problem else []
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        plan = super().plan(request)
+        return replace(
+            plan,
+            clients=1,
+            recovery_deadline_s=120.0,
+            shortened="; ".join(filter(None, (plan.shortened, *self.remarks()))),
+            options={**plan.options, "vms": "1", GUEST: names.IMAGE if guest_problem() else linux.IMAGE},
+        )
+
+    def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
+        return LinuxRig if _is_linux(plan) else VmRig
+
+    def load(self, case: Case, directory: Path) -> Evidence:
+        """A ticker prints its boot number only where it boots, so after a migration the trial has to supply it."""
+        evidence = super().load(case, directory)
+        if _is_linux(case.plan):
+            return replace(evidence, consoles={})
+        before = {(now.trial, vm): was for now in evidence.situations for vm, was in now.vms.items()}
+        consoles = {
+            key: tuple(
+                Tick(tick.counter, before[key].boot) for tick in ticks if tick.counter > before[key].counter - MIN_TICKS
+            )
+            for key, ticks in evidence.consoles.items()
+        }
+        return replace(evidence, consoles=consoles)
+
+    def running_times(self, found: list[Failover], evidence: Evidence) -> Times:
+        """Return the time until each VM ran again."""
+        return until_running(found, evidence)
+
+    def writing_times(self, case: Case, found: list[Failover], evidence: Evidence) -> Times:
+        """Return the time until each guest's application wrote again."""
+        return [(each, each.took_ms) for each in found]
+
+    def checks_of_fault(self, found: list[Failover], evidence: Evidence) -> list[Check]:
+        """Return the checks that depend on the kind of fault."""
+        return [
+            vm_checks.check_fenced_first(found, evidence),
+            checks.check_primary_hit(evidence),
+            vm_checks.check_leader_too(evidence),
+        ]
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        evidence = self.load(case, directory)
+        found = failovers(case, evidence)
+        if _is_linux(case.plan):
+            seen = load_observations(directory)
+            data = [
+                checks.check_transactions(case, evidence, seen),
+                checks.check_database(case, seen.inspections),
+                checks.check_file_system(case, seen.inspections),
+                checks.check_one_guest(evidence),
+            ]
+        else:
+            data = [vm_checks.check_rpo(found, evidence), vm_checks.check_one_writer(found, evidence)]
+        wrote = "committed again" if _is_linux(case.plan) else "ticked again"
+        return [
+            check_times(case, "running", self.running_times(found, evidence), "ran again"),
+            check_times(case, "rto", self.writing_times(case, found, evidence), wrote),
+            *data,
+            vm_checks.check_runs_once(evidence),
+            *self.checks_of_fault(found, evidence),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        evidence = self.load(case, directory)
+        found = failovers(case, evidence)
+        own = {"running_ms": self.running_times(found, evidence), "rto_ms": self.writing_times(case, found, evidence)}
+        times = {name: [ms for _, ms in values if ms is not None] for name, values in own.items()}
+        return super().distributions(case, directory) | {name: values for name, values in times.items() if values}
+
+    def counts(self, case: Case, directory: Path) -> WriteCounts:
+        if not _is_linux(case.plan):
+            return super().counts(case, directory)
+        evidence, seen = self.load(case, directory), load_observations(directory)
+        checked = checks.count_checked(evidence, seen)
+        lost = len(checks.lost_transactions(evidence, seen))
+        return WriteCounts(acknowledged=checked, refused=0, unknown=0, lost=lost, read_back=checked - lost)
+
+    def headline(self, judgement: "Judgement") -> str:
+        cut = "power cut" if _dropped_unsynced_data(judgement) else "processes killed"
+        return headline(judgement, f"{cut} under a VM and its primary replica")
+
+
+class VmPowerCutAll(VmPowerCut):
+    """All three machines lose power at once, and one of them does not come back."""
+
+    name = "vm-power-cut-all"
+    must_hold = (
+        "all three machines lose power at once, and one with a replica stays off: the VM restarts on the other two, "
+        "with every acknowledged write"
+    )
+    default_trials = 4
+    goes_first = False
+    thresholds: ClassVar[dict[str, float]] = {
+        "running_p50_ms": 25_000,
+        "running_max_ms": 35_000,
+        "rto_p50_ms": 50_000,
+        "rto_max_ms": 70_000,
+    }
+
+    def fault(self) -> HostFault:
+        return TotalPowerCut()
+
+    def checks_of_fault(self, found: list[Failover], evidence: Evidence) -> list[Check]:
+        return []
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        """A rejoin is counted from the first restart, which here is part of the outage."""
+        return {name: values for name, values in super().distributions(case, directory).items() if name != "rejoin_ms"}
+
+    def headline(self, judgement: "Judgement") -> str:
+        cut = "lost power" if _dropped_unsynced_data(judgement) else "were killed"
+        return headline(judgement, f"all machines {cut} and one stayed off")
+
+
+class VmMigrationUnderLoad(VmPowerCut):
+    """The VM migrates while it commits."""
+
+    name = "vm-migration-under-load"
+    must_hold = "a VM migrates while it writes: it pauses briefly, is not restarted, and keeps every acknowledged write"
+    goes_first = False
+    thresholds: ClassVar[dict[str, float]] = {
+        "running_p50_ms": 500,
+        "running_max_ms": 1500,
+        "rto_p50_ms": 1500,
+        "rto_max_ms": 4000,
+    }
+
+    def fault(self) -> HostFault:
+        return ReplicatedMigration()
+
+    def running_times(self, found: list[Failover], evidence: Evidence) -> Times:
+        return paused_by_migration(found, evidence)
+
+    def writing_times(self, case: Case, found: list[Failover], evidence: Evidence) -> Times:
+        gaps_ms = dict(vm_checks.tick_gaps_ms(case, evidence))
+        return [(each, gaps_ms.get(each.trial)) for each in found]
+
+    def checks_of_fault(self, found: list[Failover], evidence: Evidence) -> list[Check]:
+        return [check_moved(found, evidence), check_live_fence(found, evidence)]
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "live migration")
+
+
+def _dropped_unsynced_data(judgement: "Judgement") -> bool:
+    return judgement.power_cuts is not None and not judgement.power_cuts.problems
+
+
+def _is_linux(plan: ScenarioPlan) -> bool:
+    return plan.options[GUEST] == linux.IMAGE
+
+
+@functools.lru_cache(maxsize=1)
+def guest_problem() -> str | None:
+    """Build the Linux guest unless it is cached, and return why that failed. The lab's machines cannot download it."""
+    try:
+        linux.ensure_image(functools.partial(print, file=sys.stderr))
+    except ConfigError as error:
+        return str(error)
+    return None

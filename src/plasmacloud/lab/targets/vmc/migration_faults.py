@@ -1,0 +1,187 @@
+"""VMs that are to move while they run, because a user or an operator wants it; also when something dies meanwhile."""
+
+import asyncio
+import os
+import random
+import signal
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from plasmacloud.lab.sandbox.network import isolate
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync, serving
+from plasmacloud.lab.targets.vmc.observations import Situation
+from plasmacloud.lab.targets.vmc.rig import RUNNING, VmRig
+from plasmacloud.verify.events import FaultInjected, FaultProof
+
+MIGRATING: Final = "migrating"
+_OLD_COPY_S: Final = 10.0
+"""For a host that was cut off to hear that its paused guest is an old copy; as in `vm-host-cut-off`."""
+_BEGINS_S: Final = 15.0
+_TICKS: Final = 10
+_LONGEST_COPY_S: Final = 0.3
+"""Of the lab's guests: what is done after a time drawn up to this hits each step of a migration."""
+
+
+class Migrate(HostFault):
+    """A user moves each VM of the host, one after the other."""
+
+    name = names.MIGRATE
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        for vm in vms:
+            rig.note(await rig.plasma("vm", "migrate", vm, "--endpoints", ",".join(rig.hosts.endpoints)))
+        moved = [vm for vm in vms if rig.host_of(vm) != host]
+        rig.record(FaultProof, fault=self.name, landed=bool(moved), evidence=f"moved: {', '.join(moved) or 'none'}")
+        return at_ns
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        hit = [vm for vm, was in before.vms.items() if was.host == host]
+        gone = await rig.store.until(
+            lambda: all(rig.host_of(vm) != host and _runs(rig, vm) for vm in hit), timeout=rig.plan.recovery_deadline_s
+        )
+        return gone and await rig.ticks(_TICKS)
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        for vm in vms:
+            rig.keep_console(vm, host)
+
+
+class Drain(Migrate):
+    """An operator empties the host, and takes it back when its VMs run elsewhere."""
+
+    name = names.DRAIN
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        said = await _on_host(rig, "drain", host, "--wait", "0")
+        landed = await rig.store.until(lambda: host in rig.store.names("drains"), timeout=_BEGINS_S)
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=said)
+        return at_ns
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        await super().undo(rig, host, vms)
+        rig.note(await _on_host(rig, "undrain", host))
+
+
+class MigrateAndFail(HostFault):
+    """A VM begins to move, and a moment later one of those dies that take part in it, or they lose each other."""
+
+    name = names.MIGRATE_AND_FAIL
+    cuts_power = True
+
+    def __init__(self) -> None:
+        self._off: list[str] = []
+        self._storage = ""
+        self._cut = False
+
+    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+        vm = vms[0]
+        seed = random.Random(f"{rig.plan.seed}/{rig.trial}")
+        troubles: list[Callable[[VmRig, str, str], Awaitable[str]]] = [
+            self._power_off_source,
+            self._kill_arriving,
+            self._cut_off_source,
+            self._kill_agents,
+            self._power_off_target,
+            self._kill_departing,
+            self._power_off_storage,
+        ]
+        trouble, delay_s = troubles[(rig.trial - 1) % len(troubles)], seed.uniform(0, _LONGEST_COPY_S)
+        await all_in_sync(rig)
+        self._storage = serving(rig, vm)
+        order = asyncio.create_task(
+            rig.plasma("vm", "migrate", vm, "--no-wait", "--endpoints", ",".join(rig.hosts.endpoints))
+        )
+        begun = await rig.store.until(lambda: _phase(rig, vm) == MIGRATING, timeout=_BEGINS_S)
+        await asyncio.sleep(delay_s)
+        owner = rig.owner(vm)
+        target = owner.next_host if owner is not None and owner.next_host else rig.host_of(vm)
+        at_ns = time.monotonic_ns()
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        said = await trouble(rig, host, target)
+        evidence = f"{vm} was {_phase(rig, vm)}, {delay_s * 1e3:.0f} ms after it began to move to {target}; {said}"
+        rig.record(FaultProof, fault=self.name, landed=begun, evidence=evidence)
+        rig.note(await order)
+        return at_ns
+
+    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+        """Every VM runs, wherever that is, and ticks."""
+        seen = dict(rig.workload.seen)
+        over = await rig.workload.wait(
+            lambda: all(_runs(rig, vm) and rig.workload.seen[vm] >= seen[vm] + _TICKS for vm in rig.vms),
+            timeout=rig.plan.recovery_deadline_s,
+        )
+        for vm, was in before.vms.items():
+            if was.host == host:
+                rig.keep_console(vm, host)  # before its disk is kept: it may run here still
+        return over
+
+    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+        for off in self._off:
+            await rig.hosts.power_on(off)
+        self._off.clear()
+        if self._cut:
+            await rig.machines.heal()
+            self._cut = False
+
+            async def ended() -> bool:
+                return len(rig.hosts.guests()) <= len(rig.vms)
+
+            await rig.happens(ended, timeout=_OLD_COPY_S)  # `runs-once` names what is left
+
+    async def _power_off(self, rig: VmRig, host: str) -> str:
+        self._off.append(host)
+        proof = await rig.hosts.power_off(host)
+        rig.record_dropped(host, proof.dropped)
+        return proof.text
+
+    async def _power_off_source(self, rig: VmRig, source: str, _target: str) -> str:
+        return await self._power_off(rig, source)
+
+    async def _power_off_target(self, rig: VmRig, _source: str, target: str) -> str:
+        return await self._power_off(rig, target)
+
+    async def _power_off_storage(self, rig: VmRig, _source: str, _target: str) -> str:
+        return f"{self._storage} served its disk: {await self._power_off(rig, self._storage)}"
+
+    async def _cut_off_source(self, rig: VmRig, source: str, _target: str) -> str:
+        self._cut = True
+        await rig.machines.cut(isolate(source, names.HOSTS))
+        return f"{source} was cut off from the other hosts"
+
+    async def _kill_agents(self, rig: VmRig, source: str, target: str) -> str:
+        return _kill(f"agents of {source} and {target}", [*rig.hosts.agents(source), *rig.hosts.agents(target)])
+
+    async def _kill_arriving(self, rig: VmRig, _source: str, target: str) -> str:
+        return _kill(f"guests of {target}", [guest.pid for guest in rig.hosts.guests() if guest.host == target])
+
+    async def _kill_departing(self, rig: VmRig, source: str, _target: str) -> str:
+        return _kill(f"guests of {source}", [guest.pid for guest in rig.hosts.guests() if guest.host == source])
+
+
+def _kill(what: str, pids: Sequence[int]) -> str:
+    for pid in pids:
+        try:
+            os.kill(pid, signal.SIGKILL)
+        except ProcessLookupError:
+            continue  # it has ended by itself
+    return f"killed the {what}: {', '.join(map(str, pids)) or 'there were none'}"
+
+
+def _phase(rig: VmRig, vm: str) -> str:
+    owner = rig.owner(vm)
+    return owner.phase if owner is not None else "nobody's"
+
+
+def _runs(rig: VmRig, vm: str) -> bool:
+    return _phase(rig, vm) == RUNNING
+
+
+async def _on_host(rig: VmRig, command: str, host: str, *more: str) -> str:
+    return await rig.plasma("host", command, host, *more, "--endpoints", ",".join(rig.hosts.endpoints))

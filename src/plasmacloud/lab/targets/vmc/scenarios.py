@@ -1,0 +1,402 @@
+"""The suite as the lab runs it: plan, rig, judgement. What is done is in `host_death`, what is checked in `checks`."""
+
+import functools
+import importlib.metadata
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.process import free_ports
+from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
+from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
+from plasmacloud.lab.engine.recorder import LOGS, Recorder
+from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
+from plasmacloud.lab.registry.targets import find_target
+from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.checks import (
+    check_agent_back,
+    check_fenced_first,
+    check_frozen,
+    check_generation,
+    check_leader_too,
+    check_old_copies,
+    check_one_writer,
+    check_others,
+    check_rpo,
+    check_rto,
+    check_runs_once,
+    check_stood_still,
+    check_store_back,
+    check_ticking_on,
+    lost_ticks,
+    tick_gaps_ms,
+)
+from plasmacloud.lab.targets.vmc.deployment import Hosts
+from plasmacloud.lab.targets.vmc.failovers import PARTS, Evidence, acknowledged_ticks, failovers, load
+from plasmacloud.lab.targets.vmc.guest_faults import KillAgent, KillGuests, LoseStore
+from plasmacloud.lab.targets.vmc.headline import headline
+from plasmacloud.lab.targets.vmc.host_faults import CutOff, Freeze, HostFault, Isolate, PowerCut
+from plasmacloud.lab.targets.vmc.keeper_faults import FreezeKeeper, KillKeeper
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.lab.targets.vmc.steps import SECOND_COPY, drive
+from plasmacloud.verify.checks import Check, Verdict, combine
+
+if TYPE_CHECKING:
+    from plasmacloud.lab.engine.result import Judgement
+    from plasmacloud.lab.engine.run_request import RunRequest
+
+TICKS_PER_S = 18
+MIN_TICKS = 30
+VMS = 2
+_FIND_QEMU = """
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.qemu_programs import find_qemu
+try:
+    print(find_qemu())
+except ConfigError as error:
+    raise SystemExit(f"{error} ({error.hint})")
+"""
+"""In a process of its own: the lab knows the VM plane by its programs and its records only."""
+
+
+class VmHostDeath(Suite):
+    """Three hosts, VMs that count on their disks, and one host after the other that loses its power."""
+
+    name = "vm-host-death"
+    target = "vmc"
+    target_is = "three hosts with QEMU, disks served from a fourth machine"
+    must_hold = "host lost: its VMs tick elsewhere in seconds, never as two copies, and no acknowledged tick is lost"
+    default_trials = 10
+    of_vms = True
+    goes_first = True
+    thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 6000, "rto_max_ms": 10_000}
+
+    storages: tuple[str, ...] = (names.STORAGE,)
+    """Machines that serve disks."""
+    shared = False
+
+    def fault(self) -> HostFault:
+        """What befalls the hosts."""
+        return PowerCut()
+
+    def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
+        """Return the rig that knows the plan's kind of guest."""
+        return VmRig
+
+    def missing(self) -> str | None:
+        return machines_problem() or find_qemu()[1]
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        store = find_target(request.store)
+        problem = self.missing() or store.missing()
+        if problem is not None:
+            raise ConfigError(f"{self.name} cannot run here: {problem}")
+        version = importlib.metadata.version("plasmacloud")
+        other = "" if store.name == "chainfire" else f", {store.version()}"
+        return ScenarioPlan(
+            target=self.target,
+            target_version=f"plasmacloud {version}, {find_qemu()[0]}{other}",
+            traits=Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=3000),
+            scenario=self.name,
+            trials=request.trials or request.preset.trials.get(self.name, self.default_trials),
+            nodes=len(names.HOSTS),
+            clients=VMS,
+            rate_per_s=TICKS_PER_S,
+            seed=request.seed,
+            thresholds=self.changed_thresholds(request),
+            min_traffic=MIN_TICKS,
+            shortened=request.preset.shortened,
+            options={"vms": str(VMS), "store": store.name},
+        )
+
+    def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
+        logs = recorder.directory / LOGS
+        logs.mkdir(exist_ok=True)
+        ports = dict(zip(names.HOSTS, free_ports(len(names.HOSTS)), strict=True))
+        services = {host: {port: names.STORE_PORT} for host, port in ports.items()}
+        machines = Machines([*dict.fromkeys((*names.HOSTS, *self.storages))], logs, services)
+        machines.open()
+        try:
+            hosts = Hosts(machines, find_target(plan.options["store"]), ports, data, logs)
+            hosts.storages, hosts.shared = self.storages, self.shared
+            if self.fault().cuts_power:
+                hosts.track_unsynced_writes()
+            return self.rig_class(plan)(plan, recorder, machines, hosts)
+        except BaseException:
+            machines.close()
+            raise
+
+    async def drive(self, rig: AnyRig) -> None:
+        assert isinstance(rig, VmRig)
+        await drive(rig, self.fault())
+
+    def load(self, case: Case, directory: Path) -> Evidence:
+        """What was seen."""
+        return load(case, directory)
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        evidence = self.load(case, directory)
+        found = failovers(case, evidence)
+        others = check_others(case, evidence)
+        return [
+            check_rto(case, found),
+            check_one_writer(found, evidence),
+            check_rpo(found, evidence),
+            check_fenced_first(found, evidence),
+            check_generation(found),
+            check_runs_once(evidence),
+            *([others] if others is not None else []),
+            check_fault_landed(case),
+            check_leader_too(evidence),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def verdict(self, checks: Sequence[Check]) -> Verdict:
+        """PASS only if all pass."""
+        return combine(check.verdict for check in checks)
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        found = failovers(case, self.load(case, directory))
+        times = {"rto_ms": [each.took_ms for each in found if each.took_ms is not None]}
+        for part in PARTS:
+            times[part] = [each.parts_ms[part] for each in found if part in each.parts_ms]
+        times["rejoin_ms"] = [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None]
+        return {name: values for name, values in times.items() if values}
+
+    def counts(self, case: Case, directory: Path) -> WriteCounts:
+        """The ticks that guests had printed on hosts that then died: each must be on the disk."""
+        evidence = self.load(case, directory)
+        acknowledged = len(acknowledged_ticks(evidence.consoles.values()))
+        lost = len(lost_ticks(failovers(case, evidence), evidence))
+        return WriteCounts(acknowledged=acknowledged, refused=0, unknown=0, lost=lost, read_back=acknowledged - lost)
+
+    def ticks_seen(self, case: Case, directory: Path) -> WriteCounts:
+        """Where no host is lost there are no consoles of one; what counts is what was seen on the disks."""
+        seen = sum(map(len, self.load(case, directory).ticks.values()))
+        return WriteCounts(acknowledged=seen, refused=0, unknown=0, lost=0, read_back=seen)
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "host lost")
+
+    def reports(self, judgement: "Judgement") -> dict[str, bytes]:
+        return {}
+
+
+class _HostComesBack(VmHostDeath):
+    """The host is not dead, and comes back with VMs that run elsewhere by now."""
+
+    default_trials = 5
+    goes_first = False
+    thresholds: ClassVar[dict[str, float]] = {**VmHostDeath.thresholds, "old_copy_max_ms": 10_000}
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        return [*super().judge(case, directory), check_old_copies(case, load(case, directory))]
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        ended = [copy.ended_ms for copy in load(case, directory).old_copies if copy.ended_ms is not None]
+        times = {**super().distributions(case, directory), "old_copy_ms": ended}
+        return {name: values for name, values in times.items() if values}
+
+
+class VmHostFreeze(_HostComesBack):
+    """The host only stands still, for longer than its lease."""
+
+    name = "vm-host-freeze"
+    must_hold = (
+        "host frozen for longer than its lease: its VMs tick elsewhere; when it wakes up, the old copies write nothing "
+        "more and are ended"
+    )
+
+    def fault(self) -> HostFault:
+        return Freeze()
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "host frozen")
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        return [*super().judge(case, directory), check_frozen(case)]
+
+
+class VmHostCutOff(_HostComesBack):
+    """The host has lost the others, and its VMs still reach their disks."""
+
+    name = "vm-host-cut-off"
+    must_hold = (
+        "host cut off from the store but not from the storage: its VMs tick elsewhere, and the old copies, which run, "
+        "write nothing from then on and are ended when the host is back"
+    )
+
+    def fault(self) -> HostFault:
+        return CutOff()
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "host cut off")
+
+
+class VmHostIsolated(_HostComesBack):
+    """The host has lost the others and the storage."""
+
+    name = "vm-host-isolated"
+    must_hold = "host cut off from everything: its VMs tick elsewhere; back again, the old copies write nothing"
+
+    def fault(self) -> HostFault:
+        return Isolate()
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "host isolated")
+
+
+class VmKeeperFreeze(_HostComesBack):
+    """Whoever should pause the guests in time stands still himself."""
+
+    name = "vm-keeper-freeze"
+    must_hold = "a host's keeper frozen under running guests: they tick elsewhere, and the old copies write nothing"
+
+    def fault(self) -> HostFault:
+        return FreezeKeeper()
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "keeper frozen")
+
+
+class VmKeeperKill(VmHostDeath):
+    """The parent of the guests is killed, on a machine that lives on."""
+
+    name = "vm-keeper-kill"
+    must_hold = "a host's keeper killed: its guests end with it and tick elsewhere, and no acknowledged tick is lost"
+    default_trials = 5
+    goes_first = False
+
+    def fault(self) -> HostFault:
+        return KillKeeper()
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "keeper killed")
+
+
+class VmQemuKill(VmHostDeath):
+    """The processes of the guests crash, and their host does not."""
+
+    name = "vm-qemu-kill"
+    must_hold = "QEMU killed: the VM ticks again at once, never as two copies, and no acknowledged tick is lost"
+    default_trials = 5
+    goes_first = False
+    thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 2000, "rto_max_ms": 5000}
+
+    def fault(self) -> HostFault:
+        return KillGuests()
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        found = failovers(case, load(case, directory))
+        return [check_rto(case, found, elsewhere=False), *super().judge(case, directory)[1:]]
+
+    def headline(self, judgement: "Judgement") -> str:
+        return headline(judgement, "QEMU killed", place="again")
+
+
+class VmAgentKill(VmHostDeath):
+    """The program that looks after the VMs of a host is killed."""
+
+    name = "vm-agent-kill"
+    must_hold = "a host's agent killed: another one is there at once, and finds all VMs again; no guest notices"
+    default_trials = 5
+    goes_first = False
+    thresholds: ClassVar[dict[str, float]] = {"agent_max_ms": 5000, "gap_max_ms": 1000}
+
+    def fault(self) -> HostFault:
+        return KillAgent()
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        evidence = load(case, directory)
+        undisturbed = check_others(case, evidence, everywhere=True)
+        return [
+            check_ticking_on(case, evidence),
+            check_one_writer(failovers(case, evidence), evidence),
+            check_runs_once(evidence),
+            *([undisturbed] if undisturbed is not None else []),
+            check_agent_back(case, evidence),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def counts(self, case: Case, directory: Path) -> WriteCounts:
+        return self.ticks_seen(case, directory)
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        evidence = load(case, directory)
+        back = [agent.took_ms for agent in evidence.agents if agent.took_ms is not None]
+        times = {"gap_ms": [gap_ms for _, gap_ms in tick_gaps_ms(case, evidence)], "agent_ms": back}
+        return {name: values for name, values in times.items() if values}
+
+    def headline(self, judgement: "Judgement") -> str:
+        return ""
+
+
+class VmStoreLost(VmHostDeath):
+    """The store has no quorum for longer than the hosts' leases."""
+
+    name = "vm-store-lost"
+    must_hold = "the store has no quorum: VMs are paused, and go on by themselves when it has one; none is started anew"
+    default_trials = 3
+    goes_first = False
+    thresholds: ClassVar[dict[str, float]] = {"back_max_ms": 10_000}
+
+    def fault(self) -> HostFault:
+        return LoseStore()
+
+    def judge(self, case: Case, directory: Path) -> list[Check]:
+        evidence = load(case, directory)
+        undisturbed = check_others(case, evidence, everywhere=True)
+        return [
+            check_store_back(case, evidence),
+            check_stood_still(evidence),
+            check_one_writer(failovers(case, evidence), evidence),
+            check_runs_once(evidence),
+            *([undisturbed] if undisturbed is not None else []),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
+
+    def counts(self, case: Case, directory: Path) -> WriteCounts:
+        return self.ticks_seen(case, directory)
+
+    def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
+        times = [back.took_ms for back in load(case, directory).store_back if back.took_ms is not None]
+        return {"back_ms": times} if times else {}
+
+    def headline(self, judgement: "Judgement") -> str:
+        return ""
+
+
+class VmSecondCopy(VmHostDeath):
+    """The lab's own test: an old copy goes on writing. Must FAIL."""
+
+    name = "vm-second-copy"
+    target = "vmc-canary"
+    target_is = "the same with an old copy that nobody fences: must FAIL"
+    must_hold = "nothing can: an old copy of the VM goes on writing to its disk, and the judge must see it"
+    default_trials = 1
+    goes_first = False
+
+    def plan(self, request: "RunRequest") -> ScenarioPlan:
+        plan = super().plan(request)
+        return msgspec.structs.replace(plan, options={**plan.options, SECOND_COPY: "yes"})
+
+
+@functools.lru_cache(maxsize=1)
+def find_qemu() -> tuple[str, str | None]:
+    """Which QEMU hosts will use here, and why none can be used."""
+    done = subprocess.run([sys.executable, "-c", _FIND_QEMU], capture_output=True, text=True, timeout=60, check=False)
+    if done.returncode == 0:
+        return done.stdout.strip(), None
+    said = done.stderr.strip().splitlines()
+    return "", said[-1] if said else f"looking for QEMU ended with status {done.returncode}"

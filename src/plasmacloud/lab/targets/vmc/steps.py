@@ -1,0 +1,89 @@
+"""The course: a VM ticks, something befalls its host, it ticks elsewhere, the host comes back."""
+
+import contextlib
+import random
+import time
+
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.host_faults import HostFault
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.lab.targets.vmc.unfenced_canary import start_second_copy
+from plasmacloud.verify.events import CaughtUp, ServiceResumed, TrialBegan, WindowClosed
+
+SECOND_COPY = "second-copy"
+"""Option of the plan: break the VM plane on purpose."""
+AFTERMATH_TICKS = 10
+_BACK_S = 60.0
+
+
+async def drive(rig: VmRig, fault: HostFault) -> None:
+    """All trials. Raises `WaitedTooLong` when the hosts do not get back into a state to begin the next one."""
+    await rig.start_all()
+    with_leader = draw(rig.plan)
+    with contextlib.closing(fault):
+        await fault.prepare(rig)
+        for number in range(1, rig.plan.trials + 1):
+            rig.progress.trial = number
+            await _trial(rig, fault, number, leader_too=number in with_leader)
+    rig.trial = 0
+    rig.doing("the end")
+
+
+def draw(plan: ScenarioPlan) -> frozenset[int]:
+    """The trials in which the store loses its leader with the host: two in five, at least one, and not all. Pure."""
+    trials = range(1, plan.trials + 1)
+    count = min(max(1, round(0.4 * plan.trials)), max(1, plan.trials - 1))
+    return frozenset(random.Random(plan.seed).sample(trials, count))
+
+
+async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool) -> None:
+    await rig.all_alive()
+    await fault.arrange(rig)
+    await rig.all_settled()
+    victim = await _choose(rig, number)
+    elsewhere = next(host for host in names.HOSTS if host != victim)
+    rig.trial = rig.workload.trial = number
+    leader = await rig.move_store_leader(victim if leader_too else elsewhere)
+    rig.record(TrialBegan, leader=leader, leader_member=names.HOSTS.index(leader) + 1, term=number)
+    rig.doing("ticking")
+    await rig.ticks(rig.plan.min_traffic)
+    if leader_too:
+        await rig.move_store_leader(victim)  # it may have moved meanwhile
+    before = await rig.situation(victim)
+    hit = [vm for vm, was in before.vms.items() if was.host == victim]
+
+    rig.doing(f"{victim}: {fault.name}")
+    at_ns = await fault.inject(rig, victim, hit)
+    ok = await fault.is_over(rig, victim, before)
+    rig.record(ServiceResumed, ok=ok, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)
+    copies = [await start_second_copy(rig, vm) for vm in hit] if rig.plan.options.get(SECOND_COPY) else []
+    await rig.ticks(AFTERMATH_TICKS)
+    for vm in rig.vms:
+        rig.workload.keep_disk(vm, rig.directory / names.disk_file(number, vm))
+    rig.record(WindowClosed)
+    for copy in copies:
+        copy.kill()
+    await rig.inspect_disks()
+    rig.workload.file_ticks(hit)
+    rig.recorder.flush()
+
+    rig.doing(f"{victim} comes back")
+    began_ns = time.monotonic_ns()
+    await fault.undo(rig, victim, hit)
+    await rig.all_members(timeout=_BACK_S)
+    await rig.all_alive(timeout=_BACK_S)
+    await rig.all_settled(timeout=_BACK_S)
+    rig.record(CaughtUp, ok=True, revision=number, waited_ms=(time.monotonic_ns() - began_ns) / 1e6)
+    rig.record_processes()
+    rig.record_ends()
+
+
+async def _choose(rig: VmRig, number: int) -> str:
+    """The host to be hit: that of a VM, in every other trial together with the controller if that is possible."""
+    hosts = sorted({rig.host_of(vm) for vm in rig.vms})
+    controller = await rig.controller()
+    if number % 2 and controller in hosts:
+        return controller
+    others = [host for host in hosts if host != controller] or hosts
+    return others[number % len(others)]

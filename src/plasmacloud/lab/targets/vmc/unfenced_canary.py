@@ -1,0 +1,52 @@
+"""A VM plane that is broken on purpose: an old copy of the VM goes on, and nobody closes its way to the disk.
+
+No part of PlasmaVMC can be told to do that. So the lab starts the old copy itself, with the command line of the real
+one but for the disk, which it opens as a file, past every export and every lock. A judge that lets this pass proves
+nothing.
+"""
+
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.lab.targets.vmc import names
+from plasmacloud.lab.targets.vmc.deployment import command_line
+from plasmacloud.lab.targets.vmc.rig import VmRig
+from plasmacloud.lab.targets.vmc.ticker_reader import Ticks
+
+_START_S = 30.0
+_OWN = "-name"
+"""What comes before it in the command line says where QEMU finds its files."""
+
+
+async def start_second_copy(rig: VmRig, vm: str) -> ManagedProcess:
+    """Start it on the machine that has the disks, and wait until it ticks; the caller ends it. Raises `PlasmaError`."""
+    guest = next((guest for guest in rig.hosts.guests() if guest.name.rpartition(".g")[0] == vm), None)
+    assert isinstance(rig.workload, Ticks)
+    disk = rig.workload.disk_of(vm)
+    if guest is None or disk is None:
+        raise PlasmaError(f"{vm} does not run, so there can be no second copy")
+    words = command_line(guest.pid)
+    program = [*words[: words.index(_OWN)], "-name", "second copy", "-nodefaults", "-display", "none", "-vga", "none"]
+    same = [word for option in ("-machine", "-accel", "-cpu", "-m") for word in _option(words, option)]
+    log = rig.directory / "logs" / f"second-copy-{vm}.log"
+    argv = [*rig.machines.inside(names.STORAGE), *program, *same, "-blockdev", _file(disk)]
+    copy = ManagedProcess(f"second copy of {vm}", [*argv, "-device", "virtio-blk-pci,drive=disk"], log_path=log)
+    copy.start()
+    boot = rig.workload.newest[vm].boot
+    if not await rig.workload.wait(lambda: rig.workload.newest[vm].boot > boot, timeout=_START_S):
+        raise PlasmaError(f"the second copy of {vm} does not tick", hint=f"see {log}")
+    rig.note(f"a second copy of {vm} was started on purpose: {' '.join(copy.argv)}")
+    return copy
+
+
+def _option(words: list[str], option: str) -> list[str]:
+    at = words.index(option)
+    return words[at : at + 2]
+
+
+def _file(disk: Path) -> str:
+    node = {"driver": "file", "node-name": "disk", "filename": str(disk.absolute()), "locking": "off"}
+    return msgspec.json.encode(node).decode()

@@ -1,0 +1,223 @@
+"""Watchers: clients that watch one range at one node after the other, and write down all that they hear.
+
+Our own client library would hide what the judge wants to see: it drops what comes twice and asks for one revision more
+than it needs. So these speak the bare protocol. They ask for exactly the next revision, and leave a node when the
+stream ends, or when the node is silent and does not answer a question, or knows no leader.
+"""
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Sequence
+from enum import Enum
+from types import TracebackType
+
+from plasmacloud.base.keys import prefix_end
+from plasmacloud.client.endpoints import Endpoint
+from plasmacloud.client.link import Link, LinkStream
+from plasmacloud.lab.engine.change_signal import Changes
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed
+from plasmacloud.lab.engine.rig import Rig
+from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.rpc.proto import rpc_pb2
+from plasmacloud.rpc.proto.kv_pb2 import Event
+from plasmacloud.rpc.status import RpcError, StatusCode
+from plasmacloud.verify.events import WatcherStarted
+from plasmacloud.verify.watches import Said, WatchEvent, WatchMessage
+
+_WATCH = "/etcdserverpb.Watch/Watch"
+_STATUS = "/etcdserverpb.Maintenance/Status"
+_NEEDS_LEADER = (("hasleader", "true"),)
+_SILENCE_S = 0.25
+_ANSWER_S = 0.5
+_OPEN_S = 1.0
+_PAUSE_S = 0.02
+_READ_S = 5.0
+_LOOK_S = 0.1
+_LEFT, _READ_ANEW = "left", "read the state instead"
+
+
+class Habit(Enum):
+    """``STEADY``: stays until its node fails it. ``RESTLESS``: leaves for no reason, now and then. ``SLEEPER``: hears a
+    little, and comes back when its past has been compacted."""
+
+    STEADY = "steady"
+    RESTLESS = "restless"
+    SLEEPER = "sleeper"
+
+
+class WatchReader:
+    """One watcher of everything below ``prefix``, from the first revision on."""
+
+    def __init__(self, readers: "WatchReaders", number: int, habit: Habit) -> None:
+        self.number = number
+        self.habit = habit
+        self.last = 0
+        """It has heard of everything up to this revision."""
+        self.came_late = False
+        """It was told that its past is gone."""
+        self._readers = readers
+        self._rig = readers.rig
+        self._rng = random.Random(f"{readers.rig.plan.seed}/reader/{number}")
+        self._at = number
+        self._leave_at = 0.0
+
+    async def run(self) -> None:
+        """Watch until cancelled."""
+        self._rig.record(WatcherStarted, watcher=self.number, node=self._node(), sleeps=self.habit is Habit.SLEEPER)
+        while True:
+            node = self._node()
+            try:
+                problem = await self._watch(node)
+            except (RpcError, AttemptFailed) as error:
+                problem = str(error)
+            self._say(node, Said.ENDED, problem=problem)
+            self._at += 1
+            if problem == _LEFT and self.habit is Habit.SLEEPER:
+                await self._sleep()
+            await asyncio.sleep(_PAUSE_S)
+
+    def _node(self) -> str:
+        names = self._rig.cluster.names
+        return names[self._at % len(names)]
+
+    async def _sleep(self) -> None:
+        """Until the next revision is certainly gone."""
+        while not self._readers.finishing and self._readers.oldest() <= self.last + 1:  # noqa: ASYNC110 - seldom
+            await asyncio.sleep(_LOOK_S)
+
+    async def _watch(self, node: str) -> str:
+        """One stream; returns why the watcher left it. Raises `RpcError` or `AttemptFailed` when the node failed it."""
+        spec = self._rig.cluster[node].spec
+        link = Link(Endpoint(spec.client.host, spec.client.port), connect_timeout=_OPEN_S)
+        try:
+            stream = await link.open(_WATCH, connect_within=_OPEN_S, metadata=_NEEDS_LEADER)
+            try:
+                return _READ_ANEW if await self._create(node, stream) else await self._listen(node, stream)
+            finally:
+                stream.close()
+        finally:
+            await link.close()
+
+    async def _create(self, node: str, stream: LinkStream) -> bool:
+        """Ask for the next revision. True: it has been compacted, and the state was read instead."""
+        start = self.last + 1
+        create = rpc_pb2.WatchCreateRequest(
+            key=self._readers.prefix.encode(), range_end=prefix_end(self._readers.prefix), start_revision=start
+        )
+        await stream.send(rpc_pb2.WatchRequest(create_request=create).SerializeToString())
+        answer = _parse(await stream.receive(_OPEN_S))
+        if not answer.created:
+            raise RpcError(StatusCode.INTERNAL, "the first answer does not say that the watch was created")
+        self._say(node, Said.OPENED, revision=start)
+        loop = asyncio.get_running_loop()
+        self._leave_at = loop.time() + (
+            self._rng.uniform(0.5, 3.0) if self.habit is Habit.RESTLESS else 1.0 if self.habit is Habit.SLEEPER else 1e9
+        )
+        return await self._compacted(node, answer)
+
+    async def _compacted(self, node: str, answer: rpc_pb2.WatchResponse) -> bool:
+        """If the node says that the past is gone: read the state, and go on behind it."""
+        if not answer.canceled:
+            return False
+        if not answer.compact_revision:
+            raise RpcError(StatusCode.UNAVAILABLE, answer.cancel_reason or "the node has cancelled the watch")
+        self._say(node, Said.COMPACTED, revision=answer.compact_revision)
+        self.came_late = True
+        api = self._rig.node_api(node)
+        try:
+            revision, _ = await api.read(self._readers.prefix, timeout=_READ_S)
+            found = await api.read_prefix(self._readers.prefix, revision, timeout=_READ_S)
+        finally:
+            await api.close()
+        events = tuple(WatchEvent(record.key, record.value, record.mod_revision) for record in found)
+        self._say(node, Said.LISTED, revision=revision, events=events)
+        self._heard(revision)
+        return True
+
+    async def _listen(self, node: str, stream: LinkStream) -> str:
+        loop = asyncio.get_running_loop()
+        while self._readers.finishing or loop.time() < self._leave_at:
+            try:
+                answer = _parse(await stream.receive(_SILENCE_S))
+            except RpcError as error:
+                if error.code is not StatusCode.DEADLINE_EXCEEDED:
+                    raise
+                status = rpc_pb2.StatusResponse.FromString(await stream.ask(_STATUS, b"", within=_ANSWER_S))
+                if not status.leader:
+                    raise RpcError(StatusCode.UNAVAILABLE, "the node knows no leader") from error
+                continue
+            if await self._compacted(node, answer):
+                return _READ_ANEW
+            if answer.events:
+                self._say(node, Said.EVENTS, events=tuple(map(_event, answer.events)))
+                self._heard(answer.events[-1].kv.mod_revision)
+        return _LEFT
+
+    def _heard(self, revision: int) -> None:
+        self.last = max(self.last, revision)
+        self._readers.changes.tell()
+
+    def _say(
+        self, node: str, said: Said, *, revision: int = 0, events: tuple[WatchEvent, ...] = (), problem: str = ""
+    ) -> None:
+        at_ns = time.monotonic_ns()
+        message = WatchMessage(self.number, self._rig.trial, node, at_ns, said, revision, events, problem)
+        self._rig.recorder.watch(message)
+
+
+class WatchReaders:
+    """All watchers of a range. ``oldest`` says which revision is the oldest left. Use as an async context: leaving it
+    ends them."""
+
+    def __init__(self, rig: Rig, prefix: str, habits: Sequence[Habit], oldest: Callable[[], int] = lambda: 0) -> None:
+        self.rig = rig
+        self.prefix = prefix
+        self.oldest = oldest
+        self.finishing = False
+        self.changes = Changes()
+        self.readers = [WatchReader(self, number, habit) for number, habit in enumerate(habits)]
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> "WatchReaders":
+        self._tasks = [asyncio.create_task(reader.run()) for reader in self.readers]
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        for task in self._tasks:
+            task.cancel()
+        for result in await asyncio.gather(*self._tasks, return_exceptions=True):
+            # A watcher that breaks is a fault of the lab; it must not look like a node that says nothing.
+            if isinstance(result, Exception) and error is None:
+                raise result
+
+    async def all_watch(self, *, timeout: float) -> None:
+        """Wait until everybody has heard of something. Raises `WaitedTooLong`."""
+        if not await self.changes.until(lambda: all(reader.last for reader in self.readers), timeout=timeout):
+            late = ", ".join(str(reader.number) for reader in self.readers if not reader.last)
+            raise WaitedTooLong(f"not within {timeout:g} s: watchers {late} hear of anything")
+
+    async def sleepers_came_late(self, *, timeout: float) -> bool:
+        """Wait until everybody who sleeps has come back too late once, while there is still something to miss."""
+        sleepers = [reader for reader in self.readers if reader.habit is Habit.SLEEPER]
+        return await self.changes.until(lambda: all(reader.came_late for reader in sleepers), timeout=timeout)
+
+    async def all_heard(self, revision: int, *, timeout: float) -> bool:
+        """Nobody leaves or sleeps any more: wait until all have heard of this revision."""
+        self.finishing = True
+        return await self.changes.until(
+            lambda: all(reader.last >= revision for reader in self.readers), timeout=timeout
+        )
+
+
+def _event(event: Event) -> WatchEvent:
+    value = None if event.type == Event.DELETE else event.kv.value.decode()
+    return WatchEvent(event.kv.key.decode(), value, event.kv.mod_revision)
+
+
+def _parse(body: bytes | None) -> rpc_pb2.WatchResponse:
+    if body is None:
+        raise RpcError(StatusCode.UNAVAILABLE, "the node has ended the stream")
+    return rpc_pb2.WatchResponse.FromString(body)

@@ -1,0 +1,142 @@
+"""Where backups are kept: in a folder, or under a prefix of any S3, with the same names in both."""
+
+import asyncio
+import contextlib
+import tempfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from plasmacloud.client import Client
+from plasmacloud.client.errors import LockHeld
+from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path, find_account, is_s3, parse_path
+from plasmacloud.common.s3_protocol.client import S3Client
+from plasmacloud.operations.backup.folder import Busy, Folder, decode_backup
+from plasmacloud.operations.backup.records import NAME, Backup, name_at
+
+_LOCKS = "/plasmacloud/backup/v1/locks/"
+
+
+class BackupPlace(Protocol):
+    """Everything raises `PlasmaError`."""
+
+    def below(self, name: str) -> "BackupPlace":
+        """Of one subject; the store's backups are in the place itself."""
+
+    async def backups(self) -> list[Backup]:
+        """The newest first."""
+
+    def taking(
+        self, client: Client, kind: str, now_ns: int
+    ) -> contextlib.AbstractAsyncContextManager[tuple[str, Path]]:
+        """Name and file of a new one; nobody else takes one meanwhile. Raises `Busy`."""
+
+    async def finish(self, backup: Backup, draft: Path) -> None:
+        """It counts from now on."""
+
+    async def describe(self, backup: Backup) -> None:
+        """Replace what is known of it."""
+
+    async def remove(self, backup: Backup) -> None:
+        """What is known of it first."""
+
+    def opened(self, backup: Backup) -> contextlib.AbstractAsyncContextManager[Path]:
+        """Its data as a file."""
+
+
+def open_place(text: str, credentials: Path | None = None) -> BackupPlace:
+    """A path, or ``s3://BUCKET/PREFIX``. Raises `ConfigError`."""
+    return BucketPlace(find_account(credentials), parse_path(text)) if is_s3(text) else FolderPlace(Path(text))
+
+
+class FolderPlace:
+    """A `BackupPlace`."""
+
+    def __init__(self, path: Path) -> None:
+        self._folder = Folder(path)
+
+    def __str__(self) -> str:
+        return str(self._folder.path)
+
+    def below(self, name: str) -> BackupPlace:
+        return FolderPlace(self._folder.path / name)
+
+    async def backups(self) -> list[Backup]:
+        return self._folder.backups()
+
+    @contextlib.asynccontextmanager
+    async def taking(self, client: Client, kind: str, now_ns: int) -> AsyncIterator[tuple[str, Path]]:
+        with self._folder.taking():
+            yield self._folder.draft(now_ns, kind)
+
+    async def finish(self, backup: Backup, draft: Path) -> None:
+        await asyncio.to_thread(self._folder.finish, backup, draft)
+
+    async def describe(self, backup: Backup) -> None:
+        self._folder.describe(backup)
+
+    async def remove(self, backup: Backup) -> None:
+        self._folder.remove(backup)
+
+    @contextlib.asynccontextmanager
+    async def opened(self, backup: Backup) -> AsyncIterator[Path]:
+        yield self._folder.data(backup)
+
+
+class BucketPlace:
+    """A `BackupPlace`. Its lock is in the store: not every S3 has conditional writes."""
+
+    def __init__(self, account: S3Account, path: S3Path) -> None:
+        self._account = account
+        self._path = path
+
+    def __str__(self) -> str:
+        return str(self._path).rstrip("/")
+
+    def below(self, name: str) -> BackupPlace:
+        return BucketPlace(self._account, self._path.below(name))
+
+    async def backups(self) -> list[Backup]:
+        async with S3Client(self._account) as s3:
+            names = [
+                name for name in await s3.names(self._path) if name.endswith(".json") and NAME.fullmatch(name[:-5])
+            ]
+            found = [decode_backup(await s3.ask("GET", self._path.below(name)), f"{self}/{name}") for name in names]
+        return sorted(found, key=lambda each: each.taken_ns, reverse=True)
+
+    @contextlib.asynccontextmanager
+    async def taking(self, client: Client, kind: str, now_ns: int) -> AsyncIterator[tuple[str, Path]]:
+        try:
+            async with client.lock(_LOCKS + str(self).replace("/", "|"), ttl_s=60, timeout=1.0):
+                taken, second = {each.name for each in await self.backups()}, now_ns // 10**9
+                while name_at(kind, second) in taken:
+                    second += 1
+                with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
+                    yield name_at(kind, second), Path(scratch) / "draft"
+        except LockHeld:
+            raise Busy(f"a backup is being taken in {self}", hint="wait until it is there") from None
+
+    async def finish(self, backup: Backup, draft: Path) -> None:
+        async with S3Client(self._account) as s3:
+            await s3.upload_file(self._path.below(f"{backup.name}.backup"), draft)
+        await asyncio.to_thread(draft.unlink)
+        await self.describe(backup)
+
+    async def describe(self, backup: Backup) -> None:
+        async with S3Client(self._account) as s3:
+            await s3.ask("PUT", self._path.below(f"{backup.name}.json"), msgspec.json.encode(backup))
+
+    async def remove(self, backup: Backup) -> None:
+        async with S3Client(self._account) as s3:
+            for ending in (".json", ".backup"):
+                await s3.ask("DELETE", self._path.below(backup.name + ending))
+
+    @contextlib.asynccontextmanager
+    async def opened(self, backup: Backup) -> AsyncIterator[Path]:
+        with tempfile.TemporaryDirectory(prefix="plasma-backup-") as scratch:
+            file = Path(scratch) / f"{backup.name}.backup"
+            async with S3Client(self._account) as s3:
+                await s3.download_file(self._path.below(file.name), file)
+            yield file

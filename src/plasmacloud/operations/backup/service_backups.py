@@ -1,0 +1,89 @@
+"""The election's tables and a tenant's metrics in a backup, as `plasma ha backup` and `plasma flaredb export` write
+them."""
+
+import asyncio
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.base.extras import need_flaredb
+from plasmacloud.base.process import free_ports
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.records import check_name
+from plasmacloud.election.postgres_connect import connect
+from plasmacloud.election.postgres_errors import describe_url, diagnose
+from plasmacloud.election.server import backup as tables
+from plasmacloud.operations.backup.records import Backup
+from plasmacloud.postgres import PostgresServer, find_usable
+from plasmacloud.postgres.sessions import SESSION_FAILURES
+
+_WORK_S: Final = 120.0
+
+
+class ElectionSubject:
+    """A `BackupSubject`. Its trial restores into a PostgreSQL of its own, on this machine."""
+
+    kind = below = "election"
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+
+    async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
+        try:
+            connection = await connect(self._url, name="plasma-backup", timeout_s=5.0, writes=False)
+            try:
+                content = await asyncio.wait_for(tables.dump(connection), _WORK_S)
+            finally:
+                connection.terminate()
+        except SESSION_FAILURES as error:
+            raise diagnose(error, describe_url(self._url)) from error
+        file.write(tables.encode(content))
+        return {"keys": sum(map(len, content.tables.values()))}
+
+    async def try_restore(self, backup: Backup, file: Path) -> None:
+        content = tables.decode(await asyncio.to_thread(file.read_bytes))
+        server = PostgresServer(
+            "trial", find_usable(), file.with_name("postgres"), free_ports(1)[0], log_path=file.with_name("log")
+        )
+        try:
+            await server.create()
+            await server.start()
+            connection = await server.connect()
+            try:
+                async with asyncio.timeout(_WORK_S):
+                    await tables.restore(connection, content, operator="backup", reason="a trial", force=False)
+                    restored = await tables.dump(connection)
+            finally:
+                connection.terminate()
+        except SESSION_FAILURES as error:
+            raise diagnose(error, "the database of the trial") from error
+        finally:
+            await server.remove()
+        if any(restored.elections().get(name, -1) < epoch for name, epoch in content.elections().items()):
+            raise StorageError("an election has come back with a lower epoch, or not at all")
+
+
+class MetricsSubject:
+    """A `BackupSubject`. Its trial reads every sample as an import does, and writes none."""
+
+    kind = "metrics"
+
+    def __init__(self, tenant: str, tls: TlsFiles | None, token_file: Path | None = None) -> None:
+        self.below = f"metrics/{check_name(tenant, 'tenant')}"
+        self._where = tenant, tls, token_file
+
+    async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
+        need_flaredb()
+        from plasmacloud.flaredb.remote import own_store
+        from plasmacloud.flaredb.sample_files import export_file
+
+        async with await own_store(client, *self._where) as remote:
+            return {"keys": await export_file(remote.export([]), file)}
+
+    async def try_restore(self, backup: Backup, file: Path) -> None:
+        from plasmacloud.flaredb.sample_files import read_file
+
+        count = await asyncio.to_thread(lambda: sum(len(batch.run.ids) for batch in read_file(file)))
+        if count != backup.keys:
+            raise StorageError(f"it has {count} samples, not {backup.keys}")

@@ -1,0 +1,60 @@
+"""What a backup can be of, and the one that every cloud has: its store."""
+
+from pathlib import Path
+from typing import Any, BinaryIO, Final, Protocol
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.client import Client, ClientError
+from plasmacloud.client.transfer.snapshot_file import receive_snapshot
+from plasmacloud.operations.backup.plasma_command import ask_plasma
+from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.verification import try_restore
+
+_CHECK_S: Final = 600.0
+
+
+class BackupSubject(Protocol):
+    """``kind``: the beginning of its backups' names. ``below``: where they are in a place. Raises `PlasmaError`."""
+
+    kind: str
+    below: str
+
+    async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
+        """Fill the file. Returns fields for its `Backup`."""
+
+    async def try_restore(self, backup: Backup, file: Path) -> None:
+        """Show that all can be had back from the file, whose directory it may use."""
+
+
+class StoreSubject:
+    """A snapshot from the first member that can send one, a follower if there is one."""
+
+    kind, below = "store", ""
+
+    async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
+        problem: Exception | None = None
+        for endpoint in await _followers_first(client):
+            try:
+                file.truncate(file.seek(0))
+                await receive_snapshot(client, endpoint, file)
+            except (ClientError, StorageError) as error:
+                problem = error
+                continue
+            file.flush()
+            found = await ask_plasma(["chainfire", "snapshot", "status", str(file.name)], _CHECK_S)
+            return {"endpoint": endpoint, "revision": found["revision"], "keys": found["total_keys"]}
+        assert problem is not None, "a client has endpoints"
+        raise problem
+
+    async def try_restore(self, backup: Backup, file: Path) -> None:
+        await try_restore(file, backup.size_bytes, backup.revision, file.parent)
+
+
+async def _followers_first(client: Client) -> list[str]:
+    leads: dict[str, int] = {}
+    for endpoint in client.endpoints:
+        try:
+            leads[endpoint] = int((await client.status(endpoint)).is_leader)
+        except ClientError:
+            leads[endpoint] = 2
+    return sorted(leads, key=lambda endpoint: leads[endpoint])

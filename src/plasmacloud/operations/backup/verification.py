@@ -1,0 +1,75 @@
+"""Restores a backup for a trial: a member of a cluster of its own starts from it, and must have everything.
+
+The member listens on loopback, for a client with a certificate that was made for this trial: a backup has secrets.
+"""
+
+import asyncio
+import secrets
+import time
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base import pki
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.client import Client, ClientError
+from plasmacloud.operations.backup.plasma_command import PLASMA, CommandFailed, ask_plasma, environment
+
+_START_S: Final = 60.0
+_BYTES_PER_S: Final = 10_000_000
+"""A slow disk may take so long for a large backup, and not longer."""
+_POLL_S: Final = 0.1
+_MEMBER: Final = "trial"
+
+
+async def try_restore(snapshot: Path, size_bytes: int, revision: int, scratch: Path) -> None:
+    """``scratch``: a directory that has room for three times the size. Raises `PlasmaError` and `OSError`."""
+    timeout_s = _START_S + size_bytes / _BYTES_PER_S
+    client_port, peer_port = free_ports(2)
+    data, token = scratch / "data", f"trial-{secrets.token_hex(8)}"
+    peer = f"127.0.0.1:{peer_port}"
+    place = ["--name", _MEMBER, "--data-dir", str(data), "--listen-peer", peer, "--cluster-token", token]
+    await ask_plasma(["chainfire", "snapshot", "restore", str(snapshot), *place], timeout_s)
+    certificates = scratch / "pki"
+    pki.init_authority(certificates, days=2)
+    pki.issue(certificates, _MEMBER, ["127.0.0.1"], days=1)
+    pki.issue(certificates, "client", days=1, client_only=True)
+    endpoint = f"127.0.0.1:{client_port}"
+    member = ManagedProcess(
+        "the member that was restored for a trial",
+        [
+            *PLASMA, "chainfire", "serve", *place, "--initial-cluster", f"{_MEMBER}={peer}",
+            "--listen-client", endpoint, "--tls", str(certificates), "--client-auth",
+        ],
+        log_path=scratch / "log",
+        env=environment(),
+    )  # fmt: skip
+    member.start()
+    try:
+        tls = ClientTls(TlsFiles.of(certificates, "client"))
+        async with Client([endpoint], timeout=5.0, tls=tls) as client:
+            await _compare(client, endpoint, member, revision, timeout_s)
+    finally:
+        await member.stop_async()
+
+
+async def _compare(client: Client, endpoint: str, member: ManagedProcess, revision: int, timeout_s: float) -> None:
+    """Wait until it leads its cluster of one; then it has all that it will ever have."""
+    deadline = time.monotonic() + timeout_s
+    problem = "it does not answer"
+    while time.monotonic() < deadline:
+        if not member.running:
+            lines = member.log_path.read_text(errors="replace").strip().splitlines() or [""]
+            raise CommandFailed(f"{member.name} ended: {lines[-1][:500]}")
+        try:
+            status = await client.status(endpoint)
+        except ClientError as error:
+            problem = str(error)
+        else:
+            if status.is_leader:
+                if status.header.revision < revision:
+                    raise CommandFailed(f"it has revision {status.header.revision} only, not {revision}")
+                return
+            problem = "it does not lead its cluster"
+        await asyncio.sleep(_POLL_S)
+    raise CommandFailed(f"{member.name} was not there after {timeout_s:.0f} s: {problem}")

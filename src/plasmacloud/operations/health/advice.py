@@ -1,0 +1,186 @@
+"""What to do: each problem in a sentence, with the command that cures it.
+
+A cure is tried before it is named: in a copy of the records, with the placement of a real failover.
+"""
+
+import itertools
+from collections.abc import Iterator
+from shlex import quote
+from typing import Final
+
+import msgspec
+
+from plasmacloud.operations.health.incidents import Incident, Way
+from plasmacloud.operations.health.risks import Danger, Kind, named
+from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.operations.health.verdict import is_down, unsafe_services
+from plasmacloud.vmc.controller.capacity import rooms
+from plasmacloud.vmc.controller.migration import can_go
+from plasmacloud.vmc.controller.placement import Room
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.records import Owner, Phase
+from plasmacloud.vmc.service.protection import homeless
+from plasmacloud.vmc.service.vm_state import reason_of, state_of
+
+_WORK: Final = 5_000
+"""So many VMs are placed in search of a cure, all trials together: a page waits for it."""
+_SERVICES: Final = {"s3": "LightningStor", "flaredb": "FlareDB", "network": "PrismNet"}
+_SAID: Final = 5
+"""Of one sort. Who has more problems than that begins with these."""
+
+
+class Advice(msgspec.Struct, frozen=True, kw_only=True):
+    """``subject`` is what it is about, and begins the sentence. ``down``: it is so already, and not only if …
+
+    ``cures``: the command does something about it; else it tells more.
+    """
+
+    subject: str
+    says: str
+    command: str
+    down: bool = False
+    cures: bool = False
+
+
+def advise(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident]) -> list[Advice]:
+    """The most urgent first."""
+    hosts = list(_of_hosts(snapshot, incidents))
+    return [
+        *_to_begin(snapshot.inventory),
+        *_of_vms(snapshot),
+        *(each for each in hosts if each.down),
+        *_of_store(snapshot),
+        *_of_room(snapshot.inventory, [danger for danger in dangers if danger.kind is Kind.HOST]),
+        *_of_disks(snapshot, [danger for danger in dangers if danger.kind is Kind.DISKS]),
+        *_of_services(snapshot),
+        *(each for each in hosts if not each.down),
+    ]
+
+
+def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
+    for name, (serving, _) in unsafe_services(snapshot).items():
+        says = "cannot spare a machine" if serving else "does not work as it should"
+        yield Advice(subject=_SERVICES[name], says=says, command=f"plasma {name} status", down=not serving)
+
+
+def cure(inventory: Inventory) -> tuple[str, str]:
+    """What gives each VM room elsewhere, and its command; nothing: no single step does."""
+    for host in inventory.hosts.values():
+        if host.drain is not None and host.lease is not None:
+            taken_back = {**inventory.hosts, host.name: msgspec.structs.replace(host, drain=None)}
+            if not homeless(msgspec.structs.replace(inventory, hosts=taken_back)):
+                return f"let {host.name} take VMs again", f"plasma host undrain {quote(host.name)}"
+    running = [vm for vm in inventory.vms.values() if vm.owner is not None and vm.owner.phase is Phase.RUNNING]
+    running.sort(key=lambda vm: (vm.spec.memory_mib if vm.spec is not None else 0, vm.name))
+    hosts = [room for room in rooms(inventory) if not room.closed]
+    moves = (
+        (vm, room.host) for vm in running for room in hosts if _has_room(vm, room) and can_go(vm, inventory, room.host)
+    )
+    for vm, to in itertools.islice(moves, max(1, _WORK // len(inventory.vms)) if running else 0):
+        if not homeless(_moved(inventory, vm, to)):
+            assert vm.owner is not None
+            return f"move {vm.name} from {vm.owner.host} to {to}", f"plasma vm migrate {vm.name} --to {quote(to)}"
+    return "", ""
+
+
+def _has_room(vm: Vm, room: Room) -> bool:
+    assert vm.owner is not None
+    needs = vm.spec.memory_mib if vm.spec is not None else 0
+    return room.host != vm.owner.host and room.memory_mib - room.memory_taken_mib >= needs
+
+
+def _moved(inventory: Inventory, vm: Vm, to: str) -> Inventory:
+    lease = inventory.hosts[to].lease
+    assert vm.owner is not None
+    assert lease is not None, "only living hosts have room"
+    owner: Owner = msgspec.structs.replace(vm.owner, host=to, incarnation=lease.incarnation)
+    vms = {**inventory.vms, vm.name: msgspec.structs.replace(vm, owner=owner)}
+    return msgspec.structs.replace(inventory, vms=vms)
+
+
+def _to_begin(inventory: Inventory) -> Iterator[Advice]:
+    """What is missing in a new cloud."""
+    if not inventory.hosts:
+        command = "plasma host run --name h1 --data-dir /var/lib/plasma/host"
+        yield Advice(subject="hosts", says="run VMs, and there is none: make this machine the first", command=command)
+    elif not inventory.vms:
+        yield Advice(subject="VMs", says="are missing: launch one that counts", command="plasma vm launch ticker clock")
+
+
+def _of_room(inventory: Inventory, dangers: list[Danger]) -> Iterator[Advice]:
+    if not dangers:
+        return
+    step, command = cure(inventory)
+    lost = [host.name for host in inventory.hosts.values() if host.lease is None]
+    step = step or (f"bring back {named(lost)}, or add a host" if lost else "add a host, or make room")
+    for danger in dangers[:_SAID]:
+        says = f"must not die, {danger.why}: {step}"
+        look = command or f"plasma host what-if {quote(danger.machine)}"
+        yield Advice(subject=danger.machine, says=says, command=look, cures=bool(command))
+
+
+def _of_disks(snapshot: Snapshot, dangers: list[Danger]) -> Iterator[Advice]:
+    servers = snapshot.disks.servers
+    for danger in dangers[:_SAID]:
+        pool = servers[danger.machine].pool
+        if any(other.pool == pool and name != danger.machine for name, other in servers.items()):
+            yield Advice(
+                subject=danger.machine,
+                says=f"must not die yet, {danger.why}: the second one is being made",
+                command="plasma pool list",
+            )
+        else:
+            yield Advice(
+                subject=danger.machine,
+                says=f"must not die, {danger.why}: give the pool a second server, on another machine",
+                command=f"plasma pool serve --name {pool} --data-dir /var/lib/plasma/pool",
+            )
+
+
+def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
+    store = snapshot.store
+    if store is None:
+        return
+    for name in store.silent:
+        yield Advice(
+            subject=name,
+            says="does not answer as a member of the store: start it again, or replace it",
+            command="plasma chainfire members",
+            down=True,
+        )
+    if len(store.members) < 3:
+        says = f"has {len(store.members)} of the 3 members that it needs to lose one"
+        yield Advice(subject="the store", says=says, command="plasma chainfire member add NAME HOST:2380")
+
+
+def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]:
+    """Hosts that are gone. Of one that the store misses, too, `_of_store` speaks."""
+    silent = snapshot.store.silent if snapshot.store is not None else ()
+    for host in snapshot.inventory.hosts.values():
+        if host.lease is not None:
+            continue
+        incident = next((each for each in incidents if each.host == host.name), None)
+        waiting = [each.vm for each in incident.returns if each.way is Way.WAITS] if incident is not None else []
+        if waiting:
+            says = f"is lost, and {named(waiting)} cannot run elsewhere: bring it back, or make room"
+            yield Advice(subject=host.name, says=says, command=f"plasma vm show {waiting[0]}", down=True)
+        elif host.name not in silent and (incident is None or not incident.under_way):
+            says = "is lost, and holds up nobody. If it does not come back, forget it"
+            yield Advice(subject=host.name, says=says, command=f"plasma host remove {quote(host.name)}")
+
+
+def _of_vms(snapshot: Snapshot) -> Iterator[Advice]:
+    """Those that should run, and do not. Of a host that is lost `_of_hosts` speaks."""
+    inventory = snapshot.inventory
+    down = [vm for vm in inventory.vms.values() if is_down(vm, inventory) and not _host_is_lost(vm, inventory)]
+    for vm in down[:_SAID]:
+        state, reason = state_of(vm, inventory), reason_of(vm, inventory)
+        command = f"plasma vm start {vm.name}" if state == "failed" else f"plasma vm show {vm.name}"
+        yield Advice(
+            subject=vm.name, says=f"is {state}" + (f": {reason}" if reason else ""), command=command, down=True
+        )
+
+
+def _host_is_lost(vm: Vm, inventory: Inventory) -> bool:
+    host = inventory.hosts.get(vm.owner.host) if vm.owner is not None else None
+    return host is not None and host.lease is None

@@ -1,0 +1,138 @@
+"""What will hurt tomorrow, though all is well today: judged from facts that `doctor_inputs` has gathered. Pure.
+
+`advice` is about what would go wrong if a machine died now; this is about what goes wrong if nobody does anything.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.cluster.records import MachineStatus
+from plasmacloud.operations.backup.records import Report
+from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.risks import named
+from plasmacloud.vmc.model.records import DiskServer
+
+DAY_S: Final = 86_400.0
+CLOCK_S: Final = 3.0
+"""A clock that is asked over HTTP tells whole seconds."""
+CERTIFICATE_DAYS: Final = 30
+"""Certificates are renewed when a third of their time is left, which is long before."""
+FULL: Final = 0.8
+LEAST_FREE: Final = 10 * 2**30
+BACKUP_DAYS: Final = 7
+RESTARTS: Final = 5
+
+
+class Space(msgspec.Struct, frozen=True):
+    """Of a member of the store. ``quota_bytes`` 0: it has none."""
+
+    used_bytes: int
+    quota_bytes: int
+
+
+class Examination(msgspec.Struct, frozen=True, kw_only=True):
+    """What is known. Empty where nobody could be asked.
+
+    ``clocks_s``: how far each machine's is ahead of ours. ``programs``: the release that each member of the store runs.
+    """
+
+    now_s: float
+    machines: tuple[MachineStatus, ...] = ()
+    silent: tuple[str, ...] = ()
+    clocks_s: Mapping[str, float] = {}
+    programs: Mapping[str, str] = {}
+    space: Mapping[str, Space] = {}
+    pools: tuple[DiskServer, ...] = ()
+    backups: tuple[Report, ...] = ()
+
+
+def find_troubles(facts: Examination) -> list[Advice]:
+    """What hurts first comes first."""
+    return [
+        *_of_backups(facts),
+        *_of_space(facts),
+        *_of_machines(facts),
+        *_of_clocks(facts),
+        *_of_certificates(facts),
+        *_of_releases(facts),
+    ]
+
+
+def _of_backups(facts: Examination) -> Iterator[Advice]:
+    run = "plasma backup run FOLDER"
+    proven_s = max((report.proven_ns for report in facts.backups), default=0) / 1e9
+    every_s = min((report.every_s for report in facts.backups if report.every_s), default=0.0)
+    allowed_s = 2 * every_s + DAY_S if every_s else BACKUP_DAYS * DAY_S
+    if not proven_s:
+        tried = "no backup of it was ever restored for a trial" if facts.backups else "was never backed up"
+        yield Advice(subject="the store", says=tried, command=run, cures=True)
+    elif facts.now_s - proven_s > allowed_s:
+        ago = int((facts.now_s - proven_s) / DAY_S)
+        says = f"was last backed up, and that proven, {ago} day{'s' if ago != 1 else ''} ago"
+        yield Advice(subject="the store", says=says, command=run, cures=True)
+    for report in facts.backups:
+        if report.problem:
+            says = f"cannot take backups into {report.folder}: {report.problem}"
+            yield Advice(subject=report.machine, says=says, command=f"plasma backup run {report.folder}")
+
+
+def _of_space(facts: Examination) -> Iterator[Advice]:
+    for name, space in facts.space.items():
+        if space.quota_bytes and space.used_bytes > FULL * space.quota_bytes:
+            taken = f"{format_size(space.used_bytes)} of {format_size(space.quota_bytes)}"
+            says = f"is filling up, with {taken} taken: delete, or give its members a larger --quota-backend-bytes"
+            yield Advice(subject=f"the store on {name}", says=says, command="plasma chainfire status")
+            break  # they hold the same
+    for server in facts.pools:
+        if server.free_bytes < LEAST_FREE:
+            says = f"has only {format_size(server.free_bytes)} left for disks of the pool {server.pool}"
+            yield Advice(subject=server.name, says=says, command="plasma pool list")
+
+
+def _of_machines(facts: Examination) -> Iterator[Advice]:
+    for name in facts.silent:
+        says = "belongs to this cloud and is silent: start it, or let it leave"
+        yield Advice(subject=name, says=says, command=f"plasma cluster leave {name}")
+    for machine in facts.machines:
+        for role in machine.roles:
+            if role.restarts >= RESTARTS:
+                says = f"had to start its {role.name} {role.restarts} times again: its log says why"
+                yield Advice(subject=machine.name, says=says, command="plasma cluster members")
+
+
+def _of_clocks(facts: Examination) -> Iterator[Advice]:
+    for name, ahead_s in facts.clocks_s.items():
+        if abs(ahead_s) >= CLOCK_S:
+            off = f"{format_duration(abs(ahead_s))} {'ahead' if ahead_s > 0 else 'behind'}"
+            says = f"has a clock that is {off}: tokens and certificates have dates. On that machine:"
+            yield Advice(subject=name, says=says, command="timedatectl set-ntp true", cures=True)
+
+
+def _of_certificates(facts: Examination) -> Iterator[Advice]:
+    for machine in facts.machines:
+        if not machine.certificate_until_ns:
+            continue
+        days = int((machine.certificate_until_ns / 1e9 - facts.now_s) // DAY_S)
+        if days < CERTIFICATE_DAYS:
+            when = f"ends in {days} days" if days >= 0 else "has ended"
+            says = f"could not renew its certificate, which {when}: its log says why"
+            yield Advice(subject=machine.name, says=says, command="plasma cluster members")
+
+
+def _of_releases(facts: Examination) -> Iterator[Advice]:
+    programs = {(name, program) for name, program in facts.programs.items() if program}
+    programs |= {(machine.name, machine.program) for machine in facts.machines}
+    newest = max((program for _, program in programs), key=_order, default="")
+    behind = sorted({name for name, program in programs if program != newest})
+    if behind:
+        verb = "runs" if len(behind) == 1 else "run"
+        says = f"{verb} an older release than {newest}, which others run: finish the upgrade"
+        yield Advice(subject=named(behind), says=says, command="plasma chainfire members")
+
+
+def _order(program: str) -> tuple[int, ...]:
+    """Of releases; what is no number counts as 0."""
+    return tuple(int(part) if part.isdecimal() else 0 for part in program.split("."))

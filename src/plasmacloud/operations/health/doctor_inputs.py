@@ -1,0 +1,83 @@
+"""Gathers what `doctor_checks` judges: from the store's records, and by asking its members and the machines
+themselves.
+"""
+
+import asyncio
+import time
+from email.utils import parsedate_to_datetime
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client import Client, ClientError
+from plasmacloud.cluster import records as cluster_records
+from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.supervisor.readiness import ask
+from plasmacloud.operations.backup.records import REPORTS, Report
+from plasmacloud.operations.health.doctor_checks import Examination, Space
+from plasmacloud.vmc.model.records import SERVERS, DiskServer
+
+if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
+
+Record = TypeVar("Record", bound=msgspec.Struct)
+
+
+async def examine(client: Client, tls: "TlsFiles | None") -> Examination:
+    """Raises `ClientError` when the store does not answer. Whoever else does not is missing in the answer."""
+    listed = await list_machines(client)
+    machines = tuple(machine.status for machine in listed if machine.status is not None)
+    members = await _members(client)
+    clocks = await asyncio.gather(*(_ahead_s(machine, tls) for machine in machines))
+    return Examination(
+        now_s=time.time(),
+        machines=machines,
+        silent=tuple(machine.name for machine in listed if machine.status is None),
+        clocks_s={machine.name: ahead for machine, ahead in zip(machines, clocks, strict=True) if ahead is not None},
+        programs=members,
+        space=await _space(client),
+        pools=await _read(client, SERVERS, DiskServer),
+        backups=await _read(client, REPORTS, Report),
+    )
+
+
+async def _members(client: Client) -> dict[str, str]:
+    """Which release each runs; nothing for etcd."""
+    try:
+        return {member.name: member.program for member in (await client.cluster_view()).members}
+    except ClientError:
+        return {}
+
+
+async def _space(client: Client) -> dict[str, Space]:
+    found = {}
+    for endpoint in client.endpoints:
+        try:
+            status = await client.status(endpoint)
+        except ClientError:
+            continue
+        found[endpoint] = Space(status.db_size, status.db_size_quota)
+    return found
+
+
+async def _ahead_s(machine: cluster_records.MachineStatus, tls: "TlsFiles | None") -> float | None:
+    """How far its clock is ahead of ours, within a second; None: it does not answer us."""
+    asked_s = time.time()
+    try:
+        answer = await ask("GET", f"{machine.url}/livez", tls)
+        said_s = parsedate_to_datetime(answer.headers.get("date", "")).timestamp()
+    except (PlasmaError, ValueError):
+        return None
+    return said_s + 0.5 - (asked_s + time.time()) / 2
+
+
+async def _read(client: Client, prefix: str, kind: type[Record]) -> tuple[Record, ...]:
+    """What cannot be read is left out: whoever wrote it says so itself."""
+    found = []
+    for kv in await client.get(prefix, prefix=True):
+        try:
+            found.append(msgspec.json.decode(kv.value, type=kind))
+        except msgspec.MsgspecError:
+            continue
+    return tuple(found)

@@ -1,0 +1,166 @@
+"""All that the console shows of one moment, judged: verdict, hosts with their VMs, advice, and what has happened."""
+
+from collections import Counter
+from collections.abc import Mapping
+
+import msgspec
+
+from plasmacloud.operations.health.advice import Advice, advise
+from plasmacloud.operations.health.incidents import Incident, Way, find_incidents
+from plasmacloud.operations.health.risks import Danger, find_dangers
+from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
+from plasmacloud.operations.health.verdict import Verdict, clock, is_down, judge
+from plasmacloud.vmc.controller.drain import elsewhere
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.service.host_status import HostStatus, host_statuses
+from plasmacloud.vmc.service.protection import Protection, Protections
+from plasmacloud.vmc.service.vm_state import state_of
+
+
+class Block(msgspec.Struct, frozen=True, kw_only=True):
+    """A VM on the map of its host. ``mark``: runs, starts, back (after the loss of its host) or left (it was here)."""
+
+    vm: str
+    memory_mib: int
+    cpus: int
+    mark: str
+    note: str = ""
+    warns: bool = False
+
+
+class HostLine(msgspec.Struct, frozen=True, kw_only=True):
+    """``role`` in the store, of a host that is a member of it. ``may_die`` None: it is not alive."""
+
+    status: HostStatus
+    role: str
+    may_die: bool | None
+    says: str
+    blocks: tuple[Block, ...]
+
+
+class Overview(msgspec.Struct, frozen=True, kw_only=True):
+    """``incidents``: the newest first. ``protections``: of the VMs that should run."""
+
+    verdict: Verdict
+    hosts: tuple[HostLine, ...]
+    advice: tuple[Advice, ...]
+    dangers: tuple[Danger, ...]
+    incidents: tuple[Incident, ...]
+    store: StoreHealth | None
+    protections: Mapping[str, Protection]
+    now_ns: int
+    last_tried: dict[str, str] = {}
+    """When the last drill and the last proven backup were, in words; not what never was."""
+
+
+def look(snapshot: Snapshot) -> Overview:
+    """Judge it."""
+    dangers, incidents, protections = find_dangers(snapshot), find_incidents(snapshot), _protections(snapshot)
+    return Overview(
+        verdict=judge(snapshot, dangers, incidents, protections),
+        hosts=_host_lines(snapshot, dangers, incidents),
+        advice=tuple(advise(snapshot, dangers, incidents)),
+        dangers=tuple(dangers),
+        incidents=tuple(incidents),
+        store=snapshot.store,
+        protections=protections,
+        now_ns=snapshot.now_ns,
+        last_tried=_last_tried(snapshot),
+    )
+
+
+def _last_tried(snapshot: Snapshot) -> dict[str, str]:
+    found = {}
+    for drill in snapshot.drills[:1]:
+        found["drill"] = f"{clock(snapshot.now_ns - drill.at_ns)} ago, {drill.problem or clock(drill.took_ns)}"
+    if proven_ns := max((report.proven_ns for report in snapshot.backups), default=0):
+        found["backup"] = f"{clock(snapshot.now_ns - proven_ns)} ago, restored for a trial"
+        if others := dict(sorted(each for report in snapshot.backups for each in report.others.items())):
+            name, at_ns = min(others.items(), key=lambda each: each[1])
+            age = f"{clock(snapshot.now_ns - at_ns)} ago" if at_ns else "never"
+            found["backup"] += f"; the oldest of {len(others)} more is {name}: {age}"
+    return found
+
+
+def _protections(snapshot: Snapshot) -> dict[str, Protection]:
+    store, inventory = snapshot.store, snapshot.inventory
+    known = Protections(inventory, store.silent if store is not None and store.spare < 1 else (), snapshot.disks)
+    found = {vm.name: known.of(vm) for vm in inventory.vms.values()}
+    return {name: protection for name, protection in found.items() if protection is not None}
+
+
+def _host_lines(snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident]) -> tuple[HostLine, ...]:
+    """Where there are many, those that need somebody come first."""
+    endangered = {danger.machine for danger in dangers}
+    stands = snapshot.store is not None and snapshot.store.spare < 0
+    now = next((incident for incident in incidents if incident.under_way), None)
+    lines = []
+    for status in host_statuses(snapshot.inventory):
+        alive = snapshot.inventory.hosts[status.name].lease is not None
+        may_die = status.name not in endangered and not stands if alive else None
+        says = (
+            _where_to(snapshot, status) if may_die else _why_not(status, dangers) if alive else "gives no sign of life"
+        )
+        role = _role(snapshot.store, status.name)
+        blocks = _blocks(snapshot, status.name, now)
+        lines.append(HostLine(status=status, role=role, may_die=may_die, says=says, blocks=blocks))
+    return tuple(lines)
+
+
+def _role(store: StoreHealth | None, host: str) -> str:
+    if store is None or host not in {member.name for member in store.members}:
+        return ""
+    return "leader" if host == store.leader else "follower"
+
+
+def _where_to(snapshot: Snapshot, status: HostStatus) -> str:
+    """If it died now."""
+    targets = Counter(choice.host for choice in elsewhere(snapshot.inventory, status.name).values() if choice.host)
+    if not targets:
+        return "it has no VMs"
+    count = sum(targets.values())
+    return f"{count} VM{'s' if count > 1 else ''} to {', '.join(sorted(targets))}"
+
+
+def _why_not(status: HostStatus, dangers: list[Danger]) -> str:
+    why = next((danger.why for danger in dangers if danger.machine == status.name), "")
+    return why or "nothing can move without a majority of the store"
+
+
+def _blocks(snapshot: Snapshot, host: str, now: Incident | None) -> tuple[Block, ...]:
+    """The VMs that it has, the largest first; and of a host that has just been lost, those that have left it."""
+    inventory = snapshot.inventory
+    here = [vm for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host]
+    here.sort(key=lambda vm: (-_memory(vm), vm.name))
+    returned = {each.vm: each for each in now.returns} if now is not None else {}
+    lost = inventory.hosts[host].lease is None
+    found = []
+    for vm in here:
+        state, came = state_of(vm, inventory), returned.get(vm.name)
+        if lost:
+            waits = came is not None and came.way is Way.WAITS
+            mark, note = "left", f"waits for {host}" if waits or came is None else "is placed"
+        elif came is not None:
+            mark, note = ("back", "✓ back") if state == "running" else ("starts", "starts")
+        else:
+            mark, note = ("starts", state) if state in ("fencing", "starting") else ("runs", _note(state))
+        found.append(_block(vm, mark, note, warns=is_down(vm, inventory)))
+    if now is not None and now.host == host:
+        gone = [each for each in now.returns if each.to and each.to != host and each.vm in inventory.vms]
+        found += [_block(inventory.vms[each.vm], "left", f"→ {each.to}", warns=False) for each in gone]
+    return tuple(found)
+
+
+def _note(state: str) -> str:
+    """Nothing: it runs, and its size is worth more."""
+    return "" if state == "running" else state
+
+
+def _memory(vm: Vm) -> int:
+    owner, spec = vm.owner, vm.spec
+    return max(owner.memory_mib if owner is not None else 0, spec.memory_mib if spec is not None else 0)
+
+
+def _block(vm: Vm, mark: str, note: str, *, warns: bool) -> Block:
+    cpus = vm.spec.cpus if vm.spec is not None else 1
+    return Block(vm=vm.name, memory_mib=_memory(vm), cpus=cpus, mark=mark, note=note, warns=warns)

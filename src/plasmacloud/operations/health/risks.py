@@ -1,0 +1,77 @@
+"""Machines that must not die now, and why: hosts, servers of disks, and members of the store."""
+
+from collections import defaultdict
+from enum import Enum
+
+import msgspec
+
+from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
+from plasmacloud.vmc.service.protection import homeless
+
+
+class Kind(Enum):
+    """What the machine is. One machine may be several of these, under several names."""
+
+    HOST = "host"
+    DISKS = "disks"
+    STORE = "store"
+
+
+class Danger(msgspec.Struct, frozen=True, kw_only=True):
+    """``machine`` must not die, since ``why``. ``vms``: those that it would take with it; empty: all."""
+
+    kind: Kind
+    machine: str
+    why: str
+    vms: tuple[str, ...] = ()
+
+
+def find_dangers(snapshot: Snapshot) -> list[Danger]:
+    """The worst first: what would stop all VMs, then whatever takes the most of them."""
+    found = [*_of_disks(snapshot), *_of_hosts(snapshot)]
+    found.sort(key=lambda danger: (-len(danger.vms), danger.kind.value, danger.machine))
+    return [*_of_store(snapshot.store), *found]
+
+
+def _of_hosts(snapshot: Snapshot) -> list[Danger]:
+    return [
+        Danger(kind=Kind.HOST, machine=host, vms=tuple(vms), why=f"{named(vms)} would have no room elsewhere")
+        for host, vms in homeless(snapshot.inventory).items()
+    ]
+
+
+def _of_disks(snapshot: Snapshot) -> list[Danger]:
+    """Servers that have the only complete copy of a disk. One that is gone already endangers nobody any more."""
+    alone: dict[str, list[str]] = defaultdict(list)
+    for copies in snapshot.disks.copies.values():
+        vm = snapshot.inventory.vms.get(copies.vm)
+        if vm is None or vm.spec is None or vm.spec.uuid != copies.uuid or not vm.spec.running:
+            continue
+        if not snapshot.disks.is_safe(copies):
+            holds = copies.server if copies.server in snapshot.disks.servers else copies.replica
+            if holds in snapshot.disks.servers:
+                alone[holds].append(copies.vm)
+    return [
+        Danger(kind=Kind.DISKS, machine=server, vms=tuple(sorted(vms)), why=_only_copy(sorted(vms)))
+        for server, vms in alone.items()
+    ]
+
+
+def _only_copy(vms: list[str]) -> str:
+    return f"it has the only copy of the {'disk' if len(vms) == 1 else 'disks'} of {named(vms)}"
+
+
+def _of_store(store: StoreHealth | None) -> list[Danger]:
+    """Without a majority of its members nothing moves, and in the end all VMs stand still."""
+    if store is None or store.spare != 0:
+        return []
+    left = [member.name for member in store.members if member.answers]
+    why = f"the store has {len(left)} of {len(store.members)} votes, and needs {'it' if len(left) == 1 else 'them all'}"
+    return [Danger(kind=Kind.STORE, machine=name, why=why) for name in left]
+
+
+def named(names: list[str] | tuple[str, ...], most: int = 3) -> str:
+    """``a, b, c and 4 more``."""
+    if len(names) > most:
+        return f"{', '.join(names[:most])} and {len(names) - most} more"
+    return " and ".join(part for part in (", ".join(names[:-1]), *names[-1:]) if part)

@@ -1,0 +1,210 @@
+"""The sentence: whether any one machine may die now, and the figures behind it."""
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Final
+
+import msgspec
+
+from plasmacloud.common.network_model.health import judge_networks
+from plasmacloud.flaredb.health import judge_metrics
+from plasmacloud.lightningstor.health import judge_objects
+from plasmacloud.operations.health.incidents import Incident
+from plasmacloud.operations.health.risks import Danger, Kind, named
+from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.service.vm_state import reason_of, state_of
+
+_RECENT: Final = 3
+
+
+class Level(Enum):
+    """How bad it is. Each has a sign: a colour alone says nothing to some."""
+
+    PASS = "pass"  # proven
+    WARN = "warn"  # something would go wrong if
+    FAIL = "fail"  # something is down now
+
+    @property
+    def sign(self) -> str:
+        return {"pass": "✓", "warn": "!", "fail": "✕"}[self.value]
+
+
+class Figure(msgspec.Struct, frozen=True):
+    """A number, and what it counts."""
+
+    value: str
+    says: str
+
+
+class Verdict(msgspec.Struct, frozen=True, kw_only=True):
+    """``headline`` is the sentence without ``why``; ``since_ns``: it goes on with how long ago that was.
+
+    ``up`` of ``wanted`` VMs run. ``may_die``: any one machine, and nothing is down because of that.
+    """
+
+    level: Level
+    headline: str
+    why: str = ""
+    since_ns: int = 0
+    up: int
+    wanted: int
+    figures: tuple[Figure, ...] = ()
+
+    @property
+    def may_die(self) -> bool:
+        return self.level is Level.PASS
+
+    def sentence(self, now_ns: int) -> str:
+        """All of it."""
+        ago = f" {clock(now_ns - self.since_ns)} ago" if self.since_ns else ""
+        why = self.why or (f"{self.up} of {self.wanted} VMs up" if self.up < self.wanted else "")
+        return f"{self.headline}{ago}" + (f": {why}" if why else "")
+
+
+def judge(
+    snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident], protections: Mapping[str, Protection]
+) -> Verdict:
+    """In this order: what nobody can decide about, what is down, what must not die."""
+    wanted = [vm for vm in snapshot.inventory.vms.values() if _is_wanted(vm)]
+    stands = snapshot.store is not None and snapshot.store.spare < 0  # a host without a lease pauses its guests
+    up = 0 if stands else sum(_is_up(vm, snapshot) for vm in wanted)
+    level, headline, why, since_ns = _say(snapshot, dangers, incidents, wanted)
+    return Verdict(
+        level=level,
+        headline=headline,
+        why=why,
+        since_ns=since_ns,
+        up=up,
+        wanted=len(wanted),
+        figures=_figures(snapshot, incidents, wanted, protections),
+    )
+
+
+def _say(
+    snapshot: Snapshot, dangers: list[Danger], incidents: list[Incident], wanted: list[Vm]
+) -> tuple[Level, str, str, int]:
+    """Level, headline, reason, and since when."""
+    store, hosts = snapshot.store, snapshot.inventory.hosts.values()
+    if store is not None and (store.spare < 0 or not store.leader):
+        return Level.FAIL, *_without_majority(store), 0
+    if running := next((incident for incident in incidents if incident.under_way), None):
+        return Level.FAIL, running.what, "", running.began_ns
+    if not any(host.lease is not None for host in hosts):
+        return Level.FAIL if wanted else Level.WARN, "No host is alive", "" if wanted else "no VM can run", 0
+    if down := [vm for vm in wanted if is_down(vm, snapshot.inventory)]:
+        names = [vm.name for vm in down]
+        return Level.FAIL, f"{named(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down), 0
+    unsafe = unsafe_data(snapshot)
+    if dangers and all(serving for serving, _ in unsafe):
+        return Level.WARN, *_endangered(snapshot, dangers), 0
+    if unsafe:
+        return Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1], "", 0
+    return Level.PASS, "Any one host may die", "", 0
+
+
+def unsafe_services(snapshot: Snapshot) -> dict[str, tuple[bool, str]]:
+    """Objects, metrics and networks that cannot spare a machine, by their commands: whether they serve, and why."""
+    objects, metrics = snapshot.objects, snapshot.metrics
+    used = (
+        ("s3", judge_objects(objects), objects.disks),
+        ("flaredb", judge_metrics(metrics), metrics.tenants),
+        ("network", judge_networks(snapshot.networks), True),
+    )
+    return {name: (health.serving, health.sentence) for name, health, there in used if there and not health.safe}
+
+
+def unsafe_data(snapshot: Snapshot) -> list[tuple[bool, str]]:
+    """The same, the worst first."""
+    return sorted(unsafe_services(snapshot).values())
+
+
+def _without_majority(store: StoreHealth) -> tuple[str, str]:
+    answering = len(store.members) - len(store.silent)
+    if store.spare >= 0:
+        return "The store has no leader", "nothing can move until it has one, in a moment"
+    needed = -store.spare
+    which = "" if needed == len(store.silent) else "one of " if needed == 1 else f"{needed} of "
+    return (
+        f"{answering} of {len(store.members)} votes left",
+        f"VMs stand still. Bring back {which}{named(store.silent)}",
+    )
+
+
+def _endangered(snapshot: Snapshot, dangers: list[Danger]) -> tuple[str, str]:
+    """Names what must not die, and why the first of them must not."""
+    machines = list(dict.fromkeys(danger.machine for danger in dangers))
+    hosts = {host.name for host in snapshot.inventory.hosts.values() if host.lease is not None}
+    if dangers[0].kind is Kind.STORE:
+        lost = bool(snapshot.store and snapshot.store.silent)
+        return f"No {'other ' if lost else ''}host may die", dangers[0].why
+    who = "No host may die" if len(hosts) > 1 and hosts <= set(machines) else f"{named(machines)} must not die"
+    if len(machines) == 1 or any(danger.kind is not Kind.HOST for danger in dangers):
+        return who, dangers[0].why if len(machines) == 1 else f"{dangers[0].machine}: {dangers[0].why}"
+    return who, f"{named([vm for danger in dangers for vm in danger.vms])} would have no room elsewhere"
+
+
+def _is_wanted(vm: Vm) -> bool:
+    return vm.spec is not None and vm.spec.running and not vm.spec.deleted
+
+
+def _is_up(vm: Vm, snapshot: Snapshot) -> bool:
+    """Also one that its user has paused, or that moves while it runs."""
+    paused = vm.spec is not None and vm.spec.paused
+    return state_of(vm, snapshot.inventory) in ("running", "migrating", *(("paused",) if paused else ()))
+
+
+def is_down(vm: Vm, inventory: Inventory) -> bool:
+    """It should run, does not, and will not by itself in a moment."""
+    return _is_wanted(vm) and state_of(vm, inventory) in ("failed", "waiting", "io-error", "unreadable")
+
+
+def _why_down(snapshot: Snapshot, down: list[Vm]) -> str:
+    return reason_of(down[0], snapshot.inventory) or state_of(down[0], snapshot.inventory)
+
+
+def _figures(
+    snapshot: Snapshot, incidents: list[Incident], wanted: list[Vm], protections: Mapping[str, Protection]
+) -> tuple[Figure, ...]:
+    """Three: how long a failover takes, how safe the disks are, how many VMs are protected. None without VMs."""
+    if not wanted:
+        return ()
+    return (_of_failovers(incidents), _of_disks(snapshot, wanted), _of_protection(protections))
+
+
+def _of_failovers(incidents: list[Incident]) -> Figure:
+    if any(each.under_way for each in incidents):
+        return Figure("nothing", "is for you to do now: its VMs start elsewhere by themselves")
+    done = [each.took_ns for each in incidents if each.took_ns and not each.restarted][:_RECENT]
+    if not done:
+        return Figure("never", "was a host lost, as far as its VMs remember; a drill tells how long they are away")
+    which = "the last failover" if len(done) == 1 else f"the longest of the last {len(done)} failovers"
+    return Figure(clock(max(done)), f"until a lost host's VMs are back: {which}")
+
+
+def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
+    names = {(vm.name, vm.spec.uuid) for vm in wanted if vm.spec is not None}
+    disks = [copies for copies in snapshot.disks.copies.values() if (copies.vm, copies.uuid) in names]
+    safe = sum(map(snapshot.disks.is_safe, disks))
+    if any(server.stands_in_for for server in snapshot.disks.servers.values()):
+        return Figure(f"{safe} of {len(disks)}", "disks have a second server")
+    return Figure(f"{safe} of {len(disks)}", "disks are on two servers, each write on both before it counts")
+
+
+def _of_protection(protections: Mapping[str, Protection]) -> Figure:
+    without = [name for name, protection in protections.items() if not protection.protected]
+    but = f"; not {named(without)}" if without else ""
+    return Figure(
+        f"{len(protections) - len(without)} of {len(protections)}", f"VMs would run elsewhere if their host died{but}"
+    )
+
+
+def clock(took_ns: int) -> str:
+    """``3.4 s``, ``2 min``, ``5 h``, ``6 days``."""
+    seconds = max(0.0, took_ns / 1e9)
+    if seconds < 60:
+        return f"{seconds:.1f} s"
+    if seconds < 3600:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.0f} h" if seconds < 2 * 86_400 else f"{seconds / 86_400:.0f} days"

@@ -1,0 +1,1 @@
+"""The cluster that `plasma up` runs on one machine."""

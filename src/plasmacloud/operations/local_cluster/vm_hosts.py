@@ -1,0 +1,278 @@
+"""`plasma up --vms`: three hosts of virtual machines and their storage on this machine, until Ctrl-C.
+
+Each is a machine of its own as far as its programs can tell: with its network, its processes and its power. So what
+happens when a host dies can be tried here.
+"""
+
+import asyncio
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.units import format_duration
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.client import Client, ClientError
+from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.operations.local_cluster.data_services import data_servers, suggest_data, urls_of
+from plasmacloud.operations.local_cluster.iam import identity_server, suggest_login
+from plasmacloud.operations.local_cluster.machine import Machine
+from plasmacloud.operations.local_cluster.plan import late_hint
+from plasmacloud.operations.local_cluster.server_process import ServerProcess
+from plasmacloud.operations.local_cluster.vm_plan import (
+    SECOND_STORAGE,
+    STORAGE,
+    HostPlan,
+    MachinesPlan,
+    check_machine_ports,
+    load_machines,
+    programs,
+    save_machines,
+)
+from plasmacloud.vmc.model.records import ALIVE, HOSTS, SERVERS, DiskServer, HostLease, HostRecord, decode_record
+from plasmacloud.vmc.qemu_programs import find_qemu
+
+_WATCH_S = 0.1
+_GRACE_S = 10.0
+_LOG_LINES = 5
+
+
+class VmsStartError(PlasmaError):
+    """The machines did not come up."""
+
+
+def up_vms(
+    data_dir: Path,
+    port_base: int | None,
+    *,
+    ready_timeout_s: float,
+    output: str,
+    iam: bool = False,
+    services: Sequence[str] = (),
+) -> int:
+    """Run everything until a signal says stop; returns the exit code. Raises `ConfigError` for what is missing here."""
+    qemu = find_qemu()
+    problem = machines_problem()
+    if problem is not None:
+        raise ConfigError(
+            f"hosts cannot be made on this machine: {problem}",
+            hint="they need Linux namespaces (user, network, process); Debian: apt-get install iproute2 nftables",
+        )
+    plan, existed = load_machines(data_dir, port_base)
+    check_machine_ports(plan)
+    save_machines(plan, data_dir)
+    say(f"{'continuing with' if existed else 'creating'} the hosts in {data_dir}, {qemu}")
+    return asyncio.run(
+        VmsSupervisor(plan, data_dir.absolute(), ready_timeout_s, output, iam=iam, services=services).run()
+    )
+
+
+class VmsSupervisor:
+    """Runs the machines of one plan until a signal says stop."""
+
+    def __init__(
+        self,
+        plan: MachinesPlan,
+        data_dir: Path,
+        ready_timeout_s: float,
+        output: str,
+        *,
+        iam: bool,
+        services: Sequence[str],
+    ) -> None:
+        self._plan = plan
+        self._data_dir = data_dir
+        self._ready_timeout_s = ready_timeout_s
+        self._output = output
+        self._machines: list[Machine] = []
+        self._console = ServerProcess("console", plan.console, ["--endpoints", ",".join(plan.endpoints)], data_dir)
+        self._iam = identity_server(plan.endpoints, data_dir) if iam else None
+        self._servers = [server for server in (self._console, self._iam) if server is not None]
+        self._servers += data_servers(services, plan.endpoints, data_dir)
+        self._addresses: dict[str, str] = {}
+        self._stop = asyncio.Event()
+        self._telling: dict[asyncio.Task[None], Machine] = {}  # those that are not ready yet
+
+    async def run(self) -> int:
+        """Start, wait until ready, watch, stop. Raises `PlasmaError` when it does not come up."""
+        stop_on_signals(self._stop.set, again=self._kill_all)
+        logs = self._data_dir / "machines"
+        shutil.rmtree(logs, ignore_errors=True)  # machines are known to run by what they say there
+        logs.mkdir()
+        names = [*(host.name for host in self._plan.hosts), STORAGE, SECOND_STORAGE]
+        network = Machines(names, logs, self._plan.services)
+        try:
+            await asyncio.to_thread(network.open)
+            self._addresses = {name: network.address(name) for name in names}
+            argv = programs(self._plan, self._addresses, self._data_dir)
+            self._machines = [Machine(name, network, argv[name], self._data_dir / name) for name in names]
+            async with Client(self._plan.endpoints, timeout=1.0) as client:
+                await self._run(client)
+        finally:
+            network.close()
+        return int(ExitCode.OK)
+
+    async def _run(self, client: Client) -> None:
+        watching = None
+        try:
+            for machine in self._machines:
+                self._start(machine, client)
+            watching = asyncio.create_task(self._watch(client))
+            if await self._become_ready(watching):
+                await asyncio.gather(*(server.start() for server in self._servers))
+                self._announce()
+                stopping = asyncio.create_task(self._stop.wait())
+                await asyncio.wait({watching, stopping}, return_when=asyncio.FIRST_COMPLETED)
+                stopping.cancel()
+                if watching.done():
+                    watching.result()  # raises what ended it
+        finally:
+            tasks = [*self._telling, *([watching] if watching is not None else [])]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self._stop_all()
+
+    def _kill_all(self) -> None:
+        """Asked twice: no more patience."""
+        for machine in self._machines:
+            machine.kill()
+
+    async def _watch(self, client: Client) -> None:
+        """Start again what has ended, machines and programs."""
+        while True:
+            for machine in self._machines:
+                if await machine.watch(_now()):
+                    self._tell(machine, client)
+            for server in self._servers:
+                server.watch(_now())
+            await asyncio.sleep(_WATCH_S)
+
+    def _start(self, machine: Machine, client: Client) -> None:
+        machine.start(_now())
+        self._tell(machine, client)
+
+    # -- being ready ------------------------------------------------------------------------------------------------
+
+    def _tell(self, machine: Machine, client: Client) -> None:
+        task = asyncio.create_task(self._tell_when_ready(machine, client))
+        self._telling[task] = machine
+        task.add_done_callback(self._telling.pop)
+
+    async def _tell_when_ready(self, machine: Machine, client: Client) -> None:
+        began, began_ns, boot = _now(), time.time_ns(), machine.boots
+        host = next((host for host in self._plan.hosts if host.name == machine.name), None)
+        address = self._addresses[machine.name]
+        while not (await _serves_disks(address, client) if host is None else await _is_ready(host, client, began_ns)):
+            await asyncio.sleep(_WATCH_S)
+            if machine.boots != boot:
+                return
+        took = format_duration(_now() - began)
+        say(f"{machine.name} ready after {took} (its first process is {machine.pid})", color="green")
+
+    async def _become_ready(self, watching: asyncio.Task[None]) -> bool:
+        """Wait for all machines. False: told to stop. Raises `VmsStartError` when one cannot, or not in time."""
+        deadline = _now() + self._ready_timeout_s
+        while self._telling:
+            if self._stop.is_set():
+                return False
+            if watching.done():
+                watching.result()
+            log = next((machine.gave_up for machine in self._machines if machine.gave_up), None)
+            if log is not None:
+                raise VmsStartError(f"a program cannot run:\n{_tail(log)}", hint=f"its whole log is {log}")
+            if _now() >= deadline:
+                late = list(self._telling.values())
+                told = "\n".join(f"{log}:\n{_tail(log)}" for log in late[0].logs)
+                raise VmsStartError(
+                    f"{', '.join(machine.name for machine in late)} not ready within "
+                    f"{format_duration(self._ready_timeout_s)}:\n{told}",
+                    hint=late_hint(self._data_dir, shutil.disk_usage(self._data_dir).free),
+                )
+            await asyncio.sleep(_WATCH_S)
+        return True
+
+    # -- words ------------------------------------------------------------------------------------------------------
+
+    def _announce(self) -> None:
+        endpoints = ",".join(self._plan.endpoints)
+        hosts = {host.name: host for host in self._plan.hosts}
+        facts: list[dict[str, Any]] = [
+            {
+                "name": machine.name,
+                "client": hosts[machine.name].client if machine.name in hosts else "",
+                "console": hosts[machine.name].console if machine.name in hosts else "",
+                "pid": machine.pid,
+                "logs": str(machine.logs[0].parent),
+            }
+            for machine in self._machines
+        ]
+        if self._output == "table":
+            table(["MACHINE", "CLIENTS", "CONSOLES", "PID", "LOGS"], [list(each.values()) for each in facts])
+        else:
+            told = {"endpoints": endpoints, "page": self._console.url, "data_dir": str(self._data_dir)}
+            if self._iam is not None:
+                told["iam"] = self._iam.url
+            emit({**told, **urls_of(self._servers), "machines": facts}, self._output)
+        sys.stdout.flush()
+        say(f"\nSee it happen: {self._console.url}", color="green")
+        say("Three hosts and their storage are ready. Try, in another terminal:")
+        say(f"  export PLASMA_ENDPOINTS={endpoints}")
+        say("  plasma vm launch ticker t1        # a guest that counts on its disk")
+        say("  plasma vm console t1              # watch it tick")
+        say("  plasma vm show t1                 # which host has it, and how it came there")
+        say("  kill -9 PID                       # of that host, as above: pulls its plug. Then show it again")
+        if self._iam is not None:
+            suggest_login(self._iam)
+        suggest_data(self._servers)
+        say("A machine without power boots again by itself. One at a time: the store needs two of the three hosts, and")
+        say("the guests one of the two storages, with a copy that is in sync: plasma pool list")
+        say("Ctrl-C stops everything; VMs and disks stay.")
+
+    async def _stop_all(self) -> None:
+        """The hosts first, with their guests; then the second copies, before the disks; the store last."""
+        if self._machines:
+            say("stopping")
+        await asyncio.gather(*(server.stop(_GRACE_S) for server in self._servers))
+        for program in ("host", "copy", "pool", "store"):
+            await asyncio.gather(*(machine.stop(program, _GRACE_S) for machine in self._machines))
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def _serves_disks(address: str, client: Client) -> bool:
+    """Whether the server on this machine is registered."""
+    try:
+        found = [decode_record(kv.value, DiskServer) for kv in await client.get(SERVERS, prefix=True)]
+    except ClientError:
+        return False
+    return any(server.address.startswith(f"{address}:") for server in found)
+
+
+async def _is_ready(host: HostPlan, client: Client, since_ns: int) -> bool:
+    """Whether a host's member has a leader and its agent has said what it can do."""
+    try:
+        if (await client.status(host.client)).leader == 0:
+            return False
+        lease, record = (await client.get(ALIVE + host.name)).first, (await client.get(HOSTS + host.name)).first
+    except ClientError:
+        return False
+    if lease is None or record is None:
+        return False
+    known = decode_record(record.value, HostRecord)
+    return known.started_ns >= since_ns and known.incarnation == decode_record(lease.value, HostLease).incarnation
+
+
+def _tail(log: Path) -> str:
+    try:
+        lines = log.read_text(errors="replace").splitlines()[-_LOG_LINES:]
+    except OSError:
+        lines = ["(it left no log)"]
+    return "\n".join(f"  {line}" for line in lines)

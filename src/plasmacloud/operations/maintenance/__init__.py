@@ -1,0 +1,1 @@
+"""Planned downtime of one machine: upgrades and failover drills."""

@@ -1,0 +1,96 @@
+"""A drill: everything that this machine runs is killed at once, and stays down until its VMs run elsewhere."""
+
+import signal
+import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.cluster import records
+from plasmacloud.cluster.records import DrilledVm, DrillRecord
+from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, hold
+from plasmacloud.lab.targets.service.processes import family, relations, send
+from plasmacloud.operations.health.risks import named
+from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.operations.maintenance.machine import NotNow, Site
+from plasmacloud.vmc.model.records import Phase
+
+_GONE_S: Final = 10.0
+
+
+def check_drill(site: Site, max_vms: int) -> list[str]:
+    """The VMs that would lose their power. Raises `NotNow`."""
+    if problem := site.why_needed():
+        raise NotNow(f"no drill now: {problem}", hint="plasma status")
+    vms = site.guests()
+    if not vms:
+        hint = f"plasma vm launch ticker probe; plasma vm migrate probe --to {site.name}"
+        raise NotNow(f"no VM runs on {site.name}, so a drill would show nothing", hint=hint)
+    if len(vms) > max_vms:
+        raise NotNow(f"{len(vms)} VMs run on {site.name}, and --max-vms allows {max_vms}: {named(vms)}")
+    return vms
+
+
+async def run_drill(site: Site, vms: list[str], within_s: float, rejoin_s: float) -> DrillRecord:
+    """``vms``: those that the operator has agreed to. Raises `NotNow` and `ClientError`."""
+    async with site.turn("drill", 0):
+        if check_drill(site, len(vms)) != vms:
+            raise NotNow(f"other VMs run on {site.name} by now")
+        drill = DrillRecord(machine=site.name, at_ns=time.time_ns(), problem="it has not come to an end")
+        key = f"{records.DRILLS}{drill.at_ns:020d}"
+        await site.client.put(key, records.encode(drill))
+        with hold(site.run_dir, DOWN):
+            drill = await _fail_over(site, drill, vms, within_s)
+        site.say(f"{site.name} starts again")
+        unwell = await site.wait(site.why_unwell, rejoin_s)
+        if unwell and not drill.problem:
+            drill = replace(drill, problem=f"{site.name} is not well after {rejoin_s:g} s: {unwell}")
+        await site.client.put(key, records.encode(drill))
+    return drill
+
+
+async def _fail_over(site: Site, drill: DrillRecord, vms: list[str], within_s: float) -> DrillRecord:
+    began_ns = time.monotonic_ns()
+    killed = _kill_roles(site)
+    site.say(f"killed {len(killed)} processes of {site.name}")
+    back: dict[str, DrilledVm] = {}
+
+    def missing() -> str:
+        now = site.cloud.look()
+        for name in [name for name in vms if name not in back]:
+            if vm := _elsewhere(now, name, site.name, time.monotonic_ns() - began_ns):
+                back[name] = vm
+                site.say(f"{name} runs on {vm.host} after {vm.took_ns / 1e9:.1f} s")
+        late = [name for name in vms if name not in back]
+        return f"{named(late)} did not run elsewhere within {within_s:g} s" if late else ""
+
+    def survivors() -> str:
+        left = sorted(relations().keys() & {*killed})
+        return f"processes have not ended: {left}" if left else ""
+
+    problem = await site.wait(missing, within_s) or await site.wait(survivors, _GONE_S)
+    return replace(drill, killed=killed, vms=tuple(back.values()), problem=problem)
+
+
+def _kill_roles(site: Site) -> tuple[int, ...]:
+    """All stand still first, so that none sees another die and tells the cloud."""
+    state, everybody = site.state(), relations()
+    roles = [role.pid for role in state.roles if role.pid] if state is not None else []
+    pids = sorted({pid for role in roles for pid in family(role, everybody)})
+    try:
+        send(signal.SIGSTOP, pids)
+    finally:
+        send(signal.SIGKILL, pids)
+    return tuple(pids)
+
+
+def _elsewhere(now: Snapshot, name: str, host: str, took_ns: int) -> DrilledVm | None:
+    """A VM that runs on another host, with the proof of its fence on record."""
+    vm = now.inventory.vms.get(name)
+    owner = vm.owner if vm is not None else None
+    if owner is None or owner.host == host or owner.phase is not Phase.RUNNING:
+        return None
+    move = next((each for each in now.moves.get(name, ()) if each.generation == owner.generation and each.proof), None)
+    if move is None:
+        return None
+    return DrilledVm(name=name, host=owner.host, generation=owner.generation, took_ns=took_ns, closed=move.closed)

@@ -1,0 +1,106 @@
+"""This machine in its cloud, as upgrades and drills see it: whether it can be spared, and whether it is well again."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.client import Client, LockHeld
+from plasmacloud.client.key_queue import Turn
+from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.records import MAINTENANCE
+from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state, running_supervisor
+from plasmacloud.cluster.supervisor.releases import release_in_force
+from plasmacloud.operations.health.overview import look
+from plasmacloud.operations.health.risks import Kind, find_dangers
+from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.operations.health.snapshot_watcher import Follower
+from plasmacloud.operations.health.verdict import unsafe_data
+from plasmacloud.vmc.model.records import HAS_GUEST
+
+_LOOK_S: Final = 0.1
+_STALE_S: Final = 10.0
+_LOCK_S: Final = 30
+
+
+class NotNow(PlasmaError):
+    """Nothing was done."""
+
+    exit_code = ExitCode.NOT_EXECUTED
+
+
+class Site:
+    """``say``: hears each step."""
+
+    def __init__(self, machine: MachineConfig, client: Client, cloud: Follower, say: Callable[[str], None]) -> None:
+        self.name = machine.name
+        self.run_dir = machine.run_dir
+        self.client = client
+        self.cloud = cloud
+        self.say = say
+
+    def state(self) -> MachineState | None:
+        """None: no supervisor runs."""
+        return read_state(self.run_dir) if running_supervisor(self.run_dir) else None
+
+    def guests(self) -> list[str]:
+        """The VMs that run here."""
+        vms = self.cloud.look().inventory.vms.values()
+        return sorted(vm.name for vm in vms if vm.owner and vm.owner.host == self.name and vm.owner.phase in HAS_GUEST)
+
+    def why_unwell(self) -> str:
+        """Nothing: its roles are ready in the release that is in force, and store and disks have all their copies."""
+        state = self.state()
+        if state is None:
+            return "no `plasma server` runs here"
+        if state.release != release_in_force(self.run_dir):
+            return "its roles have not started anew"
+        if state.problems:
+            return state.problems[0]
+        if self.cloud.age_s > _STALE_S:
+            return "the store does not answer"
+        now = self.cloud.look()
+        if any(role.name == "host" for role in state.roles) and self.name not in now.inventory.hosts:
+            return "its host has another name than the machine"
+        return _missing_copy(now) or next((why for _, why in unsafe_data(now)), "")
+
+    def why_needed(self) -> str:
+        """Nothing: it is well, and the cloud can do without it."""
+        now = look(self.cloud.look())
+        host = self.cloud.look().inventory.hosts.get(self.name)
+        emptied = host is not None and host.closed and not self.guests()  # its room is missed already
+        return self.why_unwell() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
+
+    async def wait(self, why_not: Callable[[], str], within_s: float, steady_s: float = 0.0) -> str:
+        """Until there has been no problem for ``steady_s``. Returns the one that there is after ``within_s``."""
+        good_since_s = time.monotonic()
+        deadline_s = good_since_s + within_s
+        while True:
+            problem, now_s = why_not(), time.monotonic()
+            if problem:
+                good_since_s = now_s
+            if now_s >= (deadline_s if problem else good_since_s + steady_s):
+                return problem
+            await asyncio.sleep(_LOOK_S)
+
+    @contextlib.asynccontextmanager
+    async def turn(self, what: str, wait_s: float) -> AsyncIterator[Turn]:
+        """No other machine is taken down within the block. Raises `NotNow`."""
+        lock = self.client.lock(MAINTENANCE, ttl_s=_LOCK_S, value=f"the {what} of {self.name}", timeout=wait_s)
+        holder = await lock.holder()
+        other = holder.value.decode(errors="replace") if holder is not None else "another upgrade or drill"
+        if holder is not None and wait_s:
+            self.say(f"waiting for {other}")
+        try:
+            async with lock as turn:
+                yield turn
+        except LockHeld:
+            raise NotNow(f"{other} is under way", hint="one machine at a time: try again after it") from None
+
+
+def _missing_copy(now: Snapshot) -> str:
+    if now.store is not None and now.store.silent:
+        return f"members of the store are silent: {', '.join(now.store.silent)}"
+    return next((f"{each.machine}: {each.why}" for each in find_dangers(now) if each.kind is not Kind.HOST), "")

@@ -1,0 +1,147 @@
+"""The upgrade of this machine: its turn, its VMs away, the new release on trial, accepted or taken back, its VMs back.
+
+A release counts as rejected from before its trial until it has passed it. So a machine that dies of it, and cannot say
+so any more, stops the others, too.
+"""
+
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.client import Txn, put
+from plasmacloud.client.key_queue import Turn
+from plasmacloud.cluster import records
+from plasmacloud.cluster.records import RejectedRelease
+from plasmacloud.cluster.supervisor.releases import Release, accept, accepted_release
+from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
+from plasmacloud.operations.health.risks import named
+from plasmacloud.operations.maintenance.machine import NotNow, Site
+from plasmacloud.vmc.controller.drain import progress
+from plasmacloud.vmc.service import hosts
+from plasmacloud.vmc.service import vms as catalogue
+from plasmacloud.vmc.service.convergence import NeverArrives, has_moved, has_stayed
+from plasmacloud.vmc.service.evacuated_vms import read_drained_away
+
+REASON: Final = "plasma upgrade"
+"""Of its drain. Any other one is the operator's, and stays."""
+_TURN_S: Final = 24 * 3600.0
+_MOVES_S: Final = 3600.0
+_RESTART_S: Final = 120.0
+_SETTLE_S: Final = 2.0
+
+
+class RolledBack(PlasmaError):
+    """The machine runs what it ran before."""
+
+
+class Unfinished(PlasmaError):
+    """The machine is not well, and stays drained."""
+
+    exit_code = ExitCode.INCOMPLETE
+
+
+class Upgrade:
+    """``within_s``: until all is well with the new release; ``steady_s``: how long it has to stay so.
+    ``again``: although it was rejected."""
+
+    def __init__(self, site: Site, release: Release, *, within_s: float, steady_s: float, again: bool) -> None:
+        self._site = site
+        self._release = release
+        self._within_s = within_s
+        self._steady_s = steady_s
+        self._again = again
+        self.name = Path(release.environment).name
+
+    @property
+    def done(self) -> bool:
+        """Whether the machine has accepted this release."""
+        return accepted_release(self._site.run_dir) == self._release
+
+    async def check(self) -> None:
+        """Raises `NotNow`."""
+        found = (await self._site.client.get(records.REJECTED + self.name)).first
+        if found is not None and not self._again:
+            why = records.decode(found.value, RejectedRelease)
+            raise NotNow(f"{self.name} has failed on {why.machine}: {why.problem}", hint="--again tries it once more")
+        if problem := await self._site.wait(self._site.why_needed, _SETTLE_S):
+            raise NotNow(f"{self._site.name} cannot be spared now: {problem}", hint="plasma status")
+
+    async def run(self) -> None:
+        """Also finishes one that was interrupted. Raises `NotNow`, `RolledBack`, `Unfinished` and `ClientError`."""
+        site = self._site
+        async with site.turn("upgrade", _TURN_S) as turn:
+            problem = ""
+            if not self.done:
+                await self.check()
+                problem = await self._drain() or await self._try(turn)
+            if unwell := await site.wait(site.why_unwell, max(self._within_s, _RESTART_S), _SETTLE_S):
+                hint = f"its log says more; when it is well: plasma host undrain {site.name} --bring-back"
+                raise Unfinished(f"{site.name} is not well: {unwell}", hint=hint)
+            if not problem:
+                await site.client.delete(records.REJECTED + self.name)
+            await self._undrain()
+        if problem:
+            raise RolledBack(f"{site.name} runs the release that it ran before: {problem}")
+
+    async def _drain(self) -> str:
+        """Returns why it is not empty."""
+        site, vms = self._site, self._site.guests()
+        host = site.cloud.look().inventory.hosts.get(site.name)
+        if host is None:
+            return ""
+        if not host.closed:
+            await hosts.drain(site.client, site.name, reason=REASON, disks=False)
+        site.say(f"moving away: {named(vms) or 'no VMs'}")
+
+        def leaving() -> str:
+            now = site.cloud.look().inventory
+            under_way = not now.hosts[site.name].closed or progress(now, site.name, vms).leaving
+            return "its VMs have not left in time" if under_way else ""
+
+        late = await site.wait(leaving, _MOVES_S)
+        end = progress(site.cloud.look().inventory, site.name, vms)
+        stuck = "; ".join(f"{vm}: {why}" for vm, why in (end.staying | end.down).items())
+        return late or stuck or await site.wait(site.why_unwell, self._within_s)
+
+    async def _try(self, turn: Turn) -> str:
+        """Returns why the release is taken back."""
+        site = self._site
+        await self._reject(turn, "its trial has not come to an end")
+        site.say(f"starting {self.name} on trial")
+        with hold(site.run_dir, TRIAL, self._release.environment):
+            problem = await site.wait(site.why_unwell, self._within_s, self._steady_s)
+            if not problem:
+                accept(site.run_dir, self._release)
+        site.say(f"taking it back: {problem}" if problem else f"all is well: {self.name} is accepted")
+        if problem:
+            await self._reject(turn, problem)
+        return problem
+
+    async def _reject(self, turn: Turn, problem: str) -> None:
+        note = records.encode(RejectedRelease(machine=self._site.name, problem=problem))
+        txn = Txn().when(turn.fence).then(put(records.REJECTED + self.name, note))
+        if not (await self._site.client.txn(txn)).succeeded:
+            raise Unfinished("this machine has lost its turn: the store was away", hint="enter the command again")
+
+    async def _undrain(self) -> None:
+        site = self._site
+        host = site.cloud.look().inventory.hosts.get(site.name)
+        if host is None or host.drain is None or host.drain.reason != REASON:
+            return
+        away = await read_drained_away(site.client, site.name)
+        await hosts.undrain(site.client, site.name)
+        for vm in away:
+            try:
+                await self._bring_back(vm)
+            except (catalogue.VmError, NeverArrives) as error:  # it was stopped or deleted meanwhile
+                site.say(str(error))
+            site.say(f"{vm} is back" if vm in site.guests() else f"{vm} stays where it is")
+
+    async def _bring_back(self, name: str) -> None:
+        ordered = await catalogue.migrate(self._site.client, name, self._site.name)
+
+        def moving() -> str:
+            vm = self._site.cloud.look().inventory.vms.get(name)
+            return "" if vm is None or has_stayed(vm, ordered) or has_moved(vm, ordered) else "it moves"
+
+        await self._site.wait(moving, _MOVES_S)

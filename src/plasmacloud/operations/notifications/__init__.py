@@ -1,0 +1,1 @@
+"""Notifies operators when a problem persists and when it is resolved."""

@@ -1,0 +1,86 @@
+"""Keeps ovn-controller on a southbound server that works.
+
+By itself it takes ten seconds to notice a silent server, and tries again with pauses of up to eight. Another value of
+``ovn-remote`` makes it connect at once.
+"""
+
+import asyncio
+import contextlib
+import random
+import time
+from typing import Final
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.common.network_model.records import CLIENT_PORTS, DATABASES, Central, Voter
+from plasmacloud.prismnet.chassis import Chassis
+from plasmacloud.prismnet.config import HostConfig
+from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, select
+
+_PORT: Final = CLIENT_PORTS["sb"]
+_ANSWER_S: Final = 0.4
+_CONNECT_S: Final = 0.3
+
+log = get_logger("network")
+
+
+class Steering:
+    """``connected``: ovn-controller has a server that is part of a majority."""
+
+    def __init__(self, config: HostConfig, chassis: Chassis, central: Central) -> None:
+        self._config = config
+        self._chassis = chassis
+        self._cluster = central.cluster
+        self._switch = chassis.vswitchd.pid, chassis.conf.pid
+        self._probes: dict[str, JsonRpc] = {}
+        self._server: Voter | None = None
+        self._remote = ""
+        self._told_s = 0.0
+        self.connected = False
+
+    async def step(self, central: Central) -> None:
+        """One look. Raises `OvnError`."""
+        chassis, server = self._chassis, self._server
+        if not (chassis.vswitchd.wanted and chassis.vswitchd.answers and chassis.conf.answers):
+            return
+        if server is None or server not in central.voters.values() or await self._probe(server) is None:
+            server = await self._find(central)
+        if server is None:  # what ovn-controller knows is all that this host has now: it must not be restarted
+            self.connected = False
+            return
+        if (switch := (chassis.vswitchd.pid, chassis.conf.pid)) != self._switch or central.cluster != self._cluster:
+            chassis.controller.restart("the switch or a database is a new one")
+            self._switch, self._cluster = switch, central.cluster
+        with contextlib.suppress(OvnError):
+            said = await chassis.controller.control.call("connection-status", timeout=0.1)
+            self.connected = said.strip() == "connected"  # OVN 23.03 ends the line, 25.03 does not
+        if server != self._server or (not self.connected and time.monotonic() > self._told_s + _CONNECT_S):
+            remote = server.remote(_PORT)
+            if server != self._server:
+                log.info("southbound server", remote=remote)
+            await chassis.connect(remote := f"{remote},{remote}" if remote == self._remote else remote)
+            self._server, self._remote, self._told_s = server, remote, time.monotonic()
+
+    async def _find(self, central: Central) -> Voter | None:
+        """The first that answers."""
+        voters = random.sample([*central.voters.values()], len(central.voters))
+        probes = [asyncio.create_task(self._probe(voter)) for voter in voters]
+        try:
+            for probe in asyncio.as_completed(probes):
+                if (found := await probe) is not None:
+                    return found
+            return None
+        finally:
+            await cancel_all(*probes)
+
+    async def _probe(self, voter: Voter) -> Voter | None:
+        """Itself, if it works."""
+        if voter.address not in self._probes:
+            self._probes[voter.address] = JsonRpc(Address(voter.address, _PORT), self._config.tls)
+        read = select("Database", "name", name=DATABASES["sb"], connected=True)
+        try:
+            (rows,) = await self._probes[voter.address].transact("_Server", read, timeout=_ANSWER_S)
+        except OvnError:
+            return None
+        return voter if rows else None

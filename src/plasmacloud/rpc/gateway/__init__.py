@@ -1,0 +1,1 @@
+"""The gateway that serves gRPC methods as JSON over HTTP."""

@@ -1,0 +1,1 @@
+"""The gRPC server, which also answers plain HTTP on the same port."""

@@ -1,0 +1,1 @@
+"""The clients of a simulated cluster, which record what they observe."""

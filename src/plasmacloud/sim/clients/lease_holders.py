@@ -1,0 +1,209 @@
+"""Clients that hold leases, and what they may rely on.
+
+A holder has one lease at a time. It renews it in time, most often; it puts keys under it, overwrites and deletes them,
+revokes the lease, or forgets it. It counts its time as holders have to: from when it *sent* what was answered last.
+
+It judges two rules. `a lease never ends before its time`: when the first member executes the end of a lease whose time
+is up, the holder has to know that its time is up, also by answers that reach it later. `a renewal is confirmed by a
+leader`: it is not answered in a term that was over, because somebody led a later one, when it was sent.
+"""
+
+import random
+from collections.abc import Callable
+
+from plasmacloud.chainfire.state.cluster_version import LEASES
+from plasmacloud.chainfire.state.member_commands import CommandKind
+from plasmacloud.rpc.proto import rpc_pb2
+from plasmacloud.rpc.status import StatusCode
+from plasmacloud.sim.model import Model
+from plasmacloud.sim.node import Node
+from plasmacloud.sim.runtime.clock import NS_PER_S, World
+from plasmacloud.sim.runtime.trace import Trace
+from plasmacloud.sim.violation import Violation
+
+_KEYS = 3
+_SHORTEST_S, _LONGEST_S = 1, 3
+_PATIENCE_S = 2.0
+_DRIFT = 0.05  # a leader's clock may be as much too fast, and this much is more than any is
+_SLACK_NS = NS_PER_S // 100
+_DOINGS = ("renew", "put", "free", "delete", "revoke", "forget")
+_WEIGHTS = (60, 20, 5, 5, 3, 5)
+
+
+class Promises:
+    """Until when each lease has to live, and when it ended."""
+
+    def __init__(self, world: World, model: Model, fail: Callable[[Violation], None]) -> None:
+        self.model = model
+        self._world = world
+        self._fail = fail
+        self._until_ns: dict[int, int] = {}
+        self._ended_ns: dict[int, int] = {}
+        model.on_expired = self._expired
+
+    def answered(self, lease: int, sent_ns: int, ttl_s: int) -> None:
+        """A grant or a renewal that was sent then."""
+        until_ns = sent_ns + round(ttl_s * NS_PER_S * (1 - _DRIFT)) - _SLACK_NS
+        self._until_ns[lease] = max(self._until_ns.get(lease, 0), until_ns)
+        self._check(lease)
+
+    def given_up(self, lease: int) -> None:
+        """Its holder has asked for its end."""
+        self._until_ns.pop(lease, None)
+
+    def outdated(self, text: str) -> None:
+        """A renewal was answered by somebody who had no right to."""
+        self._fail(Violation("a renewal is confirmed by a leader", text))
+
+    def _expired(self, lease: int) -> None:
+        self._ended_ns[lease] = self._world.now_ns
+        self._check(lease)
+
+    def _check(self, lease: int) -> None:
+        until_ns, ended_ns = self._until_ns.get(lease, 0), self._ended_ns.get(lease)
+        if ended_ns is not None and ended_ns < until_ns:
+            self._fail(
+                Violation(
+                    "a lease never ends before its time",
+                    f"lease {lease:x} has ended {(until_ns - ended_ns) / NS_PER_S:.3f} s too early",
+                )
+            )
+
+
+class _Waiter:
+    """Of a command, or of a question about a lease: hands on what it is answered."""
+
+    done = False
+
+    def __init__(self, told: Callable[[int | None], None]) -> None:
+        self._told = told
+
+    def reply(self, _body: bytes) -> None:
+        self._told(1)
+
+    def answer(self, ttl_s: int, _remaining_s: float) -> None:
+        self._told(ttl_s)
+
+    def fail(self, _code: StatusCode, _message: str) -> None:
+        self._told(None)
+
+
+class Holder:
+    """One client with a lease."""
+
+    def __init__(
+        self, number: int, seed: int, world: World, trace: Trace, nodes: Callable[[], list[Node]], promises: Promises
+    ) -> None:
+        self.number = number
+        self._rng = random.Random(f"holder/{seed}/{number}")
+        self._world = world
+        self._trace = trace
+        self._nodes = nodes
+        self._promises = promises
+        self._lease = 0
+        self._ttl_s = 0
+        self._asked = 0
+
+    def act(self) -> None:
+        """The next request, if there is somebody to ask."""
+        nodes = self._nodes()
+        if not nodes:
+            self._world.after(NS_PER_S, self.act)
+            return
+        node = nodes[self._rng.randrange(len(nodes))]
+        if node.member is None or node.member.machine.cluster.version < LEASES:  # the service refuses
+            self._world.after(NS_PER_S, self.act)
+            return
+        (what,) = self._rng.choices(_DOINGS, _WEIGHTS)
+        self._asked += 1
+        self._world.after(round(_PATIENCE_S * NS_PER_S), self._lose_patience, self._asked)
+        if not self._lease:
+            self._grant(node)
+        elif what == "renew":
+            self._renew(node)
+        elif what == "revoke":
+            self._promises.given_up(self._lease)
+            lease, self._lease = self._lease, 0
+            self._command(node, CommandKind.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=lease))
+        elif what == "forget":
+            self._lease = 0
+            self._pause(self._asked)
+        elif what == "delete":
+            self._command(node, CommandKind.DELETE_RANGE, rpc_pb2.DeleteRangeRequest(key=self._key()))
+        else:
+            lease = self._lease if what == "put" else 0
+            put = rpc_pb2.PutRequest(key=self._key(), value=b"%d" % self._asked, lease=lease)
+            self._command(node, CommandKind.PUT, put)
+
+    def _key(self) -> bytes:
+        return b"h%d.%d" % (self.number, self._rng.randrange(_KEYS))
+
+    def _grant(self, node: Node) -> None:
+        lease, ttl_s = self.number + 1 << 32 | self._asked, self._rng.randint(_SHORTEST_S, _LONGEST_S)
+        sent_ns = self._world.now_ns
+
+        def granted() -> None:
+            self._trace.count("leases granted")
+            self._lease, self._ttl_s = lease, ttl_s
+            self._promises.answered(lease, sent_ns, ttl_s)
+
+        self._command(node, CommandKind.LEASE_GRANT, rpc_pb2.LeaseGrantRequest(ID=lease, TTL=ttl_s), granted)
+
+    def _command(
+        self,
+        node: Node,
+        kind: CommandKind,
+        request: "rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.LeaseGrantRequest "
+        "| rpc_pb2.LeaseRevokeRequest",
+        then: Callable[[], None] | None = None,
+    ) -> None:
+        asked = self._asked
+
+        def told(answer: int | None) -> None:
+            if answer is not None and then is not None and asked == self._asked:
+                then()
+            self._pause(asked)
+
+        assert node.member is not None
+        assert node.life is not None
+        node.life.loop.enter(node.member.replica.submit, kind, request.SerializeToString(), _Waiter(told))
+
+    def _renew(self, node: Node) -> None:
+        member, life, lease, asked = node.member, node.life, self._lease, self._asked
+        assert member is not None
+        assert life is not None
+        sent_ns, led_term = self._world.now_ns, self._promises.model.led_term
+
+        def told(ttl_s: int | None) -> None:
+            if ttl_s:
+                self._trace.count("leases renewed")
+                if member.raft.term < led_term:
+                    self._promises.outdated(
+                        f"lease {lease:x} is renewed by {member.raft.id:x} in term {member.raft.term}; when that was "
+                        f"asked for, somebody had led term {led_term}"
+                    )
+                self._promises.answered(lease, sent_ns, ttl_s)
+            elif ttl_s == 0 and lease == self._lease:
+                self._lease = 0
+            self._pause(asked)
+
+        def ask() -> None:
+            member.replica.leases.ask(lease, _Waiter(told), renew=True)
+
+        life.loop.enter(ask)
+
+    def _lose_patience(self, asked: int) -> None:
+        self._pause(asked)
+
+    def _pause(self, asked: int) -> None:
+        """Behind the request with that number, however it ended; only once."""
+        if asked == self._asked:
+            self._asked += 1
+            self._world.after(round(self._rng.expovariate(4.0) * NS_PER_S), self.act)
+
+
+def make_holders(
+    count: int, seed: int, world: World, trace: Trace, nodes: Callable[[], list[Node]], promises: Promises
+) -> list[Holder]:
+    """The holders of a run."""
+    return [Holder(number, seed, world, trace, nodes, promises) for number in range(count)]

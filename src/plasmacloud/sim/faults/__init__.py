@@ -1,0 +1,1 @@
+"""Injects the faults of a schedule into a simulated cluster."""

@@ -1,0 +1,109 @@
+"""Faults that leave members without room for more data: full disks, and quotas that are exceeded.
+
+`writes go on when there is space`: without an operator, as soon as nobody has a shortage any more.
+"""
+
+import errno
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from plasmacloud.sim.cluster import Cluster
+from plasmacloud.sim.node import Node
+from plasmacloud.sim.runtime.clock import NS_PER_S
+from plasmacloud.sim.schedule import Fault
+from plasmacloud.sim.violation import Violation
+
+_SPACE_S = 15.0  # so long behind a full disk its member has noticed that it is none any more, and all others
+
+
+class Shortages:
+    """For the `Injector`; ``victim`` and ``happened`` as for `Losses`."""
+
+    def __init__(
+        self, cluster: Cluster, victim: Callable[[Fault], Node], happened: Callable[[Fault, str], None]
+    ) -> None:
+        self._cluster = cluster
+        self._victim = victim
+        self._happened = happened
+        self._full = self._fillings = 0  # disks that are full now, and how often one became so
+
+    def full_disk(self, fault: Fault) -> Callable[[], None]:
+        node = self._victim(fault)
+        self._happened(fault, node.name)
+        node.had_trouble = True
+        return self._until_there_is_space(self._refuse_state(node) if fault.pick & 8 else self._fill(node, fault))
+
+    def full_disks(self, fault: Fault) -> Callable[[], None]:
+        """Those of all members at once: nobody can write, but everybody can read, and vote."""
+        self._happened(fault, "all")
+        undos = []
+        for node in self._cluster.nodes.values():
+            node.had_trouble = True
+            undos.append(self._fill(node, fault))
+
+        def undo() -> None:
+            for each in undos:
+                each()
+
+        return self._until_there_is_space(undo)
+
+    def quota(self, fault: Fault) -> Callable[[], None]:
+        """As if an operator had forgotten to compact, and had then done so."""
+        self._happened(fault, "all")
+        members = [node.member for node in self._cluster.alive() if node.member is not None]
+        for member in members:
+            member.replica.space.quota.limit_bytes = 1
+
+        def undo() -> None:
+            for member in members:
+                member.replica.space.quota.limit_bytes = member.config.quota_bytes
+
+        return self._until_there_is_space(undo)
+
+    def _fill(self, node: Node, fault: Fault) -> Callable[[], None]:
+        node.disk.capacity_bytes = node.disk.root.size_bytes() + round(fault.amount**4 * 100_000)
+
+        def undo() -> None:
+            node.disk.capacity_bytes = None
+
+        return undo
+
+    def _until_there_is_space(self, make_space: Callable[[], None]) -> Callable[[], None]:
+        """Writes go on by themselves then."""
+        self._full += 1
+        self._fillings += 1
+
+        def undo() -> None:
+            make_space()
+            self._full -= 1
+            self._cluster.world.after(round(_SPACE_S * NS_PER_S), self._expect_writes, self._fillings)
+
+        return undo
+
+    def _expect_writes(self, fillings: int) -> None:
+        if self._full or fillings != self._fillings:
+            return
+        for node in self._cluster.alive():
+            if node.member is not None and not node.paused and node.member.replica.space.blocked:
+                self._cluster.fail(
+                    Violation(
+                        "writes go on when there is space", f"{node.name} still refuses them {_SPACE_S:g} s later"
+                    )
+                )
+
+    def _refuse_state(self, node: Node) -> Callable[[], None]:
+        """The log has its space reserved, and goes on; the applied state has none."""
+
+        def fail(what: str, path: Path) -> None:
+            if what == "write" and path.name.startswith("state"):
+                self._cluster.trace.count("checkpoints without space")
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
+
+        node.disk.on_step = fail
+
+        def undo() -> None:
+            if node.disk.on_step is fail:
+                node.disk.on_step = None
+
+        return undo

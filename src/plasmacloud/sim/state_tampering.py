@@ -1,0 +1,93 @@
+"""Members whose state is not what it should be, without any disk or checksum to blame, and who is called corrupt.
+
+What is altered is what a member notes of its state (`chainfire.state.hash_command`), until it has other data: so it is
+as if it held other data, and neither clients nor the other rules are misled. The operator does what the product tells
+him to: he has whoever is named rebuilt.
+
+`a healthy member is never called corrupt`: not by itself, not by others, and nobody speaks of a dispute.
+"""
+
+from typing import TYPE_CHECKING
+
+from plasmacloud.chainfire.state.cluster_version import LEASES
+from plasmacloud.chainfire.state.hash_command import NotedState
+from plasmacloud.sim.node import Node
+from plasmacloud.sim.runtime.clock import NS_PER_S
+from plasmacloud.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from plasmacloud.chainfire.running_member import RunningMember
+    from plasmacloud.sim.cluster import Cluster
+
+_LOOK_S = 0.5
+_FEWEST_VOTERS = 3  # of two that differ nobody knows which one is right
+
+
+class Alterations:
+    """Those of a run."""
+
+    def __init__(self, cluster: "Cluster") -> None:
+        self._cluster = cluster
+        self._altered: dict[str, RunningMember] = {}  # by machine: the life that notes something else
+        self._ever: set[int] = set()  # members that may be called corrupt: the word of it may come late
+
+    def start(self) -> None:
+        """Look at who is called corrupt from now on, if members compare their states at all."""
+        if self._cluster.options.check_s:
+            self._look()
+
+    def alter(self, node: Node) -> bool:
+        """From now on the member seems to hold other data. False: not now."""
+        cluster, member = self._cluster, node.member
+        voters = cluster.observer.latest_conf.voters
+        self._forget_rebuilt()
+        if member is None or self._altered or len(voters) < _FEWEST_VOTERS or node.member_id not in voters:
+            return False
+        if member.machine.cluster.version < LEASES or not cluster.can_spare(node):
+            return False
+        note = member.machine.on_noted
+
+        def note_otherwise(noted: NotedState) -> None:
+            note(noted._replace(summary=b"!" + noted.summary[1:]))
+
+        member.machine.on_noted = note_otherwise
+        self._altered[node.name] = member
+        self._ever.add(node.member_id)
+        return True
+
+    def pending(self) -> list[str]:
+        """Machines whose members still have what is wrong, and will be found out: not while two members are left."""
+        self._forget_rebuilt()
+        return list(self._altered) if len(self._cluster.observer.latest_conf.voters) >= _FEWEST_VOTERS else []
+
+    def _forget_rebuilt(self) -> None:
+        """A new life has noted nothing wrong yet."""
+        nodes = self._cluster.nodes
+        for name, member in list(self._altered.items()):
+            node = nodes[name]
+            present = node.member
+            is_new = present is not None and present is not member and not present.state_check.reason
+            if is_new or name in self._cluster.ruined | self._cluster.retired:
+                del self._altered[name]
+
+    def _look(self) -> None:
+        cluster = self._cluster
+        cluster.world.after(round(_LOOK_S * NS_PER_S), self._look)
+        for node in cluster.alive():
+            member = node.member
+            if member is None or node.paused:
+                continue
+            named = member.state_check.members()
+            if named:
+                self._check(node, named)
+            if member.state_check.reason and not member.state_check.rebuilding and node.life is not None:
+                cluster.trace.count("members rebuilt")
+                node.life.loop.enter(member.state_check.rebuild)
+
+    def _check(self, node: Node, named: list[int]) -> None:
+        damaged = {other.member_id for other in self._cluster.nodes.values() if other.damaged}
+        healthy = [member for member in named if member not in self._ever | damaged]
+        if healthy and not (healthy == [0] and self._ever):
+            self._cluster.fail(
+                Violation("a healthy member is never called corrupt", f"{node.name} does so: {healthy[-1]:x}")
+            )

@@ -1,0 +1,1 @@
+"""The elected controller, which decides where each VM runs: placement, failover, migration and drain."""

@@ -1,0 +1,102 @@
+"""What hosts have and what is taken of it, from the records: the question that `placement` answers."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from plasmacloud.vmc.controller.placement import Choice, Demand, Room, place
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.records import Owner, VmSpec
+
+
+def rooms(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[Room, ...]:
+    """The living hosts. Taken is what belongs to them or is on its way; VMs ``without`` do not count."""
+    taken: dict[tuple[str, str], list[Demand]] = {}
+    for vm in inventory.vms.values():
+        if vm.owner is None or vm.spec is None or vm.name in without:
+            continue
+        lives = {(vm.owner.host, vm.owner.incarnation)} if vm.owner.host else set()
+        target = inventory.hosts.get(vm.owner.next_host)
+        if target is not None and target.lease is not None:
+            lives.add((target.name, target.lease.incarnation))
+        for life in lives:
+            taken.setdefault(life, []).append(_what_it_takes(vm.spec, vm.owner))
+    found = []
+    for host in inventory.hosts.values():
+        if host.ready and host.record is not None:
+            there = taken.get((host.name, host.record.incarnation), [])
+            room = Room(
+                host=host.name,
+                cpus=host.record.cpus,
+                memory_mib=host.record.memory_mib,
+                cpus_taken=sum(vm.cpus for vm in there),
+                memory_taken_mib=sum(vm.memory_mib for vm in there),
+                spread=Counter(vm.spread for vm in there if vm.spread),
+                closed=host.closed,
+                tunnels=host.record.tunnels,
+                bridges=host.record.bridges,
+                ovn=host.record.ovn,
+                certificate=host.record.certificate,
+                hardware=host.record.hardware,
+            )
+            found.append(room)
+    return tuple(found)
+
+
+def _what_it_takes(spec: VmSpec, owner: Owner) -> Demand:
+    """Of a VM that has a host. One whose size was changed while it runs counts with the larger one."""
+    return Demand(
+        vm=spec.name,
+        cpus=max(spec.cpus, owner.cpus),
+        memory_mib=max(spec.memory_mib, owner.memory_mib),
+        spread=spec.spread,
+    )
+
+
+def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...]:
+    """Of the VMs in ``avoid`` whose disks can be reached. Its values: the host that each had better not go to."""
+    return tuple(
+        Demand(
+            vm=name,
+            cpus=vm.spec.cpus,
+            memory_mib=vm.spec.memory_mib,
+            avoid=host,
+            priority=vm.spec.priority,
+            spread=vm.spec.spread,
+            segment=vm.spec.segment,
+            tls=inventory.pools[vm.spec.pool].tls,
+            hardware=vm.spec.hardware,
+        )
+        for name, host in avoid.items()
+        if (vm := inventory.vms[name]).spec is not None and vm.spec.pool in inventory.pools
+    )
+
+
+def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
+    """With the size, the network and the hardware version that it runs with."""
+    assert vm.spec is not None
+    assert vm.owner is not None
+    pool = inventory.pools.get(vm.spec.pool)
+    return Demand(
+        vm=vm.name,
+        cpus=vm.owner.cpus,
+        memory_mib=vm.owner.memory_mib,
+        spread=vm.spec.spread,
+        segment=vm.owner.segment,
+        tls=pool is not None and pool.tls,
+        hardware=vm.running_hardware or vm.spec.hardware,
+    )
+
+
+def kept_room(inventory: Inventory, vm: str) -> Choice | None:
+    """The host that has kept room for a VM that left another one; None: it has to be placed like any other."""
+    owner = inventory.vms[vm].owner
+    if owner is None or not owner.next_host:
+        return None
+    kept = [room for room in rooms(inventory, without=(vm,)) if room.host == owner.next_host]
+    choice = place(demands(inventory, {vm: ""}), kept).get(vm)
+    return choice if choice is not None and choice.host else None
+
+
+def where_now(inventory: Inventory, vm: str) -> Choice | None:
+    """Where a VM would go if it had to be placed now, and why. None: its disk cannot be reached."""
+    return place(demands(inventory, {vm: ""}), rooms(inventory, without=(vm,))).get(vm)

@@ -1,0 +1,288 @@
+"""What has to happen next with one VM: a pure function of its records, and of what is known of its host.
+
+It looks at one VM at a time and writes nothing. Where a VM needs a host, it says so; `reconciler` then places all of
+those together.
+"""
+
+from enum import Enum
+from typing import Final
+
+import msgspec
+
+from plasmacloud.vmc.controller.migration import time_limit_s, transfer
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.lifecycle import Cause, Event
+from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState
+
+
+class Rules(msgspec.Struct, frozen=True, kw_only=True):
+    """Times and limits; seconds."""
+
+    backoff_s: tuple[float, ...] = (0.0, 1.0, 2.0, 5.0, 10.0)
+    """Before a VM that ended by itself is started again: the first time, the second, …; after the last it failed."""
+    steady_s: float = 60.0
+    """A VM that has run so long starts with a clean record."""
+    start_within_s: float = 60.0
+    """A host that has not said by then that the VM runs does not get it started."""
+    cut_off_s: float = 30.0
+    """A VM whose host does not reach its disk for so long is started on one that does."""
+    starts_at_once: int = 8
+    """By one host: the others wait for their turn, those with the lowest priority for the longest."""
+
+
+class HostState(Enum):
+    """What is known of the host that an owner names."""
+
+    ALIVE = "alive"
+    UNCLEAR = "unclear"  # without a lease for a moment only, or its record cannot be read: nothing follows from that
+    LOST = "lost"
+    RESTARTED = "restarted"  # alive, and the VMs of its life before are dead
+    NONE = "none"  # none is named
+
+
+class Wait(msgspec.Struct, frozen=True):
+    """Nothing to do now. ``again_in_s``: that changes then, by itself."""
+
+    again_in_s: float | None = None
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """The owner's record changes. Without an event: not its phase.
+
+    ``revoke``: the host may still have the VM and cannot be asked. The generation is raised, which ends whatever runs.
+    """
+
+    event: Event | None = None
+    keep_host: bool = True
+    revoke: bool = False
+    reason: str = ""
+    cause: Cause | None = None
+    failures: int = 0
+    next_host: str = ""
+
+
+class NeedHost(msgspec.Struct, frozen=True, kw_only=True):
+    """A new generation has to begin. ``keep_host``: if no other host can take the VM, nothing changes."""
+
+    cause: Cause
+    keep_host: bool = False
+    avoid: str = ""
+    among: frozenset[str] | None = None  # the only hosts that will do
+    failures: int = 0
+
+
+class Migrate(msgspec.Struct, frozen=True):
+    """Its user wants it to move while it runs."""
+
+
+class HandOver(msgspec.Struct, frozen=True):
+    """Its memory is on the next host: the next generation begins there."""
+
+
+class Remove(msgspec.Struct, frozen=True):
+    """The VM is gone, and its records may go."""
+
+
+Step = Wait | Change | NeedHost | Migrate | HandOver | Remove
+NOTHING: Final = Wait()
+
+
+def new_owner(vm: Vm) -> Owner:
+    """The owner of a VM that the controller has not seen yet."""
+    return Owner(uuid=vm.spec.uuid if vm.spec else "", generation=0, phase=Phase.STOPPED, starts=-1)
+
+
+def next_step(vm: Vm, host: HostState, age_s: float, rules: Rules, *, target_gone: bool = False) -> Step:
+    """``age_s``: how long the VM has been in this phase of this generation, as far as the controller knows.
+
+    ``target_gone``: of one that is migrating: the next host is not there any more, or is to get no VMs.
+    """
+    if vm.illegible:
+        return NOTHING
+    owner = vm.owner or new_owner(vm)
+    if owner.phase in _HAS_HOST and vm.highest_generation > owner.generation and _wanted(vm, owner):
+        lost = vm.export is not None and vm.export.writes_lost
+        return NeedHost(cause=Cause.WRITES_LOST if lost else Cause.STORE_RESTORED, failures=owner.failures)
+    if owner.phase is Phase.MIGRATING:
+        return _migrating(vm, owner, host, age_s, rules, target_gone)
+    return _STEPS[owner.phase](vm, owner, host, age_s, rules)
+
+
+_HAS_HOST = (Phase.FENCING, Phase.STARTING, Phase.RUNNING, Phase.MIGRATING)
+
+
+def _wanted(vm: Vm, owner: Owner) -> bool:
+    """Whether this VM should run; not: another one of the same name, or one whose record is gone."""
+    return vm.spec is not None and vm.spec.uuid == owner.uuid and vm.spec.running and not vm.spec.deleted
+
+
+def _stopped(vm: Vm, owner: Owner, _host: HostState, _age_s: float, _rules: Rules) -> Step:
+    spec = vm.spec
+    if spec is None:
+        return Remove()
+    if spec.deleted:
+        removed = vm.export is not None and vm.export.uuid == spec.uuid and vm.export.disk_removed
+        if removed or vm.highest_generation == 0:
+            return Remove()
+        if vm.owner is not None and vm.highest_generation <= owner.generation:
+            return NOTHING
+        return Change(keep_host=False, revoke=True)  # the pool acts on the owner of the highest generation
+    if spec.running and (spec.uuid != owner.uuid or spec.starts > owner.starts):
+        return NeedHost(cause=Cause.STARTED if owner.generation else Cause.LAUNCHED)
+    return NOTHING
+
+
+def _failed(vm: Vm, owner: Owner, _host: HostState, _age_s: float, _rules: Rules) -> Step:
+    if not _wanted(vm, owner):
+        return Change(event=Event.STOP, keep_host=False)
+    assert vm.spec is not None
+    return NeedHost(cause=Cause.STARTED) if vm.spec.starts > owner.starts else NOTHING
+
+
+def _waiting(vm: Vm, owner: Owner, _host: HostState, age_s: float, rules: Rules) -> Step:
+    if not _wanted(vm, owner):
+        return Change(event=Event.STOP, keep_host=False)
+    assert vm.spec is not None
+    if vm.spec.starts > owner.starts:
+        return NeedHost(cause=Cause.STARTED)
+    left_s = _backoff_s(owner.failures, rules) - age_s
+    if left_s > 0:
+        return Wait(left_s)
+    cause = Cause(owner.cause) if owner.cause in _CAUSES else Cause.STARTED
+    return NeedHost(cause=cause, failures=owner.failures)
+
+
+_CAUSES = {cause.value for cause in Cause}
+
+
+def _fencing(vm: Vm, owner: Owner, host: HostState, _age_s: float, rules: Rules) -> Step:
+    if not _wanted(vm, owner):
+        return Change(event=Event.STOP, keep_host=False)
+    if host in (HostState.LOST, HostState.RESTARTED):
+        return NeedHost(cause=_cause_of(host), failures=owner.failures)
+    export = vm.current_export
+    if export is None or not export.name:  # a pool that has a problem with the disk says so, and tries again by itself
+        return NOTHING
+    return Change(event=Event.FENCED, failures=owner.failures)
+
+
+def _starting(vm: Vm, owner: Owner, host: HostState, age_s: float, rules: Rules) -> Step:
+    if step := _over(vm, owner, host, owner.failures, rules):
+        return step
+    if vm.current_report is not None:
+        return Change(event=Event.RUNS, failures=owner.failures)
+    if age_s < rules.start_within_s:
+        return Wait(rules.start_within_s - age_s)
+    return NeedHost(cause=Cause.NOT_STARTED, avoid=owner.host, failures=owner.failures + 1)
+
+
+def _running(vm: Vm, owner: Owner, host: HostState, age_s: float, rules: Rules) -> Step:
+    steady = age_s >= rules.steady_s
+    if step := _over(vm, owner, host, 0 if steady else owner.failures, rules):
+        return step
+    assert vm.spec is not None
+    if vm.spec.starts != owner.starts:  # it runs already: that is all that was asked for
+        return Change(failures=owner.failures)
+    if vm.spec.restarts != owner.restarts:
+        return Change(event=Event.RESTARTED, reason=Event.RESTARTED.value, next_host=owner.host)
+    if vm.spec.migrations != owner.migrations:
+        return Migrate()
+    if owner.reason:  # its host was lost, and is back
+        return Change(failures=owner.failures)
+    if owner.failures:
+        return Change() if steady else Wait(rules.steady_s - age_s)
+    return NOTHING
+
+
+def _migrating(vm: Vm, owner: Owner, host: HostState, age_s: float, rules: Rules, target_gone: bool) -> Step:
+    state = transfer(owner, vm.arrival, vm.departure)
+    if _wanted(vm, owner) and state.complete and not target_gone:
+        return HandOver()  # also when its old host has died since
+    if step := _over(vm, owner, host, owner.failures, rules):
+        return step
+    if state.problem:
+        return Change(event=Event.STAYED, failures=owner.failures, reason=state.problem)
+    if vm.spec is not None and vm.spec.migrations != owner.migrations:
+        return Change(event=Event.STAYED, failures=owner.failures, reason="its user wants something else")
+    if target_gone:
+        return Change(event=Event.STAYED, failures=owner.failures, reason=f"{owner.next_host} is not there any more")
+    left_s = time_limit_s(owner.memory_mib) - age_s
+    if left_s > 0:
+        return Wait(left_s)
+    reason = (
+        f"{owner.host} could not copy it in time: its guest changes its memory too fast, or the network is too slow"
+    )
+    return Change(event=Event.STAYED, failures=owner.failures, reason=reason)
+
+
+def _over(vm: Vm, owner: Owner, host: HostState, failures: int, rules: Rules) -> Step | None:
+    """The step when a VM cannot stay as it is: it is not wanted, has ended, or its host is lost."""
+    lost = host in (HostState.LOST, HostState.RESTARTED)
+    if not _wanted(vm, owner):
+        if lost:
+            return Change(event=Event.ENDED, keep_host=False, revoke=True, reason=f"its host was {host.value}")
+        return Change(event=Event.STOP, failures=owner.failures)
+    report = vm.current_report
+    if report is not None and report.state is RunState.ENDED:
+        return _ended(owner, report, failures, rules)
+    if lost:  # one that is only cut off keeps the VM until another can take it
+        return NeedHost(cause=_cause_of(host), keep_host=host is HostState.LOST, failures=owner.failures)
+    return None
+
+
+def _stopping(vm: Vm, owner: Owner, host: HostState, _age_s: float, _rules: Rules) -> Step:
+    if owner.next_host and _wanted(vm, owner):
+        return _leaving(vm, host)
+    if host in (HostState.LOST, HostState.RESTARTED):
+        return Change(event=Event.ENDED, keep_host=False, revoke=True, reason=f"its host was {host.value}")
+    report = vm.current_report
+    if report is not None and report.state is RunState.ENDED:
+        return Change(event=Event.ENDED, keep_host=False, reason=report.status)
+    return NOTHING
+
+
+def _leaving(vm: Vm, host: HostState) -> Step:
+    """It is stopping only to start anew elsewhere."""
+    report = vm.current_report
+    if report is not None and report.state is RunState.ENDED:
+        assert vm.owner is not None
+        return NeedHost(cause=Cause.RESTARTED if vm.owner.next_host == vm.owner.host else Cause.HOST_DRAINED)
+    if host in (HostState.LOST, HostState.RESTARTED):
+        return NeedHost(cause=_cause_of(host), keep_host=host is HostState.LOST)
+    return NOTHING
+
+
+_STEPS = {
+    Phase.STOPPED: _stopped,
+    Phase.WAITING: _waiting,
+    Phase.FENCING: _fencing,
+    Phase.STARTING: _starting,
+    Phase.RUNNING: _running,
+    Phase.STOPPING: _stopping,
+    Phase.FAILED: _failed,
+}
+
+
+def _cause_of(host: HostState) -> Cause:
+    return Cause.HOST_LOST if host is HostState.LOST else Cause.HOST_RESTARTED
+
+
+def _ended(owner: Owner, report: Report, failures: int, rules: Rules) -> Step:
+    """The guest powered off: as its user wants it. Anything else is tried again, but not for ever."""
+    if report.clean:
+        return Change(event=Event.ENDED, keep_host=False, reason=f"the guest has ended: {report.status}")
+    failures += 1
+    times = f" {failures} times in a row, the last time" if failures > 1 else ""
+    reason = f"ended by itself{times}: {report.status or 'for an unknown reason'}"
+    if failures > len(rules.backoff_s):
+        return Change(event=Event.GAVE_UP, keep_host=False, reason=reason, failures=failures)
+    if _backoff_s(failures, rules) == 0:
+        avoid = "" if report.running_ns else owner.host
+        return NeedHost(cause=Cause.ENDED, avoid=avoid, failures=failures)
+    return Change(event=Event.HELD, keep_host=False, reason=reason, cause=Cause.ENDED, failures=failures)
+
+
+def _backoff_s(failures: int, rules: Rules) -> float:
+    if failures == 0:
+        return 0.0
+    return rules.backoff_s[min(failures, len(rules.backoff_s)) - 1]

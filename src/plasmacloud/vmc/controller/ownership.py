@@ -1,0 +1,263 @@
+"""What the controller writes about a VM: its next owner, and the story of each generation.
+
+Here the two rules hold that make a second copy impossible:
+
+- a generation has one host: `begin` and `hand_over` raise it, and nothing else names a host;
+- `change` lets a VM start only with the `Export` of its generation, and compares that it is still there.
+
+Each edit compares the version of the owner that it was decided on, so the owners of a VM form one chain, however many
+controllers believe that they lead, and however old the records are that they look at.
+"""
+
+from typing import Final
+
+import msgspec
+
+from plasmacloud.client.ops import Compare, Op, delete, missing, put
+from plasmacloud.control.reconciler import View
+from plasmacloud.vmc.controller.next_step import Change, NeedHost, new_owner
+from plasmacloud.vmc.controller.observed_times import Moment
+from plasmacloud.vmc.controller.placement import Choice
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.lifecycle import Cause, Event, after
+from plasmacloud.vmc.model.records import Move, Owner, Phase
+from plasmacloud.vmc.model.transactions import Edit, unchanged
+
+KEPT_MOVES: Final = 20
+"""For each VM."""
+
+
+class OwnerEditor:
+    """Makes the edits of one look at the records. ``controller``: host of the controller that looks."""
+
+    def __init__(self, view: View, controller: str, now: Moment) -> None:
+        self._view = view
+        self._controller = controller
+        self._now = now
+
+    def change(self, vm: Vm, change: Change, *, since: Moment, host_lost: bool) -> Edit:
+        """The same generation goes on, or ends. ``since``: when its present phase was seen first."""
+        before = vm.owner or new_owner(vm)
+        owner = msgspec.structs.replace(
+            before,
+            generation=_free_generation(vm) if change.revoke else before.generation,
+            phase=before.phase if change.event is None else after(before.phase, change.event),
+            reason=change.reason,
+            failures=change.failures,
+            next_host=change.next_host,
+            next_incarnation="",
+        )
+        if not change.keep_host:
+            owner = msgspec.structs.replace(owner, host="", incarnation="")
+        if change.cause is not None:
+            owner = msgspec.structs.replace(owner, cause=change.cause.value)
+        if vm.spec is not None and change.event in (None, Event.RUNS):
+            owner = msgspec.structs.replace(owner, starts=vm.spec.starts)
+        if change.event is Event.STAYED:
+            owner = msgspec.structs.replace(owner, reason="", stayed=change.reason)
+        compares = self._still_missing(before) if host_lost else ()
+        if change.event is Event.DRAINED:
+            compares += unchanged(self._view, records.DRAINS + before.host)
+        reason = owner.reason or change.reason
+        why = f"{owner.phase.value}, generation {owner.generation}" + (f": {reason}" if reason else "")
+        if change.event is Event.STAYED:
+            move = msgspec.structs.replace(self._move(vm, before.next_generation), problem=change.reason)
+            return self._edit(vm, owner, why, *compares, move=move)
+        if owner.phase is Phase.STARTING and before.phase is not Phase.STARTING:
+            return self._edit(vm, owner, why, *compares, *self._proven(vm), move=self._fenced(vm, since))
+        ran = before.phase is Phase.STARTING and change.event is not None
+        return self._edit(vm, owner, why, *compares, move=self._ran(vm) if ran else None)
+
+    def begin(self, vm: Vm, need: NeedHost, choice: Choice, *, since: Moment, host_lost: bool) -> Edit:
+        """The next generation, on the chosen host. ``since``: when its cause was seen first."""
+        assert vm.spec is not None
+        assert choice.host
+        before = vm.owner or new_owner(vm)
+        lease = records.decode_record(self._view[records.ALIVE + choice.host].value, records.HostLease)
+        owner = Owner(
+            uuid=vm.spec.uuid,
+            generation=_free_generation(vm),
+            phase=after(before.phase, Event.PLACED),
+            host=choice.host,
+            incarnation=lease.incarnation,
+            reason=before.reason if need.failures else "",  # what went wrong the last time
+            cause=need.cause.value,
+            starts=vm.spec.starts,
+            restarts=vm.spec.restarts,
+            migrations=vm.spec.migrations,
+            cpus=vm.spec.cpus,
+            memory_mib=vm.spec.memory_mib,
+            network=vm.spec.network,
+            segment=vm.spec.segment,
+            screen=vm.spec.screen,
+            failures=need.failures,
+        )
+        move = Move(
+            uuid=owner.uuid,
+            generation=owner.generation,
+            cause=owner.cause,
+            from_host=before.host,
+            to_host=owner.host,
+            why=choice.why,
+            confirmed=self._confirmed(before.host) if host_lost else "",
+            controller=self._controller,
+            detected_ns=since.ns,
+            committed_ns=self._now.ns,
+        )
+        compares = unchanged(self._view, records.ALIVE + choice.host, records.DRAINS + choice.host)
+        if host_lost:
+            compares += self._still_missing(before)
+        why = f"{need.cause.value}, generation {owner.generation} goes to {owner.host}"
+        return self._edit(vm, owner, why, *compares, move=move)
+
+    def migrate(self, vm: Vm, choice: Choice, cause: Cause) -> Edit:
+        """Copy a running VM to the chosen host. Without one: note why it stays."""
+        assert vm.spec is not None
+        before = vm.owner
+        assert before is not None
+        if not choice.host:
+            owner = msgspec.structs.replace(before, migrations=vm.spec.migrations, stayed=choice.why)
+            return self._edit(vm, owner, f"stays on {owner.host}: {choice.why}")
+        lease = records.decode_record(self._view[records.ALIVE + choice.host].value, records.HostLease)
+        owner = msgspec.structs.replace(
+            before,
+            phase=after(before.phase, Event.MIGRATES),
+            next_host=choice.host,
+            next_incarnation=lease.incarnation,
+            next_generation=_free_generation(vm),
+            migrations=vm.spec.migrations,
+            stayed="",
+            drain_attempts=before.drain_attempts + (cause is Cause.HOST_DRAINED),
+        )
+        move = Move(
+            uuid=owner.uuid,
+            generation=owner.next_generation,
+            cause=cause.value,
+            from_host=owner.host,
+            to_host=choice.host,
+            why=choice.why,
+            controller=self._controller,
+            detected_ns=self._now.ns,
+        )
+        compares = unchanged(self._view, records.ALIVE + choice.host, records.DRAINS + choice.host)
+        return self._edit(vm, owner, f"is copied from {owner.host} to {choice.host}", *compares, move=move)
+
+    def hand_over(self, vm: Vm) -> Edit:
+        """The generation of the copy begins: from here on it is a start like any other, with the guest's memory."""
+        before, departure = vm.owner, vm.departure
+        assert before is not None
+        assert departure is not None
+        move = msgspec.structs.replace(
+            self._move(vm, before.next_generation), committed_ns=self._now.ns, stopped_ns=departure.stopped_ns
+        )
+        owner = msgspec.structs.replace(
+            before,
+            generation=before.next_generation,
+            phase=after(before.phase, Event.PLACED),
+            host=before.next_host,
+            incarnation=before.next_incarnation,
+            reason="",
+            cause=move.cause,
+            next_host="",
+            next_incarnation="",
+            drain_attempts=0,
+        )
+        proof = (records.DEPARTURES + vm.name, records.ALIVE + owner.host, records.DRAINS + owner.host)
+        why = f"generation {owner.generation} goes on on {owner.host}"
+        return self._edit(vm, owner, why, *unchanged(self._view, *proof), move=move)
+
+    def hold(self, vm: Vm, need: NeedHost, reason: str, *, host_lost: bool) -> Edit | None:
+        """No host can take it. None: that is recorded already."""
+        assert vm.spec is not None
+        before = vm.owner or new_owner(vm)
+        owner = msgspec.structs.replace(before, reason=reason)
+        if not need.keep_host:
+            owner = Owner(
+                uuid=vm.spec.uuid,
+                generation=before.generation,
+                phase=Phase.WAITING if before.phase is Phase.WAITING else after(before.phase, Event.HELD),
+                reason=reason,
+                cause=need.cause.value,
+                starts=vm.spec.starts,
+                failures=need.failures,
+                next_generation=before.next_generation,
+            )
+        if owner == before:
+            return None
+        return self._edit(vm, owner, f"waits: {reason}", *(self._still_missing(before) if host_lost else ()))
+
+    def remove(self, vm: Vm) -> Edit:
+        """All that the store has about a VM."""
+        deciding = (records.VMS + vm.name, records.OWNERS + vm.name, records.EXPORTS + vm.name)
+        others = (records.REPORTS, records.ARRIVALS, records.DEPARTURES, records.SEEDS)
+        keys = (*deciding, *(kind + vm.name for kind in others))
+        moves = delete(f"{records.MOVES}{vm.name}/", prefix=True)
+        return Edit(
+            compares=unchanged(self._view, *deciding),
+            ops=(*(delete(key) for key in keys), moves),
+            why=f"{vm.name}: deleted",
+        )
+
+    def _edit(self, vm: Vm, owner: Owner, why: str, *compares: Compare, move: Move | None = None) -> Edit:
+        key = records.OWNERS + vm.name
+        decided_on = [key]
+        if vm.owner is None:  # that there is none is also true when the VM has come and gone since
+            decided_on.append(records.VMS + vm.name)
+        ops: tuple[Op, ...] = (put(key, records.encode_record(owner)),)
+        if move is not None:
+            ops += (put(records.move_key(vm.name, move.generation), records.encode_record(move)),)
+            if move.generation > KEPT_MOVES and owner.phase is Phase.FENCING:
+                first_kept = records.move_key(vm.name, move.generation - KEPT_MOVES + 1)
+                ops += (delete(f"{records.MOVES}{vm.name}/", range_end=first_kept),)
+        return Edit(compares=(*unchanged(self._view, *decided_on), *compares), ops=ops, why=f"{vm.name}: {why}")
+
+    def _confirmed(self, host: str) -> str:
+        """What an operator said of it: the record goes when the host is back, and this stays."""
+        try:
+            said = records.decode_record(self._view[records.DEATHS + host].value, records.ConfirmedDeath)
+        except (KeyError, msgspec.MsgspecError):
+            return ""
+        return f"{said.operator}: {said.reason}"
+
+    @staticmethod
+    def _still_missing(owner: Owner) -> tuple[Compare, ...]:
+        """A host that is back in time keeps its VMs."""
+        return (missing(records.ALIVE + owner.host),)
+
+    def _proven(self, vm: Vm) -> tuple[Compare, ...]:
+        """The fence proof is in the store when the host is told to start."""
+        assert vm.current_export is not None
+        assert vm.current_export.name
+        return unchanged(self._view, records.EXPORTS + vm.name)
+
+    def _fenced(self, vm: Vm, since: Moment) -> Move:
+        assert vm.current_export is not None
+        return msgspec.structs.replace(
+            self._move(vm),
+            proof="export",
+            closed=vm.current_export.closed,
+            committed_ns=since.ns,
+            fenced_ns=self._now.ns,
+        )
+
+    def _ran(self, vm: Vm) -> Move | None:
+        report = vm.current_report
+        if report is None:
+            return None
+        return msgspec.structs.replace(self._move(vm), started_ns=report.started_ns, running_ns=report.running_ns)
+
+    def _move(self, vm: Vm, generation: int = 0) -> Move:
+        """Of a generation, else of the present one, as far as it is known."""
+        owner = vm.owner
+        assert owner is not None
+        generation = generation or owner.generation
+        try:
+            return records.decode_record(self._view[records.move_key(vm.name, generation)].value, Move)
+        except (KeyError, msgspec.MsgspecError):
+            return Move(uuid=owner.uuid, generation=generation, cause=owner.cause, to_host=owner.host)
+
+
+def _free_generation(vm: Vm) -> int:
+    """A number that no generation has had, and no migration was prepared for."""
+    return max(vm.highest_generation, vm.owner.next_generation if vm.owner else 0) + 1

@@ -1,0 +1,265 @@
+"""The controller of the VM plane: looks at the records of hosts, pools and VMs, and says which have to change.
+
+`next_step` says for each VM what has to happen. All that need a host are placed together (`placement`), so that a dead
+host's VMs know of each other and of those that are on their way already. `ownership` makes the records, and says why no
+second copy of a VM can come of it. What the controller remembers between two looks are times only.
+"""
+
+import math
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.control.reconciler import Decision, View
+from plasmacloud.vmc.controller import returning_hosts
+from plasmacloud.vmc.controller.capacity import demands, kept_room, rooms
+from plasmacloud.vmc.controller.drain import next_departure
+from plasmacloud.vmc.controller.migration import can_go, choose_target
+from plasmacloud.vmc.controller.next_step import (
+    Change,
+    HandOver,
+    HostState,
+    Migrate,
+    NeedHost,
+    Remove,
+    Rules,
+    Wait,
+    new_owner,
+    next_step,
+)
+from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
+from plasmacloud.vmc.controller.ownership import OwnerEditor
+from plasmacloud.vmc.controller.placement import Choice, Room, cpus_in_words, place
+from plasmacloud.vmc.controller.start_order import held_back
+from plasmacloud.vmc.controller.storage_partition import cut_off_vms
+from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
+from plasmacloud.vmc.model.lifecycle import Cause, Event
+from plasmacloud.vmc.model.records import ALIVE, Phase
+from plasmacloud.vmc.model.transactions import Edit, transactions
+from plasmacloud.vmc.network.names import bridge_of
+
+MARGIN_S: Final = 0.2
+"""A host without a lease is lost after this time: one that gets a new lease at once keeps its VMs."""
+MANY_MARGIN_S: Final = 30.0
+"""No host is lost for this time from when more are missing than alive: the power, the network or the store was gone,
+and they come back one after the other. The first ones must not take the VMs of all."""
+
+log = get_logger("controller")
+
+
+class Controller:
+    """A `Reconciler`. ``host``: where it runs, for the records; ``wall_clock_ns``: for the times in them.
+
+    ``here_s`` tells for how long that host has been there, without a restart.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        *,
+        rules: Rules | None = None,
+        margin_s: float = MARGIN_S,
+        many_margin_s: float = MANY_MARGIN_S,
+        wall_clock_ns: Callable[[], int] = time.time_ns,
+        here_s: Callable[[], float] = lambda: math.inf,
+    ) -> None:
+        self._host = host
+        self._rules = rules or Rules()
+        self._margin_s = margin_s
+        self._many_margin_s = many_margin_s
+        self._wall_clock_ns = wall_clock_ns
+        self._here_s = here_s
+        self._reader = InventoryReader()
+        self._missing: FirstSeen[str] = FirstSeen()
+        self._many_s: float | None = None  # when more hosts were missing than alive
+        self._phases: FirstSeen[_PhaseOf] = FirstSeen()
+        self._cut_off: FirstSeen[_PhaseOf] = FirstSeen()
+        self._illegible: FirstSeen[str] = FirstSeen()
+
+    def decide(self, view: View, now_s: float) -> Decision:
+        """What has to change. ``now_s``: monotonic seconds."""
+        now = Moment(now_s, self._wall_clock_ns())
+        inventory = self._reader.read(view)
+        self._log_illegible(inventory, now)
+        missing = self._missing.look(_missing_hosts(inventory), now)
+        phases = self._phases.look(map(_phase_of, inventory.vms.values()), now)
+        lost_at_s = self._lost_at(missing, _alive(inventory), now)
+        lost_at_s |= {
+            host.name: now.s for host in inventory.hosts.values() if host.confirmed_dead and host.name in missing
+        }
+        lost = {host: since for host, since in missing.items() if lost_at_s[host] <= now.s}
+        again = [at_s - now.s for at_s in lost_at_s.values() if at_s > now.s]
+        editor = OwnerEditor(view, self._host, now)
+        edits: list[Edit] = []
+        needs: dict[str, NeedHost] = {}
+        settled: set[str] = set()
+        for vm in inventory.vms.values():
+            state = _host_state(vm, inventory, lost)
+            since = phases[_phase_of(vm)]
+            try:
+                step = next_step(vm, state, now.s - since.s, self._rules, target_gone=_target_gone(vm, inventory))
+                if isinstance(step, Change):
+                    edits.append(editor.change(vm, step, since=since, host_lost=state is HostState.LOST))
+                elif isinstance(step, Migrate):
+                    edits.append(editor.migrate(vm, choose_target(vm, inventory), Cause.MIGRATED))
+                elif isinstance(step, HandOver):
+                    edits.append(editor.hand_over(vm))
+            except Exception:  # a defect that one VM brings to light must not keep the others from moving
+                log.error("a defect: nothing is decided about this VM", vm=vm.name, exc_info=True)
+                continue
+            if isinstance(step, NeedHost):
+                needs[vm.name] = step
+            elif isinstance(step, Remove):
+                edits.append(editor.remove(vm))
+            elif isinstance(step, Wait):
+                settled.add(vm.name)
+                again += [] if step.again_in_s is None else [step.again_in_s]
+        rescues, due_s = self._rescues(inventory, settled, now)
+        needs, again = needs | rescues, again + due_s
+        others_s = returning_hosts.wait_s(inventory, self._here_s()) if needs else 0.0
+        if others_s:
+            return Decision(tuple(transactions(edits)), min([*again, others_s]))
+        placed = list(_place(needs, inventory, editor, lost, now, self._rules.starts_at_once))
+        edits += placed
+        if not placed and len(lost) == len(missing):  # who has no host comes first
+            edits += _drain(inventory, settled, editor, now)
+        return Decision(tuple(transactions(edits)), min(again, default=None))
+
+    def _rescues(
+        self, inventory: Inventory, settled: Collection[str], now: Moment
+    ) -> tuple[dict[str, NeedHost], list[float]]:
+        """The next VM that has waited long enough for its disk and has room elsewhere; when others will have waited."""
+        cut_off = cut_off_vms(inventory)
+        since = self._cut_off.look((_phase_of(inventory.vms[name]) for name in cut_off), now)
+        left_s = {phase[0]: seen.s + self._rules.cut_off_s - now.s for phase, seen in since.items()}
+        due = {name: "" for name, wait_s in left_s.items() if wait_s <= 0 and name in settled}
+        asked = [replace(demand, among=cut_off[demand.vm]) for demand in demands(inventory, due)]
+        choices = place(asked, rooms(inventory)) if due else {}
+        held = held_back(inventory, choices, self._rules.starts_at_once) if due else {}
+        going = [name for name, choice in choices.items() if choice.host and name not in held]
+        rescues = {name: NeedHost(cause=Cause.CUT_OFF, keep_host=True, among=cut_off[name]) for name in going[:1]}
+        return rescues, [wait_s for wait_s in left_s.values() if wait_s > 0]
+
+    def _lost_at(self, missing: Mapping[str, Moment], alive: int, now: Moment) -> dict[str, float]:
+        """From when on the VMs of each missing host may go elsewhere."""
+        many = len(missing) > alive
+        if many and self._many_s is None:
+            self._many_s = now.s
+        elif not many and self._many_s is not None and now.s >= self._many_s + self._many_margin_s:
+            self._many_s = None
+        not_before_s = 0.0 if self._many_s is None else self._many_s + self._many_margin_s
+        return {host: max(since.s + self._margin_s, not_before_s) for host, since in missing.items()}
+
+    def _log_illegible(self, inventory: Inventory, now: Moment) -> None:
+        keys = [key for host in inventory.hosts.values() for key in host.illegible]
+        keys += [key for vm in inventory.vms.values() for key in vm.illegible]
+        for key, since in self._illegible.look(keys, now).items():
+            if since is now:
+                log.error("a record cannot be read, and what it is about is left alone", key=key)
+
+
+_PhaseOf = tuple[str, str, int, Phase, int]
+
+
+def _phase_of(vm: Vm) -> _PhaseOf:
+    """What a VM's times count from: another attempt is another phase."""
+    owner = vm.owner or new_owner(vm)
+    return vm.name, owner.uuid, owner.generation, owner.phase, owner.failures
+
+
+def _alive(inventory: Inventory) -> int:
+    return sum(host.lease is not None for host in inventory.hosts.values())
+
+
+def _missing_hosts(inventory: Inventory) -> set[str]:
+    """Hosts without a lease that VMs belong to."""
+    owning = {vm.owner.host for vm in inventory.vms.values() if vm.owner and vm.owner.host}
+    there = {host.name for host in inventory.hosts.values() if host.lease or ALIVE + host.name in host.illegible}
+    return owning - there
+
+
+def _host_state(vm: Vm, inventory: Inventory, lost: Collection[str]) -> HostState:
+    owner = vm.owner
+    if owner is None or not owner.host:
+        return HostState.NONE
+    if owner.host in lost:
+        return HostState.LOST
+    host = inventory.hosts.get(owner.host)
+    if host is None or host.lease is None:
+        return HostState.UNCLEAR
+    return HostState.ALIVE if host.lease.incarnation == owner.incarnation else HostState.RESTARTED
+
+
+def _target_gone(vm: Vm, inventory: Inventory) -> bool:
+    """Of a VM that is migrating: whether its next host cannot take it any more."""
+    if vm.owner is None or vm.owner.phase is not Phase.MIGRATING:
+        return False
+    host = inventory.hosts.get(vm.owner.next_host)
+    there = host is not None and host.lease is not None and host.lease.incarnation == vm.owner.next_incarnation
+    return not there or (host is not None and host.closed)
+
+
+def _place(
+    needs: Mapping[str, NeedHost],
+    inventory: Inventory,
+    editor: OwnerEditor,
+    lost: Mapping[str, Moment],
+    now: Moment,
+    starts_at_once: int,
+) -> Iterator[Edit]:
+    """Begin the next generation of all VMs that need a host, or let them wait."""
+    if not needs:
+        return
+    kept = {name: choice for name in needs if (choice := kept_room(inventory, name)) is not None}
+    avoid = {name: need.avoid for name, need in needs.items() if name not in kept}
+    free = rooms(inventory, without=avoid)
+    asked = (replace(demand, among=needs[demand.vm].among) for demand in demands(inventory, avoid))
+    choices = {**place(asked, free), **kept}
+    held = held_back(inventory, {name: each for name, each in choices.items() if name not in kept}, starts_at_once)
+    for name, need in needs.items():
+        vm = inventory.vms[name]
+        choice = choices.get(name)
+        host = vm.owner.host if vm.owner else ""
+        if choice is not None and choice.host and name not in held:
+            yield editor.begin(vm, need, choice, since=lost.get(host, now), host_lost=host in lost)
+            continue
+        reason = (f"{host} is lost, and " if host in lost else "") + (held.get(name) or _why_not(vm, free, choice))
+        if edit := editor.hold(vm, need, reason, host_lost=host in lost):
+            yield edit
+
+
+def _drain(inventory: Inventory, settled: Collection[str], editor: OwnerEditor, now: Moment) -> Iterator[Edit]:
+    """Have the next VM of a drained host move: while it runs, or else by shutting down and starting anew."""
+    choice = next_departure(inventory, settled)
+    if choice is not None:
+        vm = inventory.vms[choice.vm]
+        assert vm.owner is not None
+        if can_go(vm, inventory, choice.host):
+            yield editor.migrate(vm, choice, Cause.HOST_DRAINED)
+            return
+        reason = f"{vm.owner.host} is drained; it goes to {choice.host}"
+        change = Change(event=Event.DRAINED, reason=reason, next_host=choice.host)
+        yield editor.change(vm, change, since=now, host_lost=False)
+
+
+def _why_not(vm: Vm, free: Collection[Room], choice: Choice | None) -> str:
+    """Without numbers that change: it is written only when it changes. `placement` tells the details at any time."""
+    assert vm.spec is not None
+    if choice is None:
+        return f"the pool {vm.spec.pool!r} is not there"
+    if not free:
+        return "no host is alive"
+    if all(room.closed for room in free):
+        return "all hosts that are alive are drained"
+    if all(room.hardware < vm.spec.hardware for room in free if not room.closed):
+        return f"no available host supports hardware version {vm.spec.hardware}"
+    bridge = bridge_of(vm.spec.segment)
+    which = f"no host with the bridge {bridge}" if bridge else "no host"
+    if any(room.hardware < vm.spec.hardware for room in free):
+        which += f" {'and' if bridge else 'with'} hardware version {vm.spec.hardware}"
+    which += " with OVN" if is_on_ovn(vm.spec.segment) else ""
+    return f"{which} has room for {cpus_in_words(vm.spec.cpus)} and {vm.spec.memory_mib} MiB"

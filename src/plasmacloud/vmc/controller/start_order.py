@@ -1,0 +1,72 @@
+"""Who is started before whom, when many VMs are to be started: after a power cut, or when a host is lost.
+
+A VM waits for those that its user has named (`VmSpec.after`), but only while they are on their way. One that is
+stopped, has failed, has no room or lacks its disk holds up nobody: an order is no reason to stay down. VMs that wait
+for each other in a circle do not wait. And a host starts only some at once, those with the highest priority first.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+
+from plasmacloud.vmc.controller.placement import Choice
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.records import Phase
+
+_STARTING = (Phase.FENCING, Phase.STARTING)
+
+
+def held_back(inventory: Inventory, choices: Mapping[str, Choice], starts_at_once: int) -> Mapping[str, str]:
+    """Of the VMs for which a host was chosen, those that are not started yet, and why."""
+    placed = {name: choice.host for name, choice in choices.items() if choice.host}
+    starting = Counter(vm.owner.host for vm in inventory.vms.values() if vm.owner and _is_starting(vm, inventory))
+    held: dict[str, str] = {}
+    for name in sorted(placed, key=lambda name: (-_priority(inventory.vms[name]), name)):
+        first = _waits_for(name, inventory, placed)
+        if first:
+            held[name] = f"{first} is started first"
+        elif starting[placed[name]] >= starts_at_once:
+            held[name] = f"it is its turn when {placed[name]} has started others"
+        else:
+            starting[placed[name]] += 1
+    return held
+
+
+def _priority(vm: Vm) -> int:
+    return vm.spec.priority if vm.spec is not None else 0
+
+
+def _waits_for(name: str, inventory: Inventory, placed: Mapping[str, str]) -> str:
+    """The first VM that is on its way, and has to run before this one; nothing: none."""
+    for first in _after(name, inventory):
+        if _is_on_its_way(first, inventory, placed) and not _leads_to(first, name, inventory):
+            return first
+    return ""
+
+
+def _after(name: str, inventory: Inventory) -> tuple[str, ...]:
+    vm = inventory.vms.get(name)
+    return vm.spec.after if vm is not None and vm.spec is not None else ()
+
+
+def _is_on_its_way(name: str, inventory: Inventory, placed: Mapping[str, str]) -> bool:
+    return name in placed or (name in inventory.vms and _is_starting(inventory.vms[name], inventory))
+
+
+def _is_starting(vm: Vm, inventory: Inventory) -> bool:
+    """Whether it is about to run, and nothing is known that hinders that."""
+    starting = vm.owner is not None and vm.owner.phase in _STARTING
+    return starting and vm.spec is not None and vm.spec.pool in inventory.pools and not vm.pool_says
+
+
+def _leads_to(name: str, target: str, inventory: Inventory) -> bool:
+    """Whether the first one, by way of any others, waits for the second."""
+    seen: set[str] = set()
+    ahead = [name]
+    while ahead:
+        here = ahead.pop()
+        if here == target:
+            return True
+        if here not in seen:
+            seen.add(here)
+            ahead += _after(here, inventory)
+    return False

@@ -1,0 +1,27 @@
+"""The controller as a task of each host's agent: one of them leads, and the others stand by."""
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from plasmacloud.control.loop import ElectedLoop
+from plasmacloud.vmc.controller.reconciler import Controller
+from plasmacloud.vmc.model.records import CONTROLLER_ELECTION, PREFIX
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+async def run_controller(client: "Client", host_name: str, here_s: Callable[[], float] = lambda: math.inf) -> None:
+    """Stand for election, and control the VM plane while elected. Runs until it is cancelled.
+
+    ``here_s``: see `Controller`.
+    """
+    loop = ElectedLoop(
+        client,
+        election=CONTROLLER_ELECTION,
+        identity=host_name,
+        prefixes=[PREFIX],
+        reconciler=Controller(host_name, here_s=here_s),
+    )
+    await loop.run()

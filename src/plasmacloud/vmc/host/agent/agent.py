@@ -1,0 +1,97 @@
+"""The agent: what needs thought or may fail, apart from the keeper.
+
+It keeps nothing that cannot be read again: what is wanted comes from the store, what runs from the keeper. So it may be
+killed at any time, and its successor goes on where it was. Its parts do not depend on each other: consoles are served
+without the store, and guests are looked after whoever controls.
+"""
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import ServerTls
+from plasmacloud.client import ClientError
+from plasmacloud.client.leases import boottime_s
+from plasmacloud.vmc.controller.task import run_controller
+from plasmacloud.vmc.host.agent.console_server import ConsoleServer
+from plasmacloud.vmc.host.agent.gateways import Gateways
+from plasmacloud.vmc.host.agent.guest_loop import GuestLoop
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
+from plasmacloud.vmc.host.agent.keeper_watch import KeeperWatch
+from plasmacloud.vmc.host.agent.networks import Networks
+from plasmacloud.vmc.host.agent.registration import Registration
+from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
+from plasmacloud.vmc.host.agent.tls import host_tls
+from plasmacloud.vmc.host.config import AgentConfig
+from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.qemu_programs import find_qemu
+from plasmacloud.vmc.storage.tls import PoolTls
+
+_STORE_AGAIN_S = 0.3
+_FAILED_AGAIN_S = 3.0
+
+log = get_logger("agent")
+
+
+async def run_agent(config: AgentConfig) -> None:
+    """The agent's process. Returns when the keeper is gone."""
+    data_dir = DataDir(Path(config.host.data_dir))
+    qemu = find_qemu()
+    changed = asyncio.Event()
+    async with (
+        config.host.store.connect() as client,
+        KeeperClient(data_dir.socket_path("keeper.sock"), changed) as keeper,
+    ):
+        listener = socket.socket(fileno=config.console_fd)
+        files = config.host.store.tls_files
+        tls = ServerTls(files, require_client=True, protocols=("http/1.1",)) if config.host.tls else None
+        gateways = Gateways(data_dir, lambda: keeper.guests)
+        consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls)
+        guests = GuestLoop(config, qemu, client, keeper, data_dir, changed, listener.getsockname()[0])
+
+        reach = DiskReach(client, PoolTls(host_tls(config.host, data_dir.path / "tls").credentials))
+        registration = Registration(config, qemu, client, listener.getsockname()[0], reach)
+        networks = Networks(config, client, keeper, gateways, data_dir, listener.getsockname()[0])
+
+        async def look_after_guests() -> None:
+            await registration.done.wait()
+            await guests.run()
+
+        parts = {
+            "the watch over the keeper": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
+            "consoles": lambda: consoles.run(listener.dup()),
+            "registration": registration.run,
+            "the ways to the disks": reach.run,
+            "guests": look_after_guests,
+            "networks": networks.run,
+            "the controller": lambda: run_controller(
+                client, config.host.name, lambda: boottime_s() - keeper.view.since_s
+            ),
+        }
+        running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]
+        try:
+            await keeper.gone.wait()
+        finally:
+            for task in running:
+                task.cancel()
+            await asyncio.wait(running)
+
+
+async def _persist(name: str, part: Callable[[], Awaitable[None]]) -> None:
+    """Run it until cancelled, whatever happens: the other parts must not suffer from it."""
+    problem = ""
+    while True:
+        try:
+            await part()
+            problem = ""
+            await asyncio.sleep(_STORE_AGAIN_S)
+        except ClientError as error:  # nothing works without the store; it is asked again until it answers
+            if str(error) != problem:
+                problem = str(error)
+                log.warning(f"{name}: waiting for the store", problem=problem)
+            await asyncio.sleep(_STORE_AGAIN_S)
+        except Exception:
+            log.error(f"{name}: failed, starting again", exc_info=True)
+            await asyncio.sleep(_FAILED_AGAIN_S)

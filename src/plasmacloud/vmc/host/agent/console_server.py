@@ -1,0 +1,238 @@
+"""The consoles of this host's VMs as WebSockets: ``/v1/vms/NAME/console``, bytes both ways.
+
+A viewer first gets what is kept, then what the guest writes. All viewers read the same file (`console_log`), so there
+may be any number of them, and a slow one holds up nobody. What they type goes to QEMU over a socket that is open only
+meanwhile: as long as it is, a guest may have to wait for this process to read.
+
+``?from=N`` begins at position N of the log, ``?last=N`` with about the last N bytes, ``?run=1`` where this start of the
+VM began, and ``?once=1`` ends after what is kept. The answer's header ``console-position`` says where it really begins,
+so a viewer can go on where it was cut off. The connection ends with the guest. There is no authentication; browsers are
+refused, since any web page could ask them.
+
+``/v1/vms/NAME/screen`` and ``…/screenshot``: see `screens`. ``…/ports/22``: see `gateways`.
+"""
+
+import asyncio
+import contextlib
+import http
+import logging
+import re
+import socket
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+from websockets.asyncio.server import ServerConnection, serve
+from websockets.exceptions import ConnectionClosed
+from websockets.http11 import Request, Response
+from websockets.protocol import State
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tls import ServerTls
+from plasmacloud.vmc.host.agent import console_log
+from plasmacloud.vmc.host.agent.gateways import Gateways
+from plasmacloud.vmc.host.agent.screens import Screens
+from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
+
+POSITION_HEADER = "console-position"
+_PATH = re.compile(r"/v1/vms/([a-z0-9.-]+)/(console|screen|screenshot|ports/\d{1,5})")
+_QUERY = ("from", "last", "run", "once")
+_LOOK_EVERY_S = 0.03
+_TYPED_WITHIN_S = 2.0
+_INPUT_IDLE_S = 0.5
+
+log = get_logger("agent")
+_nowhere = logging.getLogger("plasmacloud.consoles")
+_nowhere.disabled = True  # the library logs a traceback for each connection that it refuses
+
+
+class SerialInput:
+    """Types into one guest's serial port, for all its viewers. ``path``: of QEMU's socket."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._turn = asyncio.Lock()
+        self._writer: asyncio.StreamWriter | None = None
+        self._reading: asyncio.Task[None] | None = None
+        self._closing: asyncio.TimerHandle | None = None
+
+    async def type(self, data: bytes) -> None:
+        """Send it to the guest. What a guest does not read in time is lost, as on any serial line."""
+        async with self._turn:
+            if self._closing is not None:
+                self._closing.cancel()
+            try:
+                async with asyncio.timeout(_TYPED_WITHIN_S):
+                    if self._writer is None:
+                        reader, self._writer = await asyncio.open_unix_connection(self._path)
+                        self._reading = asyncio.create_task(_discard(reader))
+                    self._writer.write(data)
+                    await self._writer.drain()
+            except OSError as error:  # TimeoutError is one
+                log.debug("input was lost", socket=self._path, problem=str(error))
+                self.close()
+            else:
+                self._closing = asyncio.get_running_loop().call_later(_INPUT_IDLE_S, self.close)
+
+    def close(self) -> None:
+        """Idempotent."""
+        if self._writer is not None and self._reading is not None:
+            self._reading.cancel()
+            self._writer.close()
+            self._writer = None
+
+
+async def _discard(reader: asyncio.StreamReader) -> None:
+    """Read what the guest writes meanwhile: it is in the log, too."""
+    with contextlib.suppress(OSError):
+        while await reader.read(1 << 16):
+            pass
+
+
+class ConsoleServer:
+    """``guests``: what the keeper has, by VM. ``tls``: for viewers with a certificate; None: plain text."""
+
+    def __init__(
+        self,
+        data_dir: DataDir,
+        guests: Callable[[], Mapping[str, GuestView]],
+        gateways: Gateways,
+        tls: ServerTls | None = None,
+    ) -> None:
+        self._gateways = gateways
+        self._tls = tls
+        self._data_dir = data_dir
+        self._guests = guests
+        self._screens = Screens(data_dir, guests)
+        self._inputs: dict[str, SerialInput] = {}  # of every QEMU that somebody has typed to; they are small
+
+    async def run(self, listener: socket.socket) -> None:
+        """Until cancelled."""
+        async with serve(
+            self._show,
+            sock=listener,
+            ssl=self._tls.context if self._tls is not None else None,
+            process_request=self._find,
+            process_response=self._tell_position,
+            origins=[None],
+            compression=None,
+            max_size=1 << 16,
+            server_header=None,
+            logger=_nowhere,
+        ) as server:
+            await server.serve_forever()
+
+    def _find(self, connection: ServerConnection, request: Request) -> Response | None:
+        """Answer in plain HTTP where there is no console."""
+        path = _PATH.fullmatch(urlsplit(request.path).path)
+        if path is None:
+            return connection.respond(http.HTTPStatus.NOT_FOUND, "consoles are at /v1/vms/NAME/console\n")
+        if path[2].startswith("ports/"):
+            there = self._gateways.leads_to(path[1])
+            return (
+                None if there else connection.respond(http.HTTPStatus.NOT_FOUND, f"{path[1]} is on no network here\n")
+            )
+        if path[2] != "console":
+            there = self._screens.has(path[1])
+            return None if there else connection.respond(http.HTTPStatus.NOT_FOUND, f"{path[1]} has no screen here\n")
+        if self._log_of(path[1]) is None:
+            return connection.respond(http.HTTPStatus.NOT_FOUND, f"{path[1]} has not run on this host\n")
+        if None in (_number(request.path, name) for name in _QUERY):
+            return connection.respond(http.HTTPStatus.BAD_REQUEST, f"{', '.join(_QUERY)} are numbers\n")
+        return None
+
+    def _tell_position(self, _connection: ServerConnection, request: Request, response: Response) -> None:
+        if response.status_code != http.HTTPStatus.SWITCHING_PROTOCOLS or _kind(request.path) != "console":
+            return
+        response.headers[POSITION_HEADER] = str(self._begin(request.path))
+
+    def _begin(self, path: str) -> int:
+        """Where the viewer who asks for this wants to begin."""
+        file = self._log_of(_name(path))
+        if file is None:
+            return 0
+        if last := _number(path, "last"):
+            return console_log.line_start(file, max(0, console_log.size(file) - last))
+        guest = self._guests().get(_name(path))
+        if _number(path, "run") and guest is not None:
+            return guest.console_from
+        return console_log.read(file, _number(path, "from") or 0, 0)[0]
+
+    async def _show(self, viewer: ServerConnection) -> None:
+        """One viewer, until it goes or the guest has ended."""
+        assert viewer.request is not None
+        assert viewer.response is not None
+        vm = _name(viewer.request.path)
+        match _kind(viewer.request.path):
+            case "screen":
+                return await self._screens.show(viewer, vm)
+            case "screenshot":
+                return await self._screens.send_picture(viewer, vm)
+            case kind if kind.startswith("ports/"):
+                return await self._gateways.show(viewer, vm, int(kind.removeprefix("ports/")))
+        typing = asyncio.create_task(self._type(viewer, vm))
+        try:
+            await self._send_log(viewer, vm, int(viewer.response.headers[POSITION_HEADER]))
+            await viewer.close(reason="the guest has ended")
+        except ConnectionClosed:
+            pass
+        finally:
+            typing.cancel()
+            await asyncio.wait({typing})
+
+    async def _send_log(self, viewer: ServerConnection, vm: str, position: int) -> None:
+        once = bool(viewer.request and _number(viewer.request.path, "once"))
+        while (file := self._log_of(vm)) is not None:
+            guest = self._guests().get(vm)
+            over = once or guest is None or guest.state is GuestState.ENDED
+            position, data = console_log.read(file, position)
+            if data:
+                await viewer.send(data)
+                position += len(data)
+            elif over:
+                return
+            else:
+                await asyncio.sleep(_LOOK_EVERY_S)
+                if viewer.state is not State.OPEN:
+                    return
+
+    async def _type(self, viewer: ServerConnection, vm: str) -> None:
+        async for data in viewer:
+            guest = self._guests().get(vm)
+            if guest is None or guest.state is GuestState.ENDED:
+                continue
+            run = run_stem(guest.vm, guest.uuid, guest.generation)
+            if run not in self._inputs:
+                self._inputs[run] = SerialInput(self._data_dir.socket_path(f"vms/{run}.tty"))
+            await self._inputs[run].type(data.encode() if isinstance(data, str) else data)
+
+    def _log_of(self, vm: str) -> Path | None:
+        """Of the VM that runs here under this name, or ran last."""
+        guest = self._guests().get(vm)
+        if guest is not None:
+            files = [self._data_dir.vms / f"{file_stem(guest.vm, guest.uuid)}.console"]
+        else:
+            files = [file for file in self._data_dir.vms.glob("*.console") if file.stem[:-9] == vm]
+        there = [(file.stat().st_mtime, file) for file in files if file.exists()]
+        return max(there)[1] if there else None
+
+
+def _name(path: str) -> str:
+    return _parts(path)[1]
+
+
+def _kind(path: str) -> str:
+    return _parts(path)[2]
+
+
+def _parts(path: str) -> re.Match[str]:
+    found = _PATH.fullmatch(urlsplit(path).path)
+    assert found is not None, "other requests are refused"
+    return found
+
+
+def _number(path: str, name: str) -> int | None:
+    """From the query; 0: it is not there; None: it is no number."""
+    text = parse_qs(urlsplit(path).query).get(name, ["0"])[-1]
+    return int(text) if text.isascii() and text.isdecimal() else None

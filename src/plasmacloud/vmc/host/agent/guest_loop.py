@@ -1,0 +1,404 @@
+"""Makes each guest of this host what the store says: looks, and has the keeper do what `reconcile` finds.
+
+Each VM is looked at when anything about it changes, and every second. Before a guest is let run, or killed, its
+owner is read once more from the store, for the copy here may be behind.
+"""
+
+import asyncio
+import contextlib
+import functools
+import os
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from plasmacloud.base.address import parse_address
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, ClientError, KeyValue, Mirror, Txn, mod_revision, put
+from plasmacloud.vmc.host import protocol
+from plasmacloud.vmc.host.agent import console_log
+from plasmacloud.vmc.host.agent.bridge_nics import plug_in, unplug
+from plasmacloud.vmc.host.agent.disk_failover import DiskFollower
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperGone, KeeperSilent, OrderRefused
+from plasmacloud.vmc.host.agent.migration_source import Departures
+from plasmacloud.vmc.host.agent.migration_target import (
+    MemoryLost,
+    announce,
+    as_running,
+    as_started,
+    listen,
+    own_address,
+    take_over,
+)
+from plasmacloud.vmc.host.agent.reconcile import ReconcilePlan, Step, Wanted, cannot_arrive, never_ran, plan
+from plasmacloud.vmc.host.agent.tls import NoCertificate, host_tls
+from plasmacloud.vmc.host.config import AgentConfig
+from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, qemu_command
+from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
+from plasmacloud.vmc.host.qemu.monitor import MonitorError
+from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import (
+    ARRIVALS,
+    DEPARTURES,
+    EXPORTS,
+    OWNERS,
+    REPORTS,
+    VMS,
+    Arrival,
+    Departure,
+    Export,
+    Owner,
+    Report,
+    VmSpec,
+)
+from plasmacloud.vmc.qemu_programs import Qemu
+
+LOOK_EVERY_S = 1.0
+_FIRST_DISK_RETRY_S = 0.05
+"""Most I/O errors last only until the storage server has dropped a lost secondary replica."""
+_SAID_BYTES = 2000
+_TIDY_EVERY_S = 5.0
+_WHILE_COPIED = (Step.NOTHING, Step.DEPART, Step.RESUME, Step.FOLLOW)
+"""Steps that leave a guest alone as long as it is copied."""
+
+log = get_logger("agent")
+
+View = Mapping[str, KeyValue]
+
+
+class GuestLoop:
+    """``changed``: set when the keeper has news. ``listen_host``: where others reach guests that arrive.
+
+    Run it again when it fails.
+    """
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        qemu: Qemu,
+        client: Client,
+        keeper: KeeperClient,
+        data_dir: DataDir,
+        changed: asyncio.Event,
+        listen_host: str,
+    ) -> None:
+        self._config = config
+        self._host = config.host.name
+        self._qemu = qemu
+        self._program = Program(path=qemu.system, arguments=qemu.arguments, accelerator=config.accelerator)
+        self._client = client
+        self._keeper = keeper
+        self._data_dir = data_dir
+        self._changed = changed
+        self._listen_host = listen_host
+        self._tls = host_tls(config.host, data_dir.path / "tls")
+        self._departures = Departures(
+            client, self._host, self._monitor_path, changed, accelerator=config.accelerator, tls=self._tls
+        )
+        self._follower = DiskFollower(keeper, self._monitor_path, self._tls)
+        self._busy: dict[str, asyncio.Task[None]] = {}
+        self._not_before: dict[str, float] = {}  # loop time of the next try, for VMs where one has failed
+        self._disk_retries: dict[str, tuple[float, float]] = {}  # by VM: time of the last retry, and the delay after it
+        self._problems: dict[str, str] = {}  # as logged last
+
+    async def run(self) -> None:
+        """Until the keeper is gone. Raises `ClientError` when the store cannot be read at first."""
+        async with (
+            self._client.mirror([OWNERS, EXPORTS, VMS, REPORTS, ARRIVALS, DEPARTURES]) as mirror,
+            asyncio.TaskGroup() as tasks,
+        ):
+            log.info("looking after VMs", host=self._host, guests=len(self._keeper.guests))
+            following = tasks.create_task(self._follow(mirror))
+            tidied_s = 0.0
+            while not self._keeper.gone.is_set():
+                self._changed.clear()
+                self._look(mirror.view, tasks)
+                if time.monotonic() >= tidied_s + _TIDY_EVERY_S:
+                    tidied_s = time.monotonic()
+                    self._tidy(mirror.view)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(LOOK_EVERY_S):
+                        await self._changed.wait()
+            following.cancel()
+
+    async def _follow(self, mirror: Mirror) -> None:
+        while await mirror.changed(mirror.revision):
+            self._changed.set()
+
+    def _tidy(self, view: View) -> None:
+        """Console logs are kept short, and go with their VMs; seeds may hold secrets, and go with their guests."""
+        here = {file_stem(guest.vm, guest.uuid) for guest in self._keeper.guests.values()}
+        try:
+            specs = (_record(view, key, VmSpec) for key in view if key.startswith(VMS))
+            known = {file_stem(spec.name, spec.uuid) for spec in specs if spec is not None}
+            console_log.tidy(self._data_dir.vms, known | here)
+            guests = {run_stem(guest.vm, guest.uuid, guest.generation) for guest in self._keeper.guests.values()}
+            starting = tuple(f"{vm}-" for vm in self._busy)
+            unplug(self._data_dir.vms, here, starting)
+            for seed in self._data_dir.vms.glob("*.seed"):
+                if seed.stem not in guests and not seed.name.startswith(starting):
+                    seed.unlink(missing_ok=True)
+        except (OSError, msgspec.MsgspecError) as error:
+            self._warn("", "files of VMs cannot be tidied", error)
+
+    def _look(self, view: View, tasks: asyncio.TaskGroup) -> None:
+        """Begin what is to be done for each VM where nothing is under way."""
+        guests = self._keeper.guests
+        owned = (key.removeprefix(OWNERS) for key in view if key.startswith(OWNERS))
+        for vm in {*guests, *owned}:
+            if vm in self._busy or asyncio.get_running_loop().time() < self._not_before.get(vm, 0.0):
+                continue
+            guest = guests.get(vm)
+            try:
+                wanted = _wanted(view, vm)
+            except msgspec.MsgspecError as error:  # written by a newer version, perhaps: no reason to touch a guest
+                self._warn(vm, "its records cannot be read, so it is left alone", error)
+                continue
+            self._departures.check(vm, wanted.owner)
+            behind = self._follower.is_behind(guest, wanted.export)
+            planned = plan(self._host, self._config.incarnation, wanted, guest, self._last_line(guest), behind=behind)
+            if planned.report is not None and guest is not None and guest.state is not GuestState.ENDED:
+                report = msgspec.structs.replace(planned.report, hardware=running_hardware(guest))
+                planned = msgspec.structs.replace(planned, report=report)
+            if planned.step is Step.DEPART and guest is not None and wanted.arrival is not None:
+                self._departures.begin(guest, wanted.arrival, wanted.departure, tasks)
+            if self._departures.has(vm) and planned.step in _WHILE_COPIED:
+                if behind:  # to end the copy QEMU stops its guest, and so it waits for the disk
+                    planned = ReconcilePlan(Step.HANG_UP)
+                elif planned.step in (Step.RESUME, Step.FOLLOW):
+                    continue  # the copy here is older than what this agent has done
+            said = planned.report in (None, wanted.report) and planned.arrival in (None, wanted.arrival)
+            if planned.step in (Step.NOTHING, Step.DEPART) and said:
+                continue
+            if planned.step in (Step.START, Step.RESUME, Step.TAKE_OVER) and not self._keeper.view.may_run:
+                continue  # a new view comes with the lease
+            work = tasks.create_task(self._do(vm, planned, wanted, guest, view.get(OWNERS + vm)))
+            self._busy[vm] = work
+            work.add_done_callback(functools.partial(self._done, vm))
+
+    def _done(self, vm: str, _work: asyncio.Task[None]) -> None:
+        del self._busy[vm]
+        self._changed.set()
+
+    async def _do(
+        self, vm: str, planned: ReconcilePlan, wanted: Wanted, guest: GuestView | None, owner: KeyValue | None
+    ) -> None:
+        """Report, and take the step. What fails is tried again a second later."""
+        doing = "report"
+        try:
+            if planned.report is not None and planned.report != wanted.report and owner is not None:
+                await self._report(vm, planned.report, owner)
+            if planned.arrival is not None and owner is not None:
+                await self._say(ARRIVALS + vm, planned.arrival, owner)
+            doing = planned.step.value
+            match planned.step:
+                case Step.START if owner is not None:
+                    await self._start(vm, wanted, owner)
+                case Step.PAUSE if guest is not None:
+                    log.info("pausing a guest, for its user or its disk", vm=vm, generation=guest.generation)
+                    await self._order(protocol.Pause, guest)
+                    await self._keeper.news_of(guest, LOOK_EVERY_S)
+                case Step.PREPARE if owner is not None:
+                    await self._prepare(vm, wanted, owner)
+                case Step.LISTEN if guest is not None and owner is not None:
+                    await self._listen(guest, wanted, owner)
+                case Step.TAKE_OVER if guest is not None and owner is not None:
+                    await self._take_over(guest, wanted, owner)
+                case Step.FOLLOW if guest is not None and wanted.export is not None:
+                    await self._follower.follow(guest, wanted.export)
+                case Step.HANG_UP if guest is not None and wanted.export is not None:
+                    await self._follower.hang_up(guest, wanted.export)
+                    self._wait(vm)  # until the copy has ended
+                case Step.RESUME if guest is not None and owner is not None:
+                    await self._resume(guest, owner)
+                case Step.POWER_DOWN if guest is not None:
+                    within_s = self._config.host.stop_within_s
+                    await self._order(protocol.PowerDown, guest, within_s=within_s)
+                case Step.KILL if guest is not None and await self._is_so(vm, owner):
+                    log.info("ending a guest that is not to run here", vm=vm, generation=guest.generation)
+                    await self._order(protocol.End, guest)
+                case Step.FORGET if guest is not None:
+                    await self._order(protocol.Forget, guest)
+            self._problems.pop(vm, None)
+        except (ClientError, OrderRefused, KeeperSilent, MonitorError, NoCertificate) as error:
+            self._wait(vm)
+            self._warn(vm, f"could not {doing}, trying again", error)
+        except KeeperGone:
+            pass  # so is everything else, in a moment
+        except Exception as error:  # noqa: BLE001  a defect that one VM brings out must not harm the others
+            self._wait(vm)
+            self._warn(vm, f"could not {doing}, a defect in the agent", error, exc_info=True)
+
+    def _wait(self, vm: str, delay_s: float = LOOK_EVERY_S) -> None:
+        """Let a second pass before the next step."""
+        loop = asyncio.get_running_loop()
+        self._not_before[vm] = loop.time() + delay_s
+        loop.call_later(delay_s, self._changed.set)
+
+    def _warn(self, vm: str, event: str, error: Exception, **more: object) -> None:
+        """Once for each problem, not every second."""
+        if self._problems.get(vm) != str(error):
+            self._problems[vm] = str(error)
+            log.warning(event, vm=vm, problem=str(error), **more)
+
+    async def _report(self, vm: str, report: Report, owner: KeyValue) -> None:
+        """Only while the owner is as it was: a host says nothing about a VM that another one has."""
+        await self._say(REPORTS + vm, report, owner)
+
+    async def _say(self, key: str, record: Report | Arrival, owner: KeyValue) -> None:
+        write = put(key, records.encode_record(record))
+        await self._client.txn(Txn().when(mod_revision(owner.key) == owner.mod_revision).then(write))
+
+    async def _is_so(self, vm: str, owner: KeyValue | None) -> bool:
+        """Whether the store itself says of the owner what the copy here says."""
+        now = (await self._client.get(OWNERS + vm)).kvs
+        return (now[0].mod_revision if now else 0) == (owner.mod_revision if owner is not None else 0)
+
+    async def _start(self, vm: str, wanted: Wanted, owner: KeyValue) -> None:
+        assert wanted.spec is not None
+        assert wanted.export is not None
+        assert wanted.owner is not None
+        epoch = self._keeper.view.epoch
+        if not await self._is_so(vm, owner):
+            return
+        spec = as_started(wanted.spec, wanted.owner)
+        try:
+            credentials = self._tls.as_client() if wanted.export.tls else None
+            argv = qemu_command(self._program, spec, wanted.export, credentials=credentials)
+            plug_in(self._data_dir.vms, spec)
+            await prepare_seed(self._client, self._data_dir.vms, spec, wanted.owner.generation)
+        except (UnusableSpecError, ConfigError) as error:
+            log.error("this VM cannot be started", vm=vm, problem=str(error))
+            await self._report(vm, never_ran(self._host, wanted.owner, str(error)), owner)
+            return
+        log.info("starting", vm=vm, generation=wanted.owner.generation, export=wanted.export.name)
+        await self._launch(spec, wanted.owner.generation, epoch, argv)
+
+    async def _launch(
+        self, spec: VmSpec, generation: int, epoch: int, argv: tuple[str, ...], *, arrives: bool = False
+    ) -> None:
+        await self._keeper.order(
+            protocol.Start,
+            vm=spec.name,
+            uuid=spec.uuid,
+            generation=generation,
+            epoch=epoch,
+            argv=argv,
+            environment=dict(self._qemu.environment),
+            console_from=console_log.size(self._data_dir.vms / f"{file_stem(spec.name, spec.uuid)}.console"),
+            arrives=arrives,
+            segment=spec.segment,
+        )
+
+    async def _prepare(self, vm: str, wanted: Wanted, owner: KeyValue) -> None:
+        """Start an empty guest, with the size and the devices that the running one has."""
+        now = wanted.owner
+        assert now is not None
+        assert wanted.spec is not None
+        try:
+            spec = as_running(wanted.spec, now, wanted.report)
+            assert wanted.export is not None
+            own_address(self._listen_host, parse_address(wanted.export.address))
+            none = Export(uuid=now.uuid, generation=now.next_generation, name="")
+            argv = qemu_command(self._program, spec, none, arrives=True)
+            plug_in(self._data_dir.vms, spec)
+            await prepare_seed(self._client, self._data_dir.vms, spec, now.next_generation)
+        except (UnusableSpecError, ConfigError, MonitorError) as error:
+            await self._say(ARRIVALS + vm, cannot_arrive(self._host, now, str(error)), owner)
+            return
+        log.info("preparing for a guest that runs elsewhere", vm=vm, generation=now.next_generation, host=now.host)
+        await self._launch(spec, now.next_generation, self._keeper.view.epoch, argv, arrives=True)
+
+    async def _listen(self, guest: GuestView, wanted: Wanted, owner: KeyValue) -> None:
+        """Say where the guest waits for its memory."""
+        assert wanted.export is not None
+        here = own_address(self._listen_host, parse_address(wanted.export.address))
+        address = await listen(self._monitor_path(guest), here, self._tls)
+        arrival = Arrival(
+            uuid=guest.uuid,
+            generation=guest.generation,
+            host=self._host,
+            address=address,
+            tls=self._tls.required,
+            hardware=running_hardware(guest),
+        )
+        await self._say(ARRIVALS + guest.vm, arrival, owner)
+
+    async def _take_over(self, guest: GuestView, wanted: Wanted, owner: KeyValue) -> None:
+        """Its memory is here, and the disk is open for it alone: it goes on where it stood still.
+
+        A disk that cannot be reached now is tried again: the pool's server may come back, or be replaced.
+        """
+        assert wanted.export is not None
+        epoch = self._keeper.view.epoch
+        if not await self._is_so(guest.vm, owner):
+            return
+        try:
+            await take_over(self._monitor_path(guest), wanted.export, self._tls)
+        except MemoryLost as error:  # without it the guest is nothing; its disk is whole
+            log.error("a guest cannot go on here and is ended", vm=guest.vm, problem=str(error))
+            await self._order(protocol.End, guest)
+            return
+        await self._order(protocol.Resume, guest, epoch=epoch)
+        await self._keeper.news_of(guest, LOOK_EVERY_S)
+        if guest.segment:
+            await announce(self._monitor_path(guest))
+
+    def _monitor_path(self, guest: GuestView) -> str:
+        return self._data_dir.socket_path(f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}.ctl")
+
+    async def _resume(self, guest: GuestView, owner: KeyValue) -> None:
+        epoch = self._keeper.view.epoch
+        if await self._is_so(guest.vm, owner):
+            say = log.debug if guest.state is GuestState.BLOCKED else log.info  # that is retried until the disk works
+            say("letting a guest go on", vm=guest.vm, generation=guest.generation, was=guest.state.value)
+            await self._order(protocol.Resume, guest, epoch=epoch)
+            if guest.state is GuestState.BLOCKED:  # its disk may fail again at once
+                self._wait(guest.vm, self._disk_retry_delay(guest.vm))
+            else:
+                await self._keeper.news_of(guest, LOOK_EVERY_S)
+
+    def _disk_retry_delay(self, vm: str) -> float:
+        """Return a delay that doubles while a guest's disk keeps failing, up to a second."""
+        now = time.monotonic()
+        self._disk_retries = {name: last for name, last in self._disk_retries.items() if now < sum(last) + LOOK_EVERY_S}
+        delay_s = min(2 * self._disk_retries[vm][1], LOOK_EVERY_S) if vm in self._disk_retries else _FIRST_DISK_RETRY_S
+        self._disk_retries[vm] = now, delay_s
+        return delay_s
+
+    async def _order(self, kind: type[protocol.Order], guest: GuestView, **more: Any) -> None:
+        await self._keeper.order(kind, vm=guest.vm, generation=guest.generation, **more)
+
+    def _last_line(self, guest: GuestView | None) -> str:
+        """What an ended QEMU wrote last."""
+        if guest is None or guest.state is not GuestState.ENDED:
+            return ""
+        log_file = self._data_dir.vms / f"{run_stem(guest.vm, guest.uuid, guest.generation)}.log"
+        try:
+            with log_file.open("rb") as file:
+                file.seek(max(0, file.seek(0, os.SEEK_END) - _SAID_BYTES))
+                return file.read().decode(errors="replace").strip().rpartition("\n")[2]
+        except OSError:
+            return ""
+
+
+def _wanted(view: View, vm: str) -> Wanted:
+    return Wanted(
+        owner=_record(view, OWNERS + vm, Owner),
+        spec=_record(view, VMS + vm, VmSpec),
+        export=_record(view, EXPORTS + vm, Export),
+        report=_record(view, REPORTS + vm, Report),
+        arrival=_record(view, ARRIVALS + vm, Arrival),
+        departure=_record(view, DEPARTURES + vm, Departure),
+    )
+
+
+def _record(view: View, key: str, kind: type[records.Record]) -> records.Record | None:
+    found = view.get(key)
+    return None if found is None else records.decode_record(found.value, kind)

@@ -1,0 +1,123 @@
+"""The agent's side of `vmc.host.protocol`."""
+
+import asyncio
+import contextlib
+import itertools
+from types import TracebackType
+from typing import Any, Self
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.host import protocol
+from plasmacloud.vmc.host.protocol import GuestView, Order, View
+
+_ANSWER_WITHIN_S = 10.0
+
+
+class KeeperGone(PlasmaError):
+    """The keeper has ended."""
+
+
+class KeeperSilent(PlasmaError):
+    """The keeper does not answer; it may still do what it was told."""
+
+
+class OrderRefused(PlasmaError):
+    """The keeper did nothing, and says why."""
+
+
+class KeeperClient:
+    """Use it with ``async with``. ``changed``: set with each new view, and when the keeper is gone."""
+
+    def __init__(self, path: str, changed: asyncio.Event) -> None:
+        self._path = path
+        self._ids = itertools.count(1)
+        self._waiting: dict[int, asyncio.Future[str]] = {}
+        self._view: View | None = None
+        self._first = asyncio.Event()
+        self._next = asyncio.Event()  # another one for each view
+        self._changed = changed
+        self.gone = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        try:
+            async with asyncio.timeout(_ANSWER_WITHIN_S):
+                self._reader, self._writer = await asyncio.open_unix_connection(
+                    self._path, limit=protocol.MAX_REPLY_BYTES
+                )
+                self._listening = asyncio.create_task(self._listen())
+                await self._first.wait()
+        except OSError as error:
+            raise KeeperGone(f"the keeper cannot be reached: {error}") from error
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._listening.cancel()
+        await asyncio.wait({self._listening})
+        self._writer.close()
+
+    @property
+    def view(self) -> View:
+        """The last one."""
+        assert self._view is not None, "there is one from the beginning"
+        return self._view
+
+    @property
+    def guests(self) -> dict[str, GuestView]:
+        """By VM."""
+        return {guest.vm: guest for guest in self.view.guests}
+
+    async def order(self, kind: type[Order], *, answer_within_s: float = _ANSWER_WITHIN_S, **fields: Any) -> None:
+        """Give an order, such as ``order(Pause, vm="web", generation=3)``.
+
+        Raises `OrderRefused`, `KeeperSilent`, `KeeperGone`.
+        """
+        number = next(self._ids)
+        answer = self._waiting[number] = asyncio.get_running_loop().create_future()
+        try:
+            if self.gone.is_set():
+                raise KeeperGone("the keeper has ended")
+            self._writer.write(protocol.encode(kind(id=number, **fields)))
+            async with asyncio.timeout(answer_within_s):
+                refused = await answer
+        except TimeoutError as error:
+            raise KeeperSilent(f"the keeper does not answer within {answer_within_s:g} s") from error
+        finally:
+            del self._waiting[number]
+        if refused:
+            raise OrderRefused(refused)
+
+    async def news_of(self, guest: GuestView, within_s: float) -> None:
+        """Until the keeper says something else of the guest than this, or the time is over."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                while self.guests.get(guest.vm) == guest and not self.gone.is_set():
+                    await self._next.wait()
+
+    async def other_than(self, view: View) -> None:
+        """Until the keeper has said something else."""
+        while self._view is view and not self.gone.is_set():
+            await self._next.wait()
+
+    async def _listen(self) -> None:
+        try:
+            async for line in self._reader:
+                match protocol.decode_reply(line):
+                    case View() as view:
+                        self._view = view
+                        self._first.set()
+                        self._changed.set()
+                        self._next.set()
+                        self._next = asyncio.Event()
+                    case protocol.Answer() as answer:
+                        waiting = self._waiting.get(answer.id)
+                        if waiting is not None and not waiting.done():  # done: whoever waited has just given up
+                            waiting.set_result(answer.refused)
+        finally:
+            self.gone.set()
+            self._changed.set()
+            self._next.set()
+            for waiting in self._waiting.values():
+                if not waiting.done():
+                    waiting.set_exception(KeeperGone("the keeper has ended"))

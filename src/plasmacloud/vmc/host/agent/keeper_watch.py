@@ -1,0 +1,56 @@
+"""Keeper and agent watch each other.
+
+The keeper kills an agent that it does not hear. The other way round, a keeper that hangs cannot renew the host's lease,
+and cannot pause the guests before it runs out. So the agent does that for it, on QEMU's second monitor. It does not let
+them run again: that is done as after any other pause, when the keeper is back.
+"""
+
+import asyncio
+
+from qemu.qmp import QMPClient, QMPError
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperSilent
+from plasmacloud.vmc.host.data_dir import DataDir, run_stem
+from plasmacloud.vmc.host.protocol import GuestState, GuestView, Look
+
+_PAUSED_WITHIN_S = 1.0
+
+log = get_logger("agent")
+
+
+class KeeperWatch:
+    """``ttl_s``: of the host's lease."""
+
+    def __init__(self, keeper: KeeperClient, data_dir: DataDir, ttl_s: float) -> None:
+        self._keeper = keeper
+        self._data_dir = data_dir
+        self._ask_every_s = ttl_s / 4
+        self._answer_within_s = ttl_s / 3
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        silent = False
+        while True:
+            try:
+                await self._keeper.order(Look, answer_within_s=self._answer_within_s)
+                silent = False
+            except KeeperSilent as error:
+                if not silent:
+                    log.error("the keeper hangs: pausing its guests", problem=str(error))
+                    running = [guest for guest in self._keeper.guests.values() if guest.state is GuestState.RUNNING]
+                    await asyncio.gather(*map(self._pause, running), return_exceptions=True)
+                silent = True
+            await asyncio.sleep(self._ask_every_s)
+
+    async def _pause(self, guest: GuestView) -> None:
+        monitor = QMPClient(guest.vm)
+        path = self._data_dir.socket_path(f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}.qmp")
+        try:
+            async with asyncio.timeout(_PAUSED_WITHIN_S):
+                await monitor.connect(path)
+                await monitor.execute("stop")
+        except (QMPError, OSError) as error:  # TimeoutError is an OSError
+            log.error("a guest could not be paused", vm=guest.vm, problem=str(error) or type(error).__name__)
+        finally:
+            await monitor.disconnect()

@@ -1,0 +1,202 @@
+"""The host that a running VM moves away from: its memory is copied to the other host while it runs.
+
+QEMU copies everything, then again what has changed meanwhile, until the rest is so little that the guest can stand
+still for it. Whatever goes wrong before the end, the guest runs on here.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, Final
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, ClientError
+from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate
+from plasmacloud.vmc.host.protocol import GuestView
+from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
+from plasmacloud.vmc.host.qemu.monitor import FINAL, GuestMonitor, MonitorError, connect
+from plasmacloud.vmc.model.records import DEPARTURES, Arrival, Departure, Owner, Phase, encode_record
+
+_PROGRESS_S: Final = 1.0
+_AGAIN_S: Final = 0.1
+_UNLIMITED: Final = 1 << 40
+"""Bytes a second. QEMU's default is 128 MiB, less than a network can do."""
+_PAUSES_MS: Final = ((0.0, 50), (20.0, 300), (60.0, 2000))
+"""How long the guest may stand still for the last copy, from so many seconds on: the longer a copy takes, the more."""
+_LOSES_PAGES: Final = (9,)
+"""QEMU before this version loses changes of an emulated guest that is copied while it runs: it has to stand still."""
+
+
+log = get_logger("agent")
+
+
+def must_stand_still(accelerator: str, version: tuple[int, ...]) -> bool:
+    """Whether the guest has to be paused for the whole copy."""
+    return accelerator != "kvm" and version < _LOSES_PAGES
+
+
+def allowed_pause_ms(passed_s: float) -> int:
+    """The longest pause for the last copy."""
+    return [pause_ms for since_s, pause_ms in _PAUSES_MS if passed_s >= since_s][-1]
+
+
+class Departures:
+    """The copies that are under way on this host. ``changed``: set when one ends."""
+
+    def __init__(
+        self,
+        client: Client,
+        host: str,
+        monitor_path: Callable[[GuestView], str],
+        changed: asyncio.Event,
+        *,
+        accelerator: str,
+        tls: HostTls,
+    ) -> None:
+        self._client = client
+        self._host = host
+        self._monitor_path = monitor_path
+        self._changed = changed
+        self._accelerator = accelerator
+        self._tls = tls
+        self._copies: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by VM: the migration's generation
+
+    def check(self, vm: str, owner: Owner | None) -> None:
+        """Break a copy off that is not wanted any more. One that has ended is remembered as long as it is."""
+        if vm in self._copies:
+            generation, task = self._copies[vm]
+            if owner is None or owner.phase is not Phase.MIGRATING or owner.next_generation != generation:
+                if not task.cancelling():  # a second time would keep it from telling QEMU, and from hanging up
+                    task.cancel()
+                if task.done():
+                    del self._copies[vm]
+
+    def has(self, vm: str) -> bool:
+        """Whether a copy was begun, however far it is: only the controller may let the guest go on then."""
+        return vm in self._copies
+
+    def begin(self, guest: GuestView, arrival: Arrival, before: Departure | None, tasks: asyncio.TaskGroup) -> None:
+        """Copy the guest to where ``arrival`` says, once. ``before``: what the store says about it already."""
+        if guest.vm in self._copies:
+            return
+        begun = before is not None and (before.uuid, before.generation) == (arrival.uuid, arrival.generation)
+        work = self._give_up if begun else self._copy
+        task = tasks.create_task(self._attempt(work, guest, arrival))
+        task.add_done_callback(lambda _: self._changed.set())
+        self._copies[guest.vm] = (arrival.generation, task)
+
+    async def _attempt(
+        self, work: Callable[[GuestView, Arrival], Awaitable[None]], guest: GuestView, arrival: Arrival
+    ) -> None:
+        try:
+            await work(guest, arrival)
+        except (MonitorError, NoCertificate) as error:
+            await self._say(guest, _departure(arrival, self._host, problem=str(error)))
+        except Exception as error:  # a defect that one VM brings out must not harm the others
+            log.error("a defect: a guest is not copied", vm=guest.vm, exc_info=True)
+            await self._say(guest, _departure(arrival, self._host, problem=f"a defect: {error}"))
+
+    async def _give_up(self, guest: GuestView, arrival: Arrival) -> None:
+        """An agent before this one has begun it, and nobody knows how far it came."""
+        with contextlib.suppress(MonitorError):
+            async with connect(self._monitor_path(guest)) as monitor:
+                await monitor.execute("migrate_cancel")
+        await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted meanwhile"))
+
+    async def _copy(self, guest: GuestView, arrival: Arrival) -> None:
+        # A controller of 0.2.0 orders migrations without regard to hardware versions, so this check has the last word.
+        if (hardware := running_hardware(guest)) != arrival.hardware:
+            problem = f"{arrival.host} provides hardware version {arrival.hardware}, but the VM runs with {hardware}"
+            await self._say(guest, _departure(arrival, self._host, problem=problem))
+            return
+        await self._say(guest, _departure(arrival, self._host))
+        log.info("copying a guest while it runs", vm=guest.vm, to=arrival.host, address=arrival.address)
+        async with connect(self._monitor_path(guest)) as monitor:
+            try:
+                credentials = await self._tls.for_connecting(monitor, needed=arrival.tls)
+                # The host may have another QEMU by now than the one that was started for this guest.
+                version = (await monitor.execute("query-version"))["qemu"]
+                pause = must_stand_still(self._accelerator, (version["major"], version["minor"]))
+                stopped_ns = await _begin(monitor, arrival.address, credentials, pause=pause)
+                async for status in _follow(monitor):
+                    await self._say(guest, _read(arrival, self._host, status, stopped_ns))
+            except asyncio.CancelledError:
+                with contextlib.suppress(MonitorError):  # nobody asks for this copy any more
+                    await monitor.execute("migrate_cancel")
+                raise
+
+    async def _say(self, guest: GuestView, departure: Departure) -> None:
+        """Until the store has it: the guest may be standing still."""
+        if departure.complete or departure.problem:
+            log.info("a copy has ended", vm=guest.vm, problem=departure.problem or "none")
+        told = False
+        while True:
+            try:
+                await self._client.put(DEPARTURES + guest.vm, encode_record(departure))
+                return
+            except ClientError as error:
+                if not told:
+                    log.warning("the store does not hear how far a copy is", vm=guest.vm, problem=str(error))
+                told = True
+                await asyncio.sleep(_AGAIN_S)
+
+
+async def _begin(monitor: GuestMonitor, address: str, credentials: str, *, pause: bool) -> int:
+    """Returns since when the guest stands still; 0: it runs."""
+    capabilities = [{"capability": name, "state": True} for name in ("events", "auto-converge")]
+    await monitor.execute("migrate-set-capabilities", {"capabilities": capabilities})
+    limits: dict[str, object] = {"max-bandwidth": _UNLIMITED, "downtime-limit": allowed_pause_ms(0.0)}
+    limits["tls-creds"] = credentials  # empty: plain text
+    await monitor.execute("migrate-set-parameters", limits)
+    stopped_ns = 0
+    if pause:
+        stopped_ns = time.time_ns()
+        await monitor.execute("stop")
+    await monitor.execute("migrate", {"uri": f"tcp:{address}"})
+    return stopped_ns
+
+
+async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
+    """How far it is every second, and how it ended.
+
+    A guest whose disk fails is not copied any further: while it is, nobody may let it go on when the disk is back.
+    """
+    began_s, allowed_ms, blocked = time.monotonic(), allowed_pause_ms(0.0), False
+    told_s = began_s
+    while True:
+        status = await monitor.migration_status(within_s=_PROGRESS_S)
+        now_s = time.monotonic()
+        if status.get("status") in FINAL:
+            yield {**status, "error-desc": "its disk could not be reached"} if blocked else status
+            return
+        if not blocked and (await monitor.execute("query-status")).get("status") == "io-error":
+            blocked = True
+            await monitor.execute("migrate_cancel")
+        if now_s >= told_s + _PROGRESS_S:
+            told_s = now_s
+            yield status
+        if (pause_ms := allowed_pause_ms(now_s - began_s)) != allowed_ms:
+            allowed_ms = pause_ms
+            await monitor.execute("migrate-set-parameters", {"downtime-limit": pause_ms})
+
+
+def _departure(arrival: Arrival, host: str, **more: Any) -> Departure:
+    return Departure(uuid=arrival.uuid, generation=arrival.generation, host=host, **more)
+
+
+def _read(arrival: Arrival, host: str, status: dict[str, Any], stopped_ns: int) -> Departure:
+    """What QEMU's `query-migrate` means."""
+    memory, ended = status.get("ram", {}), status.get("status")
+    if ended in ("failed", "cancelled"):
+        return _departure(arrival, host, problem=status.get("error-desc", "the copy was broken off"))
+    complete = ended == "completed"
+    since_ns = stopped_ns or time.time_ns() - int(status.get("downtime", 0)) * 1_000_000
+    return _departure(
+        arrival,
+        host,
+        copied_bytes=memory.get("transferred", 0),
+        left_bytes=memory.get("remaining", 0),
+        complete=complete,
+        stopped_ns=since_ns if complete else 0,
+    )

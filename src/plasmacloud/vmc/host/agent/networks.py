@@ -1,0 +1,155 @@
+"""The agent's part in the networks of VMs: it tells its host's switch which guests and which hosts to connect.
+
+There is a switch from the first guest on that needs it. It goes on without the agent. When it has died, or hangs, the
+next one gets the same orders, and no guest notices more than lost frames.
+"""
+
+import asyncio
+import os
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.address import Address, is_loopback, parse_address
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, KeyValue, Txn, mod_revision, put
+from plasmacloud.common.network_model.nics import interface_address
+from plasmacloud.vmc.host.agent.gateways import Gateways
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
+from plasmacloud.vmc.host.agent.migration_target import own_address
+from plasmacloud.vmc.host.agent.switch_client import SwitchClient, SwitchGone
+from plasmacloud.vmc.host.config import AgentConfig
+from plasmacloud.vmc.host.data_dir import DataDir, run_stem
+from plasmacloud.vmc.host.protocol import GuestState
+from plasmacloud.vmc.host.qemu.monitor import MonitorError
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import ALIVE, SWITCHES, HostLease, Switch
+from plasmacloud.vmc.network.control_protocol import Cable, Cabling, OtherSwitch, SwitchConfig
+from plasmacloud.vmc.network.names import is_switched, network_of
+
+_LOOK_EVERY_S: Final = 1.0
+
+log = get_logger("agent")
+
+
+def tunnel_address(listen: str, store: Client) -> str:
+    """Where the switches of other hosts reach this one; nothing: they cannot.
+
+    ``listen``: the address of the host's consoles, for that one was chosen by its operator. If it stands for all
+    addresses, the one towards the store is taken.
+    """
+    endpoints = [parse_address(endpoint) for endpoint in store.endpoints]
+    outside = [endpoint for endpoint in endpoints if not is_loopback(endpoint.host)]
+    try:
+        return own_address(listen, (outside or endpoints)[0])
+    except (MonitorError, OSError):  # it listens on loopback only; it has no network now
+        return ""
+
+
+def switch_config(config: AgentConfig, address: str) -> SwitchConfig:
+    """For a switch that is started by this agent, the keeper's child."""
+    host = config.host
+    store = host.store
+    complete = store.cert and store.key and store.cacert
+    return SwitchConfig(
+        host=host.name,
+        data_dir=host.data_dir,
+        address=address,
+        keeper=os.getppid(),
+        log_fd=config.log_fd,
+        log_level=host.log_level,
+        log_format=host.log_format,
+        tls=host.tls,
+        **{"cert": store.cert, "key": store.key, "cacert": store.cacert} if complete else {},
+    )
+
+
+class Networks:
+    """``listen``: as for `tunnel_address`."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        client: Client,
+        keeper: KeeperClient,
+        gateways: Gateways,
+        data_dir: DataDir,
+        listen: str,
+    ) -> None:
+        self._host = config.host.name
+        self._incarnation = config.incarnation
+        self._client = client
+        self._keeper = keeper
+        self._gateways = gateways
+        self._config = switch_config(config, tunnel_address(listen, client) or "127.0.0.1")
+        self._switch = SwitchClient(self._config, data_dir)
+        self._said: Switch | None = None  # to the other hosts
+
+    async def run(self) -> None:
+        """Until cancelled. Raises `ClientError` when the store cannot be read at first."""
+        try:
+            async with self._client.mirror([ALIVE, SWITCHES]) as mirror:
+                used = False
+                while True:
+                    revision, view = mirror.revision, self._keeper.view
+                    self._gateways.changed.clear()
+                    guests = self._guests()
+                    guests += self._gateways.cables({guest.network for guest in guests})
+                    used = used or bool(guests)
+                    if used:
+                        await self._connect(Cabling(guests=guests, hosts=self._others(mirror.view)), mirror.view)
+                    changes = (mirror.changed(revision), self._keeper.other_than(view), self._gateways.changed.wait())
+                    tasks = [asyncio.ensure_future(change) for change in changes]
+                    await asyncio.wait(tasks, timeout=_LOOK_EVERY_S, return_when=asyncio.FIRST_COMPLETED)
+                    for task in tasks:
+                        task.cancel()
+        finally:
+            self._switch.close()
+
+    def _guests(self) -> tuple[Cable, ...]:
+        """All that are on a network of ours, those that are about to arrive included."""
+        return tuple(
+            Cable(
+                f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}",
+                network_of(guest.segment),
+                address=interface_address(guest.segment),
+            )
+            for guest in self._keeper.guests.values()
+            if is_switched(guest.segment) and guest.state is not GuestState.ENDED
+        )
+
+    def _others(self, view: Mapping[str, KeyValue]) -> dict[str, OtherSwitch]:
+        """Where the switches of the living hosts are."""
+        found = {}
+        for key, kv in view.items():
+            host = key.removeprefix(SWITCHES)
+            lease = view.get(ALIVE + host)
+            if host in (key, self._host) or lease is None:
+                continue
+            try:
+                switch = records.decode_record(kv.value, Switch)
+                alive = switch.incarnation == records.decode_record(lease.value, HostLease).incarnation
+            except msgspec.MsgspecError:
+                continue
+            if alive:
+                found[host] = OtherSwitch(switch.address, switch.tls)
+        return found
+
+    async def _connect(self, cabling: Cabling, view: Mapping[str, KeyValue]) -> None:
+        try:
+            answer = await self._switch.tell(cabling)
+        except SwitchGone as error:
+            log.warning("guests have no network for a moment", problem=str(error))
+            return
+        here = Switch(
+            incarnation=self._incarnation,
+            address=str(Address(self._config.address, answer.port)),
+            tls=self._config.tls,
+        )
+        lease = view.get(ALIVE + self._host)
+        if here != self._said and lease is not None:
+            write = put(SWITCHES + self._host, records.encode_record(here))
+            compare = mod_revision(lease.key) == lease.mod_revision
+            if (await self._client.txn(Txn().when(compare).then(write))).succeeded:
+                self._said = here

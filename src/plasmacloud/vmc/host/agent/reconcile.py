@@ -1,0 +1,246 @@
+"""What the agent does with each VM, from what the store says and what runs here: one pure function, a table in words.
+
+A guest is **ours** when the store names this host, this life of its keeper, and this generation as the owner. Whatever
+runs and is not ours is killed: its disk is closed to it, and another host may run the VM.
+
+=================  ====================================  ==============================
+here               ours, and to run                      ours, and to stop
+=================  ====================================  ==============================
+nothing            start, once its disk can be reached   report that it has ended
+                   (report that it is gone, if it ran)
+starting           wait                                  kill
+running            report                                power down
+paused             let it go on where it was             let it go on, to power down
+disk failed        try again where it was                power down
+ended              report; the controller decides        report
+=================  ====================================  ==============================
+
+``force`` in the VM's record turns "power down" into "kill"; ``paused`` has it stand still, whatever paused it first. A
+guest that stands still cannot shut down, so it goes on for that.
+
+A guest that moves while it runs: `_arriving`, `_departing`.
+"""
+
+import re
+from enum import Enum
+
+import msgspec
+
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.model.records import Arrival, Departure, Export, Owner, Phase, Report, RunState, VmSpec
+
+
+class Step(Enum):
+    """What to have the keeper do."""
+
+    NOTHING = "nothing"
+    START = "start"
+    PAUSE = "pause"
+    RESUME = "resume"
+    FOLLOW = "follow its disk to another server"
+    HANG_UP = "hang up on the server that had its disk"
+    PREPARE = "prepare for its memory"
+    LISTEN = "listen for its memory"
+    DEPART = "copy it to its next host"
+    TAKE_OVER = "let it go on here"
+    POWER_DOWN = "power down"
+    KILL = "kill"
+    FORGET = "forget"
+
+
+class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+    """One VM's records."""
+
+    owner: Owner | None = None
+    spec: VmSpec | None = None
+    export: Export | None = None
+    report: Report | None = None
+    arrival: Arrival | None = None
+    departure: Departure | None = None
+
+
+class ReconcilePlan(msgspec.Struct, frozen=True):
+    """``report``, ``arrival``: what the store should say before the step is taken; None: what it says may stay."""
+
+    step: Step = Step.NOTHING
+    report: Report | None = None
+    arrival: Arrival | None = None
+
+
+_OF_WHICH_OPTION = re.compile(r"^qemu-\S+: (-\S+ \{.*\}: )?")
+"""What QEMU puts before the reason: its name, and an option that we gave it."""
+_STATES = {
+    GuestState.RUNNING: RunState.RUNNING,
+    GuestState.PAUSED: RunState.PAUSED,
+    GuestState.BLOCKED: RunState.BLOCKED,
+    GuestState.ENDED: RunState.ENDED,
+}
+
+
+def plan(
+    host: str, incarnation: str, wanted: Wanted, guest: GuestView | None, said: str = "", *, behind: bool = False
+) -> ReconcilePlan:
+    """For one VM. ``said``: the last thing that an ended QEMU said. ``behind``: its disk may be elsewhere by now."""
+    owner = wanted.owner
+    here = owner is not None and (owner.host, owner.incarnation) == (host, incarnation)
+    arrives = owner is not None and is_next(owner, host, incarnation)
+    if guest is not None and not (
+        (here and owner is not None and (owner.uuid, owner.generation) == (guest.uuid, guest.generation))
+        or (arrives and owner is not None and (owner.uuid, owner.next_generation) == (guest.uuid, guest.generation))
+    ):
+        return ReconcilePlan(Step.FORGET if guest.state is GuestState.ENDED else _kill(guest))
+    if owner is not None and arrives:
+        return _arriving(host, owner, wanted, guest, said)
+    if owner is None or not here:
+        return ReconcilePlan()
+    if guest is None:
+        return _without_guest(host, owner, wanted)
+    if guest.state is GuestState.ENDED:
+        return ReconcilePlan(report=report_of(host, guest, said))
+    if guest.arrives and guest.state is GuestState.STARTING and owner.phase in (Phase.FENCING, Phase.STARTING):
+        ready = owner.phase is Phase.STARTING and _reachable(owner, wanted)
+        return ReconcilePlan(Step.TAKE_OVER if ready else Step.NOTHING)
+    may_follow = owner.phase in (Phase.STARTING, Phase.RUNNING) or (
+        owner.phase is Phase.MIGRATING and not _copy_begun(owner, wanted)
+    )
+    if behind and may_follow and guest.state is not GuestState.STARTING:
+        return ReconcilePlan(Step.FOLLOW, report_of(host, guest, said))
+    to_pause = (wanted.spec is not None and wanted.spec.paused) or (wanted.export is not None and wanted.export.moving)
+    match owner.phase, guest.state:
+        case Phase.MIGRATING, _:
+            return _departing(owner, wanted, report_of(host, guest, said), to_pause=to_pause)
+        case Phase.STARTING | Phase.RUNNING, GuestState.STARTING:
+            return ReconcilePlan()
+        case Phase.STARTING | Phase.RUNNING, GuestState.RUNNING:
+            return ReconcilePlan(Step.PAUSE if to_pause else Step.NOTHING, report_of(host, guest, said))
+        case Phase.STARTING | Phase.RUNNING, GuestState.PAUSED | GuestState.BLOCKED if to_pause:
+            return ReconcilePlan(report=report_of(host, guest, said))
+        case Phase.STARTING | Phase.RUNNING, GuestState.PAUSED:
+            return ReconcilePlan(Step.RESUME)
+        case Phase.STARTING | Phase.RUNNING, GuestState.BLOCKED:
+            return ReconcilePlan(Step.RESUME, report_of(host, guest, said))
+        case Phase.STOPPING, GuestState.PAUSED if guest.running_ns and not guest.ordered and not _forced(wanted):
+            return ReconcilePlan(Step.RESUME)
+        case Phase.STOPPING, GuestState.RUNNING | GuestState.PAUSED | GuestState.BLOCKED if not _forced(wanted):
+            return ReconcilePlan(Step.NOTHING if guest.ordered else Step.POWER_DOWN)
+        case _:
+            return ReconcilePlan(_kill(guest))
+
+
+def is_next(owner: Owner, host: str, incarnation: str) -> bool:
+    """Whether the VM is to move to this host while it runs."""
+    return owner.phase is Phase.MIGRATING and (owner.next_host, owner.next_incarnation) == (host, incarnation)
+
+
+def _arriving(host: str, owner: Owner, wanted: Wanted, guest: GuestView | None, said: str) -> ReconcilePlan:
+    """A guest waits here for the memory of the one that runs. If there can be none, the store says why."""
+    told = wanted.arrival
+    if told is not None and (told.uuid, told.generation) != (owner.uuid, owner.next_generation):
+        told = None
+    if told is not None and told.problem:
+        return ReconcilePlan()
+    if guest is not None and guest.state is not GuestState.ENDED:
+        return ReconcilePlan(Step.LISTEN if told is None else Step.NOTHING)
+    if guest is None and told is None:
+        known = wanted.spec is not None and wanted.export is not None and bool(wanted.export.address)
+        return ReconcilePlan(Step.PREPARE if known else Step.NOTHING)
+    problem = "its guest is gone" if guest is None else how_it_ended(guest, said)[0]
+    return ReconcilePlan(arrival=cannot_arrive(host, owner, problem))
+
+
+def cannot_arrive(host: str, owner: Owner, problem: str) -> Arrival:
+    """What the store should say."""
+    return Arrival(uuid=owner.uuid, generation=owner.next_generation, host=host, problem=problem)
+
+
+def _departing(owner: Owner, wanted: Wanted, report: Report, *, to_pause: bool) -> ReconcilePlan:
+    """It is copied from here. At the end of that it stands still, and nobody may let it go on; before, it runs.
+
+    One that stands still before the copy has begun does so since an earlier attempt, since the lease was lost, or since
+    its disk could not be reached.
+    """
+    arrival, told = wanted.arrival, wanted.departure
+    attempt = (owner.uuid, owner.next_generation)
+    ready = arrival is not None and (arrival.uuid, arrival.generation) == attempt and bool(arrival.address)
+    begun = _copy_begun(owner, wanted)
+    over = begun and told is not None and (told.complete or bool(told.problem))
+    if report.state in (RunState.PAUSED, RunState.BLOCKED) and not begun and not to_pause:
+        return ReconcilePlan(Step.RESUME)
+    return ReconcilePlan(
+        Step.DEPART if ready and not over else Step.NOTHING, report if report.state is RunState.RUNNING else None
+    )
+
+
+def _copy_begun(owner: Owner, wanted: Wanted) -> bool:
+    told = wanted.departure
+    return told is not None and (told.uuid, told.generation) == (owner.uuid, owner.next_generation)
+
+
+def _forced(wanted: Wanted) -> bool:
+    return wanted.spec is not None and wanted.spec.force
+
+
+def _kill(guest: GuestView) -> Step:
+    return Step.NOTHING if guest.killed else Step.KILL
+
+
+def _without_guest(host: str, owner: Owner, wanted: Wanted) -> ReconcilePlan:
+    told = wanted.report
+    over = told is not None and (told.uuid, told.generation) == (owner.uuid, owner.generation)
+    if over and told is not None and told.state is RunState.ENDED:
+        return ReconcilePlan()  # a generation runs once
+    if owner.phase is Phase.STOPPING:
+        return ReconcilePlan(report=never_ran(host, owner, "it was stopped before it ran", clean=True))
+    if owner.phase in (
+        Phase.RUNNING,
+        Phase.MIGRATING,
+    ):  # it ran, and the keeper knows nothing of it: only a new generation can help
+        return ReconcilePlan(report=never_ran(host, owner, "it is not here any more"))
+    if owner.phase is Phase.STARTING and _reachable(owner, wanted) and wanted.spec is not None:
+        return ReconcilePlan(Step.START)
+    return ReconcilePlan()
+
+
+def _reachable(owner: Owner, wanted: Wanted) -> bool:
+    """Whether the disk is open for the owner's generation."""
+    export = wanted.export
+    if export is None or not export.name:
+        return False
+    return (export.uuid, export.generation) == (owner.uuid, owner.generation)
+
+
+def never_ran(host: str, owner: Owner, status: str, *, clean: bool = False) -> Report:
+    """For a generation that is over before it began."""
+    return Report(
+        uuid=owner.uuid, generation=owner.generation, host=host, state=RunState.ENDED, status=status, clean=clean
+    )
+
+
+def report_of(host: str, guest: GuestView, said: str) -> Report:
+    """What the store should say about a guest that has run."""
+    status, clean = ("", False) if guest.state is not GuestState.ENDED else how_it_ended(guest, said)
+    return Report(
+        uuid=guest.uuid,
+        generation=guest.generation,
+        host=host,
+        state=_STATES[guest.state],
+        pid=guest.pid,
+        started_ns=guest.started_ns,
+        running_ns=guest.running_ns,
+        status=status,
+        clean=clean,
+    )
+
+
+def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
+    """In words, and whether that was meant to be."""
+    if guest.cause == "guest-shutdown":
+        return "powered off", True
+    if guest.ordered:
+        return "ended by the host", True
+    code = guest.exit_code or 0
+    if code < 0:
+        return f"signal {-code}", False
+    if code > 0:
+        return f"exit {code}: {_OF_WHICH_OPTION.sub('', said)}" if said else f"exit {code}", False
+    return f"QEMU quit: {guest.cause or 'for no reason that it gave'}", False

@@ -1,0 +1,76 @@
+"""What the agent says of its host, and again whenever that changes."""
+
+import asyncio
+import time
+from typing import Final
+
+from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.vmc.host.agent.networks import tunnel_address
+from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
+from plasmacloud.vmc.host.config import AgentConfig
+from plasmacloud.vmc.host.qemu.accelerator import boot_id, cpu_model
+from plasmacloud.vmc.host.qemu.hardware_probe import supported_hardware
+from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostLease, HostRecord, decode_record, encode_record
+from plasmacloud.vmc.network.bridges import has_ovn, usable_bridges
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.tls_credentials import is_complete
+
+_STORE_AGAIN_S: Final = 0.3
+_LOOK_EVERY_S: Final = 5.0
+
+
+class Registration:
+    """``done``: the host is registered. ``listen``: the address of its consoles."""
+
+    def __init__(self, config: AgentConfig, qemu: Qemu, client: Client, listen: str, reach: DiskReach) -> None:
+        self._reach = reach
+        self._config = config
+        self._qemu = qemu
+        self._client = client
+        self._listen = listen
+        self._tunnels = False
+        self._hardware = supported_hardware(qemu)
+        self._started_ns = time.time_ns()
+        self.done = asyncio.Event()
+
+    async def run(self) -> None:
+        """Until cancelled. Raises `ClientError`."""
+        said: HostRecord | None = None
+        while True:
+            record = self._record()
+            if record != said and await self._say(record):
+                said = record
+                self.done.set()
+            await asyncio.sleep(_LOOK_EVERY_S if record == said else _STORE_AGAIN_S)
+
+    def _record(self) -> HostRecord:
+        host = self._config.host
+        self._tunnels = self._tunnels or bool(tunnel_address(self._listen, self._client))
+        return HostRecord(
+            name=host.name,
+            incarnation=self._config.incarnation,
+            boot_id=boot_id(),
+            accelerator=self._config.accelerator,
+            cpu=cpu_model(),
+            qemu=".".join(map(str, self._qemu.version)),
+            cpus=host.cpus,
+            memory_mib=host.memory_mib,
+            console=host.console,
+            tls=host.tls,
+            certificate=is_complete(host.store.tls_files),
+            tunnels=self._tunnels,
+            bridges=usable_bridges(),
+            reaches=self._reach.answers(),
+            ovn=has_ovn(),
+            hardware=self._hardware,
+            started_ns=self._started_ns,
+        )
+
+    async def _say(self, record: HostRecord) -> bool:
+        """Only when the keeper has the host's lease: until then, the name may be another host's."""
+        alive = ALIVE + record.name
+        found = (await self._client.get(alive)).kvs
+        if not found or decode_record(found[0].value, HostLease).incarnation != record.incarnation:
+            return False
+        write = put(HOSTS + record.name, encode_record(record))
+        return (await self._client.txn(Txn().when(mod_revision(alive) == found[0].mod_revision).then(write))).succeeded

@@ -1,0 +1,66 @@
+"""The screens of this host's VMs: QEMU's VNC server as a WebSocket, and pictures.
+
+QEMU serves VNC (RFC 6143) on a unix socket that only this user reaches. What arrives on the WebSocket goes there, and
+back, as it is. Any number of viewers may look.
+"""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from websockets.asyncio.server import ServerConnection
+from websockets.exceptions import ConnectionClosed
+
+from plasmacloud.vmc.host.agent.websocket_relay import relay
+from plasmacloud.vmc.host.data_dir import DataDir, run_stem
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.host.qemu.monitor import MonitorError, connect
+
+_FAILED: Final = 1011  # of RFC 6455, 7.4.1: an unexpected condition
+_REASON_BYTES: Final = 120
+
+
+class Screens:
+    """``guests``: what the keeper has, by VM."""
+
+    def __init__(self, data_dir: DataDir, guests: Callable[[], Mapping[str, GuestView]]) -> None:
+        self._data_dir = data_dir
+        self._guests = guests
+
+    def has(self, vm: str) -> bool:
+        """Whether it runs here with a screen."""
+        run = self._run(vm)
+        return bool(run) and (self._data_dir.vms / f"{run}.vnc").exists()
+
+    def _run(self, vm: str) -> str:
+        guest = self._guests().get(vm)
+        if guest is None or guest.state is GuestState.ENDED:
+            return ""
+        return run_stem(guest.vm, guest.uuid, guest.generation)
+
+    async def show(self, viewer: ServerConnection, vm: str) -> None:
+        """Until the viewer goes or the guest has ended."""
+        try:
+            reader, writer = await asyncio.open_unix_connection(self._data_dir.socket_path(f"vms/{self._run(vm)}.vnc"))
+        except OSError as error:
+            await viewer.close(_FAILED, f"its VNC server does not answer: {error.strerror}")
+            return
+
+        await relay(viewer, reader, writer)
+
+    async def send_picture(self, viewer: ServerConnection, vm: str) -> None:
+        """One message: a PNG file."""
+        run = self._run(vm)
+        name = f"vms/{run}.{secrets.token_hex(4)}.png"  # QEMU runs in the data directory
+        file = self._data_dir.path / name
+        try:
+            async with connect(self._data_dir.socket_path(f"vms/{run}.ctl")) as monitor:
+                await monitor.execute("screendump", {"filename": name, "format": "png"})
+            with contextlib.suppress(ConnectionClosed):
+                await viewer.send(await asyncio.to_thread(file.read_bytes))
+        except (MonitorError, OSError) as error:
+            await viewer.close(_FAILED, str(error).encode()[:_REASON_BYTES].decode(errors="ignore"))
+        finally:
+            await asyncio.to_thread(file.unlink, missing_ok=True)

@@ -1,0 +1,38 @@
+"""Which servers of disks this host reaches. A guest whose requests get lost just waits, so somebody has to ask.
+
+What is asked for lies on no disk: a slow disk makes no difference here.
+"""
+
+from typing import Final
+
+from plasmacloud.client import Client
+from plasmacloud.vmc.model.records import SERVERS
+from plasmacloud.vmc.model.replica_status import places_in
+from plasmacloud.vmc.storage.replication.peer_probe import Links
+from plasmacloud.vmc.storage.tls import PoolTls, address_of
+
+_EVERY_S: Final = 2.0
+
+
+class DiskReach:
+    """Knows nothing before `run`."""
+
+    def __init__(self, client: Client, tls: PoolTls) -> None:
+        self._client = client
+        self._links = Links(lambda _server, _up: None, tls, every_s=_EVERY_S)
+
+    def answers(self) -> dict[str, bool]:
+        """For `HostRecord.reaches`."""
+        up = self._links.up
+        return {address: address in up for address in sorted(self._links.addresses)}
+
+    async def run(self) -> None:
+        """Until cancelled. Raises `ClientError` when the store cannot be read at first."""
+        async with self._client.mirror([SERVERS]) as mirror:
+            try:
+                while True:
+                    servers = places_in(mirror.view).servers.values()
+                    self._links.follow({each.address: address_of(each) for each in servers if not each.stands_in_for})
+                    await mirror.changed(mirror.revision)
+            finally:
+                self._links.follow({})

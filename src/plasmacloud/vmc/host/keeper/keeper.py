@@ -1,0 +1,419 @@
+"""The keeper: parent of this host's QEMU processes, and holder of the host's lease.
+
+One loop, which never waits for anybody. Each time it wakes up it first asks `LeaseGuard` whether guests must be paused
+or killed; then it looks at QEMU, at orders, and at its own child, the agent. So a host that was frozen and thaws pauses
+its guests before it does anything else. What could block is elsewhere: the store in a thread (`lease_holder`),
+everything that takes thought in the agent.
+"""
+
+import contextlib
+import selectors
+import signal
+import socket
+from collections.abc import Iterator
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.base.signals import stopping_signals
+from plasmacloud.client.leases import boottime_s
+from plasmacloud.vmc.host import protocol
+from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.keeper.agent_process import AgentProcess
+from plasmacloud.vmc.host.keeper.guest_process import Guest
+from plasmacloud.vmc.host.keeper.handover import REPLACES, Inheritance, Succession, is_here
+from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard
+from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
+from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
+from plasmacloud.vmc.host.protocol import GuestState
+
+_TICK_S = 0.1
+"""Longest sleep: timers of the kernel do not run while the machine sleeps, and the lease is held by another thread."""
+_MAX_CLIENTS = 8
+_FINAL_READS = 64  # reads from the monitor of a QEMU: as much as a socket holds
+_STEADY_S = 5.0
+"""A guest whose disk is away is let go on again and again. It runs when it has not stopped by then."""
+_AGENT_ENDS_WITHIN_S = 2.0
+_LEASE_RETURNS_WITHIN_S = 3.0
+
+log = get_logger("keeper")
+
+
+class Keeper:
+    """``estate``: what this program begins with: nothing, or the guests of the one before it.
+
+    Call `run` on the main thread, which must not end.
+    """
+
+    def __init__(
+        self,
+        *,
+        estate: Inheritance,
+        data_dir: DataDir,
+        guard: LeaseGuard,
+        lease: LeaseHolder,
+        agent: ManagedProcess,
+    ) -> None:
+        self._estate = estate
+        self._data_dir = data_dir
+        self._guard = guard
+        self._lease = lease
+        self._agent_process = agent
+        self._agent = AgentProcess(agent, boottime_s())
+        self._succession = Succession(data_dir, self._leave, self._drop_all)
+        self._guests: dict[str, Guest] = {}
+        self._clients: set[LineSocket] = set()
+        self._selector = selectors.DefaultSelector()
+        self._said = b""  # the last view
+        self._answers: list[tuple[LineSocket, protocol.Answer]] = []  # to the orders of this turn
+        self._stops = 0  # how often the keeper was told to stop
+
+    def run(self) -> None:
+        """Until a signal says stop, and all guests have ended. A second signal kills them."""
+        with self._listen(), self._signals():
+            self._lease.start()
+            self._inherit()
+            woke_s = boottime_s()
+            while not self._stops:
+                now_s = self._turn()
+                self._look_after_agent(now_s, now_s - woke_s)
+                self._succession.tick(now_s)
+                woke_s = now_s
+            self._shut_down()
+
+    def _turn(self) -> float:
+        """Sleep, wake up, and do what is due. Returns when it woke up."""
+        sleep_s = min([_TICK_S, *(at_s - boottime_s() for at_s in self._times())])
+        ready = self._selector.select(max(0.0, sleep_s))
+        now_s = boottime_s()
+        self._guard_guests(now_s)
+        for key, _ in ready:
+            try:
+                key.data(now_s)
+            except Exception:  # all guests would end with this process
+                log.error("a defect in the keeper", exc_info=True)
+        for guest in self._guests.values():
+            guest.tick(now_s)
+            self._mention(guest, now_s)
+        self._tell_all()
+        return now_s
+
+    def _times(self) -> list[float]:
+        return [self._guard.wake_at(), *(guest.wake_at() for guest in self._guests.values())]
+
+    def _guard_guests(self, now_s: float) -> None:
+        could_run = self._guard.may_run
+        due = self._guard.check(now_s, self._lease.held)
+        for vm in due.pause:
+            self._guests[vm].pause()
+        for vm in due.kill:
+            self._guests[vm].kill(ordered=False)
+        if could_run and not self._guard.may_run and not self._lease.given_back:
+            log.warning("the lease may run out: no guest may run", paused=",".join(due.pause))
+        if due.kill:
+            log.error("guests that did not pause in time were killed", guests=",".join(due.kill))
+        if self._guard.may_run and not could_run:
+            log.info("guests may run", epoch=self._guard.epoch)
+
+    def _look_after_agent(self, now_s: float, gap_s: float) -> None:
+        if self._lease.name_taken and self._guard.epoch == 0:
+            raise ConfigError(
+                "another host of this name is alive",
+                hint="each host has a name of its own: --name; see `plasma host list`",
+            )
+        happened = self._agent.tick(now_s, gap_s)
+        if happened:
+            log.warning(happened)
+
+    # QEMU
+
+    def _hear_guest(self, guest: Guest, now_s: float) -> None:
+        if guest.monitor.fileno() < 0:
+            return
+        before, was_ready, resets = guest.state, guest.ready, guest.resets
+        try:
+            guest.hear(now_s)
+        except Disconnected:  # it is ending; its exit tells the rest
+            self._close_monitor(guest)
+        if guest.state is GuestState.RUNNING is not before:
+            self._guard.set_running(guest.vm)
+        elif before is GuestState.RUNNING is not guest.state:
+            self._guard.set_stopped(guest.vm)
+        if guest.ready and not was_ready and not guest.arrives:
+            if self._not_now(guest.epoch):
+                guest.state = GuestState.PAUSED  # the lease was lost meanwhile; the agent knows what becomes of it
+            else:
+                self._let_run(guest)
+        if guest.resets != resets:
+            log.info("guest: started anew by itself", vm=guest.vm, generation=guest.generation)
+        if guest.state is not before:
+            guest.changed_s = now_s
+
+    def _mention(self, guest: Guest, now_s: float) -> None:
+        """Log the guest's state when it is another one; its end is told elsewhere."""
+        if guest.state in (guest.mentioned, GuestState.ENDED):
+            return
+        since_s = now_s - guest.changed_s
+        again = guest.mentioned is GuestState.BLOCKED and guest.state is GuestState.RUNNING
+        if again and since_s < _STEADY_S:
+            return
+        guest.mentioned = guest.state
+        more = {"since_s": round(since_s, 1)} if again else {}
+        log.info(f"guest: {guest.state.value}", vm=guest.vm, generation=guest.generation, **more)
+
+    def _close_monitor(self, guest: Guest) -> None:
+        if guest.monitor.fileno() >= 0:
+            self._selector.unregister(guest.monitor)
+            guest.monitor.close()
+
+    def _let_run(self, guest: Guest) -> None:
+        self._guard.set_running(guest.vm)
+        guest.run()
+
+    def _on_exit(self, guest: Guest, now_s: float) -> None:
+        for _ in range(_FINAL_READS):
+            self._hear_guest(guest, now_s)
+        self._close_monitor(guest)
+        self._guard.set_stopped(guest.vm)
+        self._selector.unregister(guest.exit_fd)
+        guest.ended()
+        view = guest.view()
+        log.info(
+            "guest: ended",
+            vm=guest.vm,
+            generation=guest.generation,
+            status=view.exit_code,
+            cause=view.cause or "unknown",
+        )
+
+    # Orders
+
+    def _accept(self, server: socket.socket) -> None:
+        try:
+            connection, _ = server.accept()
+        except OSError:
+            return
+        if len(self._clients) >= _MAX_CLIENTS:
+            connection.close()
+            return
+        client = LineSocket(connection, max_line_bytes=protocol.MAX_ORDER_BYTES)
+        self._clients.add(client)
+        self._selector.register(client, selectors.EVENT_READ, lambda now_s: self._hear_client(client, now_s))
+        self._tell(client, self._said)
+
+    def _hear_client(self, client: LineSocket, now_s: float) -> None:
+        try:
+            lines = client.receive()
+        except Disconnected:
+            self._drop(client)
+            return
+        for line in lines:
+            try:
+                order = protocol.decode_order(line)
+            except msgspec.MsgspecError as error:
+                log.warning("an order was not understood", problem=str(error))
+                self._drop(client)
+                return
+            self._agent.heard(now_s)
+            if isinstance(order, protocol.Look):
+                self._tell(client, self._said)
+            refused = self._obey(order, now_s)
+            self._answers.append((client, protocol.Answer(id=order.id, refused=refused)))
+
+    def _tell(self, client: LineSocket, line: bytes) -> None:
+        try:
+            client.send(line)
+        except Disconnected:
+            self._drop(client)
+
+    def _tell_all(self) -> None:
+        """Send a view to everybody, if it has changed; then the answers, so that it shows what they did."""
+        view = protocol.View(
+            incarnation=self._estate.incarnation,
+            epoch=self._guard.epoch,
+            may_run=self._guard.may_run,
+            since_s=self._guard.since_s,
+            guests=tuple(guest.view() for guest in self._guests.values()),
+        )
+        said = protocol.encode(view)
+        if said != self._said:
+            self._said = said
+            for client in tuple(self._clients):
+                self._tell(client, said)
+        answers, self._answers = self._answers, []
+        for client, answer in answers:
+            self._tell(client, protocol.encode(answer))
+        for client in tuple(self._clients):
+            if client.wants_to_write:  # a slow reader
+                self._tell(client, b"")
+
+    def _drop(self, client: LineSocket) -> None:
+        if client in self._clients:
+            self._clients.remove(client)
+            self._selector.unregister(client)
+            client.close()
+
+    def _obey(self, order: protocol.Order, now_s: float) -> str:
+        """Do it; returns why not."""
+        if isinstance(order, protocol.Look):
+            return ""
+        guest = self._guests.get(order.vm)
+        if isinstance(order, protocol.Start):
+            return self._start(order, guest)
+        if guest is None or guest.generation != order.generation:
+            return f"generation {order.generation} of {order.vm} is not here"
+        alive = guest.state is not GuestState.ENDED
+        match order:
+            case protocol.Forget():
+                if alive:
+                    return f"{order.vm} has not ended"
+                guest.forget()
+                del self._guests[order.vm]
+            case _ if not alive:
+                return f"{order.vm} has ended"
+            case protocol.Pause():
+                guest.pause()
+            case protocol.Resume():
+                if refused := self._not_now(order.epoch):
+                    return refused
+                self._let_run(guest)
+            case protocol.HangUp():
+                guest.hang_up(order.keep)
+            case protocol.PowerDown():
+                guest.power_down(now_s, order.within_s)
+            case protocol.End():
+                guest.kill(ordered=True)
+        return ""
+
+    def _not_now(self, epoch: int) -> str:
+        """Why nothing may run that was decided on in this epoch."""
+        if self._stops:
+            return "the host is being stopped"
+        if not self._guard.may_run:
+            return "the host has no lease"
+        if epoch != self._guard.epoch:
+            return f"decided in epoch {epoch}, and this is {self._guard.epoch}: look again"
+        return ""
+
+    def _start(self, order: protocol.Start, there: Guest | None) -> str:
+        if refused := self._not_now(order.epoch):
+            return refused
+        if there is not None and there.state is not GuestState.ENDED:
+            return f"generation {there.generation} of {order.vm} is still here"
+        if there is not None and there.generation >= order.generation and there.uuid == order.uuid:
+            return f"generation {there.generation} of {order.vm} has ended, and none that is older may begin"
+        try:
+            guest = Guest.start(order, self._data_dir, self._estate.lock)
+        except ProcessError as error:
+            return str(error)
+        if there is not None:
+            there.forget()
+        self._follow(guest)
+        return ""
+
+    def _follow(self, guest: Guest) -> None:
+        self._guests[guest.vm] = guest
+        if guest.exit_fd >= 0:
+            self._selector.register(guest.exit_fd, selectors.EVENT_READ, lambda now_s: self._on_exit(guest, now_s))
+        if guest.monitor.fileno() >= 0:
+            self._selector.register(guest.monitor, selectors.EVENT_READ, lambda now_s: self._hear_guest(guest, now_s))
+
+    # From one version to the next: `handover`
+
+    def _inherit(self) -> None:
+        for kept in self._estate.guests:
+            guest = Guest.inherit(kept, self._data_dir)
+            self._follow(guest)
+            for _ in range(_FINAL_READS):  # it may have been paused meanwhile
+                self._hear_guest(guest, boottime_s())
+        if self._estate.lease is not None:
+            self._guard_guests(boottime_s())
+            is_here(self._estate)
+            log.info("this version has taken over", guests=len(self._guests))
+
+    def _leave(self) -> Inheritance | None:
+        """None: the host has no lease, or something for QEMU is not sent yet."""
+        lease = self._lease.held
+        if lease is None or not self._guard.may_run or any(guest.monitor.wants_to_write for guest in self._alive()):
+            return None
+        return msgspec.structs.replace(
+            self._estate,
+            lease=lease,
+            epoch=self._guard.epoch,
+            since_s=self._guard.since_s,
+            running=self._guard.running,
+            guests=tuple(guest.keep() for guest in self._guests.values()),
+            agent_pid=self._agent_process.pid if self._agent_process.running else 0,
+        )
+
+    def _drop_all(self) -> None:
+        """The agent ends then, and another one follows; silence it would take for a keeper that hangs."""
+        for client in tuple(self._clients):
+            self._drop(client)
+
+    # Coming and going
+
+    @contextlib.contextmanager
+    def _listen(self) -> Iterator[None]:
+        with socket.socket(socket.AF_UNIX) as server:
+            (self._data_dir.path / "keeper.sock").unlink(missing_ok=True)  # of the program before this one
+            server.bind(self._data_dir.socket_path("keeper.sock"))
+            server.listen()
+            server.setblocking(False)
+            self._selector.register(server, selectors.EVENT_READ, lambda _: self._accept(server))
+            yield
+
+    @contextlib.contextmanager
+    def _signals(self) -> Iterator[None]:
+        """Those that stop the host in order."""
+        awake, wake = socket.socketpair()
+        with awake, wake:
+            awake.setblocking(False)
+            wake.setblocking(False)
+            signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
+            signals = (*stopping_signals(), REPLACES)
+            for number in signals:
+                signal.signal(number, self._on_signal)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)  # they have waited while this program began
+            self._selector.register(awake, selectors.EVENT_READ, lambda _: awake.recv(64))
+            try:
+                yield
+            finally:
+                signal.set_wakeup_fd(-1)
+
+    def _on_signal(self, number: int, _frame: object) -> None:
+        if number == REPLACES:
+            self._succession.ask()
+        elif number != signal.SIGHUP or not self._stops:  # a terminal that closes may say so more than once
+            self._stops += 1
+
+    def _shut_down(self) -> None:
+        """The agent first: it would report that the guests were meant to end for good. The lease last."""
+        log.info("stopping", guests=sum(guest.state is not GuestState.ENDED for guest in self._guests.values()))
+        self._end_agent()
+        for guest in self._alive():
+            guest.power_down(boottime_s(), self._estate.config.stop_within_s)
+        while self._alive():
+            if self._stops > 1:
+                for guest in self._alive():
+                    guest.kill(ordered=True)
+            self._turn()
+        self._lease.give_back()
+        deadline_s = boottime_s() + _LEASE_RETURNS_WITHIN_S
+        while not self._lease.gone and boottime_s() < deadline_s:
+            self._turn()
+        log.info("stopped")
+
+    def _end_agent(self) -> None:
+        with contextlib.suppress(ProcessError):  # it has ended already
+            self._agent_process.signal(signal.SIGTERM)
+        deadline_s = boottime_s() + _AGENT_ENDS_WITHIN_S
+        while self._agent_process.running and boottime_s() < deadline_s and self._stops == 1:
+            self._turn()
+        with contextlib.suppress(ProcessError):  # it cannot even be killed; it dies with this process
+            self._agent_process.kill()
+
+    def _alive(self) -> list[Guest]:
+        return [guest for guest in self._guests.values() if guest.state is not GuestState.ENDED]

@@ -1,0 +1,81 @@
+"""Where the disks are, and whether each has a second copy: for people."""
+
+import functools
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from plasmacloud.client import KeyValue, RangeResult, Txn, get
+from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, DiskServer, decode_record, disk_name
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+class DiskPlaces(msgspec.Struct, frozen=True):
+    """Servers that are alive, by name, and the copies of each disk that is not deleted, by the disk's name."""
+
+    servers: Mapping[str, DiskServer]
+    copies: Mapping[str, Copies]
+
+    def of(self, pool: str) -> dict[str, Copies]:
+        """The disks of one pool."""
+        return {disk: copies for disk, copies in self.copies.items() if copies.pool == pool}
+
+    def stand_ins(self, server: str) -> list[DiskServer]:
+        """Those that wait for its shared directory."""
+        return [other for other in self.servers.values() if other.stands_in_for == server]
+
+    def is_safe(self, copies: Copies) -> bool:
+        """Whether the disk is served, and would be if its server died."""
+        spare = (copies.in_sync and copies.replica in self.servers) or bool(self.stand_ins(copies.server))
+        return spare and copies.server in self.servers
+
+    def say(self, copies: Copies) -> str:
+        """Whether a disk survives the death of its server; if not, why."""
+        server, replica = copies.server, copies.replica
+        if not copies.in_sync and (waiting := self.stand_ins(server)):
+            how = "stands by" if server in self.servers else "waits for its lock"
+            return f"in the shared directory of {server}; the server at {waiting[0].address} {how}"
+        if server not in self.servers:
+            if copies.in_sync:
+                return f"{replica} takes the place of {server}"
+            return f"only {server} has all that was written, and is not there"
+        if copies.in_sync:
+            return f"in sync on {server} and {replica}"
+        others = [name for name, other in self.servers.items() if other.pool == copies.pool and name != server]
+        if not others:
+            return f"one copy, on {server}: the pool has no other server now"
+        return f"one copy, on {server}: {replica or others[0]} is getting a second one"
+
+    def plain(self, copies: Copies) -> dict[str, Any]:
+        """As JSON has it."""
+        replica = copies.replica or None
+        return {"server": copies.server, "replica": replica, "in_sync": copies.in_sync, "says": self.say(copies)}
+
+
+async def read_places(client: "Client") -> DiskPlaces:
+    """As of one revision. What cannot be read is left out."""
+    answer = await client.txn(Txn().then(get(SERVERS, prefix=True), get(COPIES, prefix=True)))
+    found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
+    return places_in({kv.key.decode(errors="replace"): kv for kv in found})
+
+
+def places_in(view: Mapping[str, KeyValue]) -> DiskPlaces:
+    """What cannot be read is left out."""
+    servers = [it for key, kv in view.items() if key.startswith(SERVERS) and (it := _read(kv.value, DiskServer))]
+    copies = [
+        it for key, kv in view.items() if key.startswith(COPIES) and (it := _read(kv.value, Copies)) and not it.deleted
+    ]
+    return DiskPlaces(
+        {server.name: server for server in servers}, {disk_name(each.vm, each.uuid): each for each in copies}
+    )
+
+
+@functools.lru_cache(maxsize=10_000)
+def _read(value: bytes, kind: Any) -> Any:
+    try:
+        return decode_record(value, kind)
+    except msgspec.MsgspecError:
+        return None

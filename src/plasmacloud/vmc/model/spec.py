@@ -1,0 +1,55 @@
+"""What a user may say of a VM: the same in a file, in the HTTP API, and in what that gives back."""
+
+from typing import Annotated, Any, Self
+
+import msgspec
+
+from plasmacloud.vmc.model.cloud_init import digest
+from plasmacloud.vmc.model.hardware import HardwareVersion
+from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit, VmSpec
+from plasmacloud.vmc.network.names import NetworkName, wanted_network
+
+
+class WantedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Each field is the one of `VmSpec` with the same name.
+
+    But of ``cloud_init`` that has only the digest, and ``network`` is in two of its fields.
+    """
+
+    image: str
+    cpus: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
+    memory_mib: Annotated[int, msgspec.Meta(ge=1)] = 64
+    disk_bytes: Annotated[int, msgspec.Meta(ge=0, description="0: as large as the image.")] = 0
+    pool: str = "default"
+    running: bool = True
+    priority: Annotated[int, msgspec.Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
+    after: tuple[str, ...] = ()
+    spread: str = ""
+    network: NetworkName = "none"
+    screen: bool = False
+    hardware: HardwareVersion | None = None
+    """Left out: a new VM gets the newest version that all hosts support, and an existing VM keeps its version."""
+    cloud_init: CloudInit | None = None
+    """For a new VM. Left out: of one that is there, what it has."""
+
+    @classmethod
+    def of(cls, spec: VmSpec) -> Self:
+        """What was said of a VM that is there."""
+        return cls(**{field: _said(spec, field) for field in cls.__struct_fields__ if field != "cloud_init"})
+
+    def differences(self, spec: VmSpec) -> dict[str, tuple[Any, Any]]:
+        """What is otherwise in the store: by field, what is there and what is wanted."""
+        found = {}
+        for field in self.__struct_fields__:
+            before, wanted = _said(spec, field), getattr(self, field)
+            if field == "cloud_init":
+                wanted = before if self.cloud_init is None else digest(self.cloud_init)
+            elif field == "hardware" and wanted is None:
+                continue
+            if before != wanted:
+                found[field] = before, wanted
+        return found
+
+
+def _said(spec: VmSpec, field: str) -> Any:
+    return wanted_network(spec) if field == "network" else getattr(spec, field)

@@ -1,0 +1,101 @@
+"""What has happened between two looks at the records, in words: a failover as people follow it."""
+
+from collections.abc import Iterator
+
+import msgspec
+
+from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
+from plasmacloud.vmc.model.records import Owner, Phase, RunState, VmSpec
+from plasmacloud.vmc.service.vm_state import last_failure
+
+
+class News(msgspec.Struct, frozen=True, kw_only=True):
+    """``kind``: host, pool or vm."""
+
+    kind: str
+    name: str
+    what: str
+
+
+def news(before: Inventory, after: Inventory) -> Iterator[News]:
+    """Hosts and pools first: they are the cause of what happens to VMs. What came and went in between is not seen."""
+    for name in sorted({*before.hosts, *after.hosts}):
+        if what := _host(before.hosts.get(name), after.hosts.get(name)):
+            yield News(kind="host", name=name, what=what)
+    for name in sorted(before.pools.keys() ^ after.pools.keys()):
+        yield News(kind="pool", name=name, what="is there" if name in after.pools else "is gone")
+    for name in sorted({*before.vms, *after.vms}):
+        if what := _vm(before.vms.get(name), after.vms.get(name)):
+            yield News(kind="vm", name=name, what=what)
+
+
+def _host(before: Host | None, after: Host | None) -> str:
+    if after is not None and after.death is not None and (before is None or before.death != after.death):
+        return f"is dead, says {after.death.operator}: {after.death.reason}"
+    old = before.lease if before else None
+    new = after.lease if after else None
+    if old is not None and new is None:
+        return "has lost its lease"
+    if old is None and new is not None:
+        return "is alive"
+    if old is not None and new is not None and old.incarnation != new.incarnation:
+        return "has restarted"
+    if after is not None and (before.drain if before else None) != after.drain:
+        reason = f": {after.drain.reason}" if after.drain and after.drain.reason else ""
+        return f"is drained{reason}" if after.drain else "takes VMs again"
+    return ""
+
+
+def _vm(before: Vm | None, after: Vm | None) -> str:
+    if after is None or after.spec is None:
+        return "is deleted"
+    if before is None or before.spec is None or before.spec.uuid != after.spec.uuid:
+        return f"is launched from {after.spec.image}" if after.owner is None else _phase(after, after.owner, after.spec)
+    if after.owner is not None and _step(after.owner) != _step(before.owner):
+        return _phase(after, after.owner, after.spec)
+    if _state(after) != _state(before) and after.owner is not None and after.owner.phase is Phase.RUNNING:
+        return {
+            RunState.PAUSED: "is paused" if after.spec.paused else "is paused: its host has no lease",
+            RunState.BLOCKED: "stands still: its disk cannot be reached",
+            RunState.RUNNING: "goes on",
+        }.get(_state(after), "")  # type: ignore[arg-type]
+    if after.pool_says and after.pool_says != before.pool_says:
+        return f"pool {after.spec.pool}: {after.pool_says}"
+    if after.spec.deleted and not before.spec.deleted:
+        return "is to be deleted"
+    return ""
+
+
+def _state(vm: Vm) -> RunState | None:
+    return vm.current_report.state if vm.current_report else None
+
+
+def _step(owner: Owner | None) -> tuple[object, ...]:
+    return () if owner is None else (owner.generation, owner.phase, owner.reason, owner.stayed)
+
+
+def _phase(vm: Vm, owner: Owner, spec: VmSpec) -> str:
+    """Where it is on its way."""
+    because = f": {owner.reason}" if owner.reason else ""  # told before it is tried again
+    match owner.phase:
+        case Phase.FENCING:
+            failure = f" ({said})" if (said := last_failure(vm)) else ""
+            return f"{owner.cause}{failure}: generation {owner.generation} goes to {owner.host}"
+        case Phase.STARTING:
+            return f"its disk is closed for older generations; {owner.host} starts it"
+        case Phase.RUNNING if owner.stayed:
+            return f"stays on {owner.host}: {owner.stayed}"
+        case Phase.RUNNING:
+            return f"runs on {owner.host}"
+        case Phase.MIGRATING:
+            return f"is copied from {owner.host} to {owner.next_host} while it runs"
+        case Phase.STOPPING if owner.next_host:
+            return f"{owner.host} asks it to shut down, to start it on {owner.next_host}"
+        case Phase.STOPPING:
+            return f"{owner.host} {'cuts its power' if spec.force else 'asks it to shut down'}"
+        case Phase.WAITING:
+            return f"waits{because}"
+        case Phase.STOPPED:
+            return f"is stopped{because}"
+        case Phase.FAILED:
+            return f"has failed{because}"

@@ -1,0 +1,88 @@
+"""Hosts as people see them: one word, and what VMs take of each."""
+
+from typing import Final
+
+import msgspec
+
+from plasmacloud.vmc.controller.capacity import rooms
+from plasmacloud.vmc.controller.placement import Room
+from plasmacloud.vmc.model.inventory import Host, Inventory
+
+HOST_STATES: Final = ("ready", "starting", "draining", "drained", "lost", "dead", "unreadable")
+
+
+class DrainNote(msgspec.Struct, frozen=True):
+    """Why it is to be empty."""
+
+    reason: str
+
+
+class DeathNote(msgspec.Struct, frozen=True):
+    """Who says that it is dead, and why."""
+
+    operator: str
+    reason: str
+
+
+class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """``state``: one of `HOST_STATES`. None: not known, or not so.
+
+    ``tunnels``: its VMs can be on networks that span hosts; ``bridges``: and on these. ``hardware``: the newest
+    hardware version that it supports.
+    """
+
+    name: str
+    state: str
+    vms: list[str]
+    drain: DrainNote | None
+    death: DeathNote | None
+    cpus: int | None = None
+    cpus_taken: int | None = None
+    memory_mib: int | None = None
+    memory_taken_mib: int | None = None
+    accelerator: str | None = None
+    qemu: str | None = None
+    hardware: int | None = None
+    console: str | None = None
+    incarnation: str | None = None
+    tunnels: bool | None = None
+    bridges: tuple[str, ...] = ()
+
+
+def host_statuses(inventory: Inventory) -> list[HostStatus]:
+    """By name."""
+    taken = {room.host: room for room in rooms(inventory)}
+    return [_status(host, taken.get(host.name), inventory) for host in inventory.hosts.values()]
+
+
+def _status(host: Host, room: Room | None, inventory: Inventory) -> HostStatus:
+    record = host.record
+    vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host.name]
+    return HostStatus(
+        name=host.name,
+        state=_state(host, vms),
+        vms=vms,
+        drain=DrainNote(host.drain.reason) if host.drain else None,
+        death=DeathNote(host.death.operator, host.death.reason) if host.death else None,
+        cpus=record.cpus if record else None,
+        cpus_taken=room.cpus_taken if room else None,
+        memory_mib=record.memory_mib if record else None,
+        memory_taken_mib=room.memory_taken_mib if room else None,
+        accelerator=record.accelerator if record else None,
+        qemu=record.qemu if record else None,
+        hardware=record.hardware if record else None,
+        console=record.console or None if record else None,
+        incarnation=record.incarnation if record else None,
+        tunnels=record.tunnels if record else None,
+        bridges=record.bridges if record else (),
+    )
+
+
+def _state(host: Host, vms: list[str]) -> str:
+    if host.illegible:
+        return "unreadable"
+    if host.confirmed_dead:
+        return "dead"
+    if host.drain is not None and host.lease is not None:
+        return "draining" if vms else "drained"
+    return "ready" if host.ready else "lost" if host.lease is None else "starting"

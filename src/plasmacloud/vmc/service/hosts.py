@@ -1,0 +1,61 @@
+"""What operators ask of a host: to be empty, to take VMs again, and to be forgotten. The controller does the rest."""
+
+import time
+from typing import TYPE_CHECKING
+
+from plasmacloud.client import Txn, missing
+from plasmacloud.client.ops import delete
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import Drain
+from plasmacloud.vmc.service.vms import NoSuchHost as NoSuchHost
+from plasmacloud.vmc.service.vms import VmError, read_inventory
+from plasmacloud.vmc.service.vms import no_such_host as no_such_host
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+
+class HostInUse(VmError):
+    """It is alive, or VMs belong to it."""
+
+
+async def drain(client: "Client", host: str, *, reason: str = "", disks: bool = True) -> bool:
+    """It gets no VMs, and those that it has go elsewhere. One that is drained already may get another reason.
+
+    ``disks``: as in `Drain`. Returns whether it was.
+    """
+    inventory = await read_inventory(client)
+    if host not in inventory.hosts:
+        raise no_such_host(host, inventory.hosts)
+    before = inventory.hosts[host].drain
+    if before is None or reason not in ("", before.reason) or (disks and not before.disks):
+        since_ns = time.time_ns() if before is None else before.since_ns
+        await client.put(
+            records.DRAINS + host,
+            records.encode_record(
+                Drain(reason=reason or (before.reason if before else ""), disks=disks, since_ns=since_ns)
+            ),
+        )
+    return inventory.hosts[host].closed
+
+
+async def undrain(client: "Client", host: str) -> bool:
+    """It takes VMs again. Returns whether it was drained."""
+    inventory = await read_inventory(client)
+    if host not in inventory.hosts:
+        raise no_such_host(host, inventory.hosts)
+    await client.delete(records.DRAINS + host)
+    return inventory.hosts[host].closed
+
+
+async def remove(client: "Client", host: str) -> None:
+    """Forget a host that has no lease and no VMs. Raises `HostInUse` and `NoSuchHost`."""
+    inventory = await read_inventory(client)
+    if host not in inventory.hosts:
+        raise no_such_host(host, inventory.hosts)
+    vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host]
+    if vms:
+        raise HostInUse(f"{host} still has VMs: {', '.join(vms)}", hint=f"`plasma host drain {host}` empties it")
+    forget = [delete(prefix + host) for prefix in (records.HOSTS, records.SWITCHES, records.DRAINS, records.DEATHS)]
+    if not (await client.txn(Txn().when(missing(records.ALIVE + host)).then(*forget))).succeeded:
+        raise HostInUse(f"{host} is alive", hint="stop its `plasma host run` first")

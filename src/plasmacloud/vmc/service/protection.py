@@ -1,0 +1,131 @@
+"""Whether each VM is protected: if its host died now, it would run elsewhere.
+
+The answer is the placement of every failover, asked when somebody wants to know: nothing is stored, and the controller
+does nothing for it.
+"""
+
+import asyncio
+import math
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from plasmacloud.vmc.controller.capacity import demands, rooms
+from plasmacloud.vmc.controller.drain import elsewhere
+from plasmacloud.vmc.controller.next_step import HostState, NeedHost, Rules, next_step
+from plasmacloud.vmc.controller.placement import Choice, place
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.records import Owner, Phase, disk_name
+from plasmacloud.vmc.model.replica_status import DiskPlaces, read_places
+from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.what_if import missing_members
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+_NAMED: Final = 3  # VMs and hosts in a sentence
+
+
+class Protection(msgspec.Struct, frozen=True):
+    """Of one VM. ``why``: it is not protected."""
+
+    protected: bool
+    why: str = ""
+
+
+class Protections:
+    """Of the VMs of one moment. Each host is looked at once, and only if somebody asks about one of its VMs.
+
+    ``silent``: members of a store that cannot lose another one (`missing_members`).
+    """
+
+    def __init__(self, inventory: Inventory, silent: Iterable[str] = (), disks: DiskPlaces | None = None) -> None:
+        self._disks = disks or DiskPlaces({}, {})
+        self.inventory = inventory
+        self._silent = tuple(silent)
+        self._elsewhere: dict[str, Mapping[str, Choice]] = {}
+
+    def of(self, vm: Vm) -> Protection | None:
+        """None: it is not to run."""
+        if vm.spec is None or vm.spec.deleted or not vm.spec.running:
+            return None
+        host = (vm.owner.next_host or vm.owner.host) if vm.owner is not None else ""
+        if not host:
+            return Protection(False, "it has no host now")
+        if vm.pool_says and vm.owner is not None and vm.owner.phase is Phase.FENCING:
+            return Protection(False, f"its disk is not ready: {vm.pool_says}")
+        if host not in self._elsewhere:
+            self._elsewhere[host] = elsewhere(self.inventory, host)
+        choice = self._elsewhere[host].get(vm.name)
+        if choice is None or not choice.host:
+            return Protection(False, choice.why if choice is not None else "its records contradict each other")
+        copies = self._disks.copies.get(disk_name(vm.name, vm.spec.uuid))
+        server = self._disks.servers.get(copies.server) if copies and not self._disks.is_safe(copies) else None
+        if server is not None and server.host == host:
+            return Protection(False, f"the only complete copy of its disk is on {host}, too")
+        if self._silent:
+            return Protection(False, f"the store has no member to spare while {', '.join(self._silent)} is missing")
+        return Protection(True)
+
+
+async def read_protections(client: "Client") -> Protections:
+    """With everything there is."""
+    return Protections(*await asyncio.gather(read_inventory(client), missing_members(client), read_places(client)))
+
+
+def homeless(inventory: Inventory) -> dict[str, list[str]]:
+    """Hosts that are alive and must not die, and their VMs that would have no room elsewhere.
+
+    VMs that have just been ordered count as if the controller had placed them.
+    """
+    soon = _once_placed(inventory)
+    alive = [host.name for host in soon.hosts.values() if host.lease is not None]
+    found = {host: [vm for vm, choice in elsewhere(soon, host).items() if not choice.host] for host in alive}
+    return {host: vms for host, vms in found.items() if vms}
+
+
+def warning(inventory: Inventory) -> str:
+    """What to tell somebody who has just asked for more; nothing: any one of the hosts may die."""
+    found = homeless(inventory)
+    if not found:
+        return ""
+    host, vms = max(found.items(), key=lambda each: len(each[1]))
+    others = _listed([other for other in found if other != host])
+    said = f"{host} must not die now: {_listed(vms)} would have no room elsewhere"
+    return f"{said}. The same holds for {others}" if others else said
+
+
+def _listed(names: list[str]) -> str:
+    """``a, b, c and 4 more``; nothing for none."""
+    if len(names) > _NAMED:
+        return f"{', '.join(names[:_NAMED])} and {len(names) - _NAMED} more"
+    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
+
+
+def _once_placed(inventory: Inventory) -> Inventory:
+    """As it will be when the VMs that need a host have one."""
+    needing = {vm.name: "" for vm in inventory.vms.values() if _needs_host(vm)}
+    if not needing:
+        return inventory
+    vms = dict(inventory.vms)
+    for name, choice in place(demands(inventory, needing), rooms(inventory, without=needing)).items():
+        vm = vms[name]
+        lease = inventory.hosts[choice.host].lease if choice.host else None
+        if lease is not None and vm.spec is not None:
+            owner = Owner(
+                uuid=vm.spec.uuid,
+                generation=vm.highest_generation + 1,
+                phase=Phase.FENCING,
+                host=choice.host,
+                incarnation=lease.incarnation,
+            )
+            vms[name] = msgspec.structs.replace(vm, owner=owner)
+    return msgspec.structs.replace(inventory, vms=vms)
+
+
+def _needs_host(vm: Vm) -> bool:
+    """By the controller's own rule."""
+    if vm.owner is not None and vm.owner.host:
+        return False
+    return isinstance(next_step(vm, HostState.NONE, math.inf, Rules()), NeedHost)

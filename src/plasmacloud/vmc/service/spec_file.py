@@ -1,0 +1,189 @@
+"""VMs described in a file, TOML or YAML: what `plasma vm apply` makes.
+
+::
+
+    [vm.db1]
+    image = "debian"
+    memory = "4GiB"
+
+    [vm.web1]
+    image = "debian"
+    after = ["db1"]
+
+A mistake is reported with the number of its line.
+"""
+
+import difflib
+import re
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.units import parse_size
+from plasmacloud.vmc.model.cloud_init import read_seed
+from plasmacloud.vmc.model.hardware import HardwareVersion
+from plasmacloud.vmc.model.records import MAX_PRIORITY, CloudInit
+from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.network.names import NetworkName
+from plasmacloud.vmc.service.vms import BadName, check_name
+
+_MIB: Final = 1 << 20
+_WORDS: Final = ("memory", "disk", "cloud_init")
+"""Fields that `WantedVm` has in another form."""
+_PLACE: Final = re.compile(r"(.*) - at `\$(.*)`", re.DOTALL)
+
+
+class DescribedVm(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A VM as a file describes it. Sizes are words, such as ``4GiB``."""
+
+    image: str
+    cpus: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
+    memory: str = "64MiB"
+    disk: str = ""
+    """Empty: as large as the image."""
+    pool: str = "default"
+    running: bool = True
+    priority: Annotated[int, msgspec.Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
+    after: tuple[str, ...] = ()
+    spread: str = ""
+    network: NetworkName = "none"
+    screen: bool = False
+    hardware: HardwareVersion | None = None
+    cloud_init: str = msgspec.field(default="", name="cloud-init")
+    """A file or directory, as `vmc.model.cloud_init.read_seed` takes it; as seen from the file that names it."""
+
+    def wanted(self, seed: CloudInit | None) -> WantedVm:
+        """In numbers. Memory is in whole MiB. ``seed``: what ``cloud-init`` names."""
+        fields = {name: getattr(self, name) for name in self.__struct_fields__ if name not in _WORDS}
+        disk_bytes = parse_size(self.disk) if self.disk else 0
+        memory_mib = -(-parse_size(self.memory) // _MIB)
+        return WantedVm(memory_mib=memory_mib, disk_bytes=disk_bytes, cloud_init=seed, **fields)
+
+
+def read_descriptions(text: str, file: str) -> Mapping[str, WantedVm]:
+    """By name, each behind those that it is to be started after. Raises `ConfigError`."""
+    values = _parse(text, file)
+    vms = values.get("vm") if isinstance(values, dict) else None
+    others = [str(key) for key in values if key != "vm"] if isinstance(values, dict) else []
+    if not isinstance(vms, dict) or others:
+        what = f"there is no {others[0]!r}" if others else "it describes no VMs"
+        raise ConfigError(
+            f"{file}{_line_of(text, others[:1])}: {what}", hint="a VM is a table with its name, such as [vm.web1]"
+        )
+    described = {}
+    for name, fields in vms.items():
+        try:
+            described[str(name)] = msgspec.convert(fields, DescribedVm)
+        except msgspec.ValidationError as error:
+            raise _explained(error, str(name), text, file) from error
+        _check(str(name), described[str(name)], text, file)
+    return {name: vm.wanted(_seed(name, vm, text, file)) for name, vm in _in_order(described, text, file).items()}
+
+
+def describe(vm: WantedVm) -> dict[str, Any]:
+    """What `read_descriptions` makes this of, without cloud-init and without what is as by default."""
+    fields = {name: getattr(vm, name) for name in DescribedVm.__struct_fields__ if name not in _WORDS}
+    described = DescribedVm(memory=_exact_size(vm.memory_mib * _MIB), disk=_exact_size(vm.disk_bytes), **fields)
+    plain: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(described))
+    defaults = msgspec.json.decode(msgspec.json.encode(DescribedVm(image="")))
+    return {key: value for key, value in plain.items() if value != defaults[key]}
+
+
+def _exact_size(size_bytes: int) -> str:
+    for unit in ("TiB", "GiB", "MiB", "GB", "MB", "B") if size_bytes else ():
+        count, rest = divmod(size_bytes, parse_size(f"1{unit}"))
+        if not rest:
+            return f"{count}{unit}"
+    return ""
+
+
+def _parse(text: str, file: str) -> Any:
+    if file.lower().endswith((".yaml", ".yml")):
+        import yaml
+
+        try:
+            return yaml.safe_load(text)
+        except yaml.YAMLError as error:
+            mark = getattr(error, "problem_mark", None)
+            where = f":{mark.line + 1}" if mark is not None else ""
+            raise ConfigError(f"{file}{where}: {getattr(error, 'problem', None) or error}") from error
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"{file}: {error}") from error
+
+
+def _explained(error: msgspec.ValidationError, name: str, text: str, file: str) -> ConfigError:
+    """With the line, and the name that was perhaps meant."""
+    found = _PLACE.fullmatch(str(error))
+    what, path = (found[1], found[2]) if found else (str(error), "")
+    keys = [name, *re.findall(r"\.(\w+)", path)]
+    hint = None
+    if unknown := re.search(r"unknown field `(.*)`", what):
+        known = [field.encode_name for field in msgspec.structs.fields(DescribedVm)]
+        close = difflib.get_close_matches(unknown[1], known, n=1)
+        hint = f"did you mean {close[0]!r}?" if close else f"known are {', '.join(known)}"
+        what, keys = f"there is no {unknown[1]!r}", [name, unknown[1]]
+    elif missing := re.search(r"missing required field `(.*)`", what):
+        what = f"{missing[1]!r} is missing"
+    else:
+        what = f"{keys[-1]}: {what[:1].lower()}{what[1:]}" if len(keys) > 1 else f"it is no table: {what.lower()}"
+    return ConfigError(f"{file}{_line_of(text, keys)}: {name}: {what}", hint=hint)
+
+
+def _check(name: str, vm: DescribedVm, text: str, file: str) -> None:
+    """What types do not say."""
+    try:
+        check_name(name)
+    except BadName as error:
+        raise ConfigError(f"{file}{_line_of(text, [name])}: {error}", hint=error.hint) from error
+    for field in ("memory", "disk"):
+        try:
+            if getattr(vm, field) and parse_size(getattr(vm, field)) < _MIB:
+                raise ConfigError(f"{field} is at least 1MiB")
+        except ConfigError as error:
+            line = _line_of(text, [name, field])
+            raise ConfigError(f"{file}{line}: {name}: {error}", hint=error.hint) from error
+    if name in vm.after:
+        raise ConfigError(f"{file}{_line_of(text, [name, 'after'])}: {name} cannot be started after itself")
+
+
+def _seed(name: str, vm: DescribedVm, text: str, file: str) -> CloudInit | None:
+    try:
+        return read_seed(Path(file).parent / vm.cloud_init) if vm.cloud_init else None
+    except ConfigError as error:
+        raise ConfigError(f"{file}{_line_of(text, [name, 'cloud-init'])}: {name}: {error}", hint=error.hint) from error
+
+
+def _line_of(text: str, keys: list[str]) -> str:
+    """``:7``, where the last of the keys stands behind the ones before; nothing, if it is written in another way."""
+    number = 0
+    lines = text.split("\n")
+    for key in keys:
+        pattern = re.compile(rf"(^|[\s\[.,{{\"']){re.escape(key)}[\"']?\s*[\].=:]")
+        number = next((at for at in range(number, len(lines)) if pattern.search(lines[at])), -1)
+        if number < 0:
+            return ""
+    return f":{number + 1}" if keys else ""
+
+
+def _in_order(described: Mapping[str, DescribedVm], text: str, file: str) -> dict[str, DescribedVm]:
+    """As in the file, but each behind those that it names. Raises `ConfigError` where they form a circle."""
+    ordered: dict[str, DescribedVm] = {}
+
+    def add(name: str, waiting: tuple[str, ...]) -> None:
+        if name in waiting:
+            circle = " after ".join((*waiting[waiting.index(name) :], name))
+            raise ConfigError(f"{file}{_line_of(text, [name, 'after'])}: {circle}: none of them can be the first")
+        if name in described and name not in ordered:
+            for first in described[name].after:
+                add(first, (*waiting, name))
+            ordered[name] = described[name]
+
+    for name in described:
+        add(name, ())
+    return ordered

@@ -1,0 +1,86 @@
+"""Long work that is under way. A task is no record: it follows from what is wanted and what is, so none gets lost with
+whoever ordered it, and none is left over."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from plasmacloud.vmc.controller.drain import progress
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.lifecycle import Cause
+from plasmacloud.vmc.model.replica_status import DiskPlaces, read_places
+from plasmacloud.vmc.service import hosts, vms
+from plasmacloud.vmc.service.vm_state import reason_of, state_of
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+_KINDS: Final = {
+    **dict.fromkeys(("new", "waiting", "fencing", "starting"), "start"),
+    "migrating": "migrate",
+    "stopping": "stop",
+    "deleting": "delete",
+}
+"""By the state of a VM."""
+_MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value)
+
+
+class Task(msgspec.Struct, frozen=True, kw_only=True):
+    """``id``: ``KIND/SUBJECT``. ``subject``: a host for a drain, else a VM. ``says``: how far it is."""
+
+    id: str
+    kind: str
+    subject: str
+    says: str
+    cancellable: bool
+
+
+def find_tasks(inventory: Inventory, disks: DiskPlaces) -> list[Task]:
+    """By their IDs."""
+    return sorted((*_of_vms(inventory), *_of_hosts(inventory), *_of_disks(disks)), key=lambda task: task.id)
+
+
+def _task(kind: str, subject: str, says: str, *, cancellable: bool = False) -> Task:
+    return Task(id=f"{kind}/{subject}", kind=kind, subject=subject, says=says, cancellable=cancellable)
+
+
+def _of_vms(inventory: Inventory) -> Iterator[Task]:
+    for vm in inventory.vms.values():
+        state = state_of(vm, inventory)
+        if kind := _KINDS.get(state):
+            says, cancellable = reason_of(vm, inventory) or state, kind in ("start", "migrate")
+            if vm.owner is not None and vm.owner.cause in _MOVING and state in ("fencing", "starting"):
+                kind, cancellable = "migrate", False
+            yield _task(kind, vm.name, says, cancellable=cancellable)
+
+
+def _of_hosts(inventory: Inventory) -> Iterator[Task]:
+    for host in inventory.hosts.values():
+        if host.closed:
+            so_far = progress(inventory, host.name, ())
+            if left := [*so_far.leaving, *so_far.staying]:
+                yield _task("drain", host.name, f"still to leave: {', '.join(left)}", cancellable=True)
+
+
+def _of_disks(disks: DiskPlaces) -> Iterator[Task]:
+    for copies in disks.copies.values():
+        if not copies.in_sync and {copies.server, copies.replica} <= disks.servers.keys():
+            yield _task("copy", copies.vm, disks.say(copies))
+
+
+async def read_tasks(client: "Client") -> list[Task]:
+    """Raises `ClientError`."""
+    return find_tasks(await vms.read_inventory(client), await read_places(client))
+
+
+async def cancel(client: "Client", task: Task) -> None:
+    """A VM that starts is stopped, one that moves stays, a host takes VMs again. Raises `VmError` and `ClientError`."""
+    if not task.cancellable:
+        raise vms.VmError(f"{task.id} cannot be cancelled", hint=f"plasma task watch {task.id}")
+    if task.kind == "drain":
+        await hosts.undrain(client, task.subject)
+    elif task.kind == "migrate":
+        await vms.stay(client, task.subject)
+    else:
+        await vms.stop(client, task.subject)

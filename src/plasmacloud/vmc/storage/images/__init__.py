@@ -1,0 +1,1 @@
+"""Imports and checks images, and creates disks from them."""

@@ -1,0 +1,210 @@
+"""Images, and the disks that are made of them.
+
+``ticker``, ``caller`` and ``linux`` are built in. Other images are files in the directory of images, in any format that
+`formats` knows. An image has the name of its file, with or without the ending. A file named ``linux`` takes
+precedence over the built-in image, because users could import one before that name had a meaning.
+"""
+
+import asyncio
+import contextlib
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.files.sparse_files import copy_sparse
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.units import format_size
+from plasmacloud.guests import caller, linux, ticker
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.directory import write_durably
+from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
+from plasmacloud.vmc.storage.images.formats import ENDINGS, SECTOR_BYTES, Image, ImageError, recognise
+from plasmacloud.vmc.storage.images.linux_image import obtain_linux_image
+
+BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (caller.IMAGE, 1 << 20)}
+"""The boot sectors, with the size of their disks. No file can have one of these names."""
+
+_PROGRESS = re.compile(rb"\((\d+)\.\d+/100%\)")
+_LOOK_S: Final = 0.2
+_SYSTEM_IMAGE_BYTES = 64 << 20
+_SYSTEM_MEMORY_MIB = 1024
+_INSPECT_S: Final = 30.0
+
+Progress = Callable[[str], None]
+"""Is told how far it is, in words."""
+
+
+def list_images(directory: Path) -> tuple[str, ...]:
+    """Names that VMs can be launched with."""
+    try:
+        files = sorted(path for path in directory.iterdir() if path.is_file() and not path.name.startswith("."))
+    except OSError:
+        files = []
+    return tuple(dict.fromkeys([*BUILT_IN, linux.IMAGE, *(_short(path.name) for path in files)]))
+
+
+def is_built_in(directory: Path, name: str) -> bool:
+    """Return whether the name stands for an image that comes with PlasmaCloud."""
+    return name in BUILT_IN or (name == linux.IMAGE and not files_of(directory, name))
+
+
+def minimum_memory(directory: Path) -> dict[str, int]:
+    """Return the MiB of memory that guests need, for the images of which that is known."""
+    try:
+        return {linux.IMAGE: linux.MEMORY_MIB} if is_built_in(directory, linux.IMAGE) else {}
+    except OSError:
+        return {}
+
+
+def default_memory(directory: Path) -> dict[str, int]:
+    """Return the MiB of memory to give a VM by default, for the images that are large enough to hold a whole system."""
+    found = minimum_memory(directory)
+    for name in list_images(directory):
+        with contextlib.suppress(OSError):  # it has just been deleted
+            if any(file.stat().st_size > _SYSTEM_IMAGE_BYTES for file in files_of(directory, name)[:1]):
+                found[name] = _SYSTEM_MEMORY_MIB
+    return found
+
+
+def find_image(directory: Path, name: str) -> Image:
+    """The file of an image. Raises `ImageError`."""
+    if "/" in name or name.startswith("."):
+        raise ImageError(f"{name!r} cannot be the name of an image")
+    for path in files_of(directory, name):
+        return recognise(path)
+    known = ", ".join(list_images(directory))
+    raise ImageError(f"there is no image {name!r}; the pool has {known}")
+
+
+def files_of(directory: Path, name: str) -> list[Path]:
+    """The files that have this name, with or without an ending. The first one counts."""
+    return [path for ending in ("", *ENDINGS) if (path := directory / (name + ending)).is_file()]
+
+
+def _short(name: str) -> str:
+    return next((name.removesuffix(ending) for ending in ENDINGS if name.endswith(ending)), name)
+
+
+async def make_disk(
+    qemu: Qemu,
+    directory: Path,
+    name: str,
+    size_bytes: int,
+    target: Path,
+    *,
+    progress: Progress,
+    lock: int,
+    must_boot: bool = True,
+) -> None:
+    """Make the disk ``target`` from an image, durably; ``size_bytes`` 0: as large as the image.
+
+    It has its name only when it is complete. Raises `ImageError`. ``lock``: inherited by what writes.
+    ``must_boot``: refuse an image that cannot boot.
+    """
+    draft = target.with_suffix(".new")
+    try:
+        if name in BUILT_IN:
+            data, least = BUILT_IN[name]
+            size_bytes = _size(name, least, size_bytes)
+            await asyncio.to_thread(write_durably, draft, data, size_bytes=size_bytes)
+        elif is_built_in(directory, name):
+            source = await obtain_linux_image(progress)
+            size_bytes = _size(name, source.stat().st_size, size_bytes)
+            draft.write_bytes(b"")
+            await asyncio.to_thread(copy_sparse, source, draft)
+            await asyncio.to_thread(_finish, draft, size_bytes)
+        else:
+            image = find_image(directory, name)
+            least = await disk_size(qemu, image) if image.size_bytes is None else image.size_bytes
+            size_bytes = _size(name, least, size_bytes)
+            if must_boot:
+                await asyncio.to_thread(check_bootable, qemu, image)
+            await _convert(qemu, image, draft, progress, lock)
+            await asyncio.to_thread(_finish, draft, size_bytes)
+        draft.rename(target)
+    except UnbootableImageError as error:  # Only the message reaches the VM's status.
+        raise UnbootableImageError(f"{error}; {error.hint}") from error
+    except OSError as error:
+        raise ImageError(f"the disk cannot be made from the image {name!r}: {error.strerror}") from error
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def _size(name: str, least: int, wanted: int) -> int:
+    least = -(-least // SECTOR_BYTES) * SECTOR_BYTES
+    if wanted and wanted < least:
+        raise ImageError(
+            f"the image {name!r} needs a disk of {format_size(least)}, not {format_size(wanted)}: "
+            "delete the VM, and launch it with a larger one"
+        )
+    return -(-wanted // SECTOR_BYTES) * SECTOR_BYTES or least
+
+
+class _Inspected(msgspec.Struct):
+    """What `qemu-img info` says."""
+
+    size: int = msgspec.field(name="virtual-size")
+
+
+async def disk_size(qemu: Qemu, image: Image) -> int:
+    """Bytes of the disk in an image, as QEMU reads it. Raises `ImageError`."""
+    argv = [_qemu_img(qemu), "info", "--output=json", "-f", image.format, str(image.path)]
+    process = await asyncio.create_subprocess_exec(
+        *argv, env=qemu.full_environment(), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+    )
+    try:
+        async with asyncio.timeout(_INSPECT_S):
+            said, problem = await process.communicate()
+        if process.returncode:
+            raise ImageError(f"the image {image.path.name} cannot be read: {_last_line(problem)}")
+        return msgspec.json.decode(said, type=_Inspected).size
+    except (TimeoutError, msgspec.MsgspecError) as error:
+        raise ImageError(f"the image {image.path.name} cannot be read: qemu-img says nothing useful") from error
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+
+
+def _qemu_img(qemu: Qemu) -> str:
+    if qemu.img is None:
+        raise ImageError("the pool has no qemu-img to read images with; on Debian: apt-get install qemu-utils")
+    return str(qemu.img)
+
+
+def _last_line(said: bytes) -> str:
+    lines = said.decode(errors="replace").replace("\r", "\n").strip().splitlines()
+    return lines[-1] if lines else "qemu-img failed"
+
+
+async def _convert(qemu: Qemu, image: Image, draft: Path, progress: Progress, lock: int) -> None:
+    argv = [_qemu_img(qemu), "convert", "-p", "-f", image.format, "-O", "raw", str(image.path), str(draft)]
+    log = draft.with_suffix(".log")
+    log.unlink(missing_ok=True)
+    process = ManagedProcess("qemu-img", argv, log_path=log, env=qemu.full_environment(), pass_fds=(lock,))
+    process.start()
+    try:
+        while process.running:
+            done = _PROGRESS.findall(log.read_bytes())
+            percent = int(done[-1]) // 10 * 10 if done else 0
+            progress(f"the disk is being made from the image {image.path.name}: {percent} %")
+            await asyncio.sleep(_LOOK_S)
+        if process.returncode:
+            raise ImageError(f"the image {image.path.name} cannot be copied: {_last_line(log.read_bytes())}")
+    finally:
+        process.kill()
+        log.unlink(missing_ok=True)
+
+
+def _finish(draft: Path, size_bytes: int) -> None:
+    """`qemu-img` does not sync what it writes."""
+    descriptor = os.open(draft, os.O_RDWR)
+    try:
+        os.ftruncate(descriptor, max(size_bytes, os.fstat(descriptor).st_size))
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

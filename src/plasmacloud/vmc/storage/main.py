@@ -1,0 +1,121 @@
+"""`plasma pool serve` from its flags to its end."""
+
+import asyncio
+import contextlib
+import os
+import re
+import tempfile
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.base.address import Address, parse_address
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.tls import ServerTls, TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.qemu_programs import find_qemu
+from plasmacloud.vmc.storage.daemon import StorageDaemon
+from plasmacloud.vmc.storage.directory import Disks
+from plasmacloud.vmc.storage.images.server import receiving_images
+from plasmacloud.vmc.storage.server import PoolServer, log
+from plasmacloud.vmc.storage.shared_directory import take_directory
+from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete, speaks_tls
+
+_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
+_EVERYWHERE = ("0.0.0.0", "::")
+
+
+class PoolConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """Checked flags."""
+
+    name: str
+    data_dir: Path
+    listen: Address
+    advertise: Address
+    images: Address
+    """Where images are taken, and where others reach that. Port 0: any that is free."""
+    advertise_images: Address
+    files: TlsFiles | None = None
+    """This server's certificate."""
+    tls: bool = False
+    """It speaks TLS only."""
+    host: str = ""
+    shared: bool = False
+
+
+def make_config(
+    *,
+    name: str,
+    data_dir: Path,
+    listen: str,
+    advertise: str | None,
+    insecure: bool,
+    image_port: int = 0,
+    advertise_images: str | None = None,
+    files: TlsFiles | None = None,
+    host: str = "",
+    shared: bool = False,
+) -> PoolConfig:
+    """From the flags. Raises `ConfigError`."""
+    if not _NAME.fullmatch(name):
+        raise ConfigError(f"--name {name!r} cannot be the name of a pool", hint="small letters, digits, . and -")
+    address = parse_address(listen, what="--listen")
+    reached = parse_address(advertise, what="--advertise") if advertise else address
+    tls = speaks_tls(files, address, reached, insecure=insecure, what="disks")
+    if reached.host in _EVERYWHERE:
+        raise ConfigError(f"hosts cannot reach {reached}", hint="say how they do: --advertise HOST:PORT")
+    if advertise_images and not image_port:
+        raise ConfigError("--advertise-images needs --image-port: else nobody knows where it leads")
+    images_at = parse_address(advertise_images, what="--advertise-images") if advertise_images else None
+    return PoolConfig(
+        name=name,
+        data_dir=data_dir,
+        listen=address,
+        advertise=reached,
+        images=Address(address.host, image_port),
+        advertise_images=images_at or Address(reached.host, image_port),
+        files=files if is_complete(files) else None,
+        tls=tls,
+        host=host,
+        shared=shared,
+    )
+
+
+async def run(config: PoolConfig, client: Client) -> None:
+    """Serve until a signal says stop. Raises `PlasmaError` when it cannot begin."""
+    serving = asyncio.ensure_future(_serve(config, client))
+    stop_on_signals(serving.cancel, log=log)
+    try:
+        await serving
+    except asyncio.CancelledError:
+        log.info("stopped")
+    except BaseExceptionGroup as group:
+        raise group.exceptions[0] from group
+
+
+async def _serve(config: PoolConfig, client: Client) -> None:
+    qemu = find_qemu()
+    os.umask(0o077)  # the disks are the guests'
+    own = DiskServer(name="", pool=config.name, address=str(config.advertise), host=config.host)
+    files = await take_directory(client, config.data_dir, own) if config.shared else Disks(config.data_dir)
+    with contextlib.closing(files), contextlib.ExitStack() as stack:
+        private = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.shared else files.directory
+        credentials = None if config.files is None else TlsCredentials(config.files, private / "tls")
+        tls = PoolTls(credentials, required=config.tls)
+        daemon = StorageDaemon(qemu, config.listen, files.directory / "storage-daemon.log", files.lock, tls)
+        server = PoolServer(client, config.name, str(config.advertise), files, qemu, daemon, config.host)
+        images = ServerTls(config.files, require_client=True, protocols=()) if config.tls and config.files else None
+        async with receiving_images(
+            client,
+            config.name,
+            files.images,
+            qemu,
+            listen=config.images,
+            advertise=config.advertise_images,
+            tls=images,
+            copy_disk=server.copy_disk,
+        ):
+            await server.run()

@@ -1,0 +1,129 @@
+"""As much of the NBD protocol as it takes to find an export, to see whether its server answers, and to flush it.
+
+https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
+"""
+
+import asyncio
+import os
+import struct
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+from plasmacloud.vmc.storage.tls import PoolTls, parse_server
+
+ANSWER_S: Final = 1.0
+"""A server that has not answered by then is not waited for any longer."""
+_PATIENCE_S: Final = 0.05
+_FLUSH_S: Final = 600.0
+_SECTOR: Final = 512
+_FLUSH: Final = 3
+_REQUEST_MAGIC: Final = 0x25609513
+_OPTION: Final = b"IHAVEOPT"
+_EXPORT_NAME: Final = 1
+_START_TLS: Final = 5
+_INFO: Final = 6
+_DESCRIPTION: Final = 2
+_ACK: Final = 1
+_REP_INFO: Final = 3
+_NO_ZEROES: Final = 2
+_GREETING: Final = struct.Struct(">8s8sH")
+_OPTION_REPLY: Final = struct.Struct(">QIII")
+_REQUEST: Final = struct.Struct(">IHHQQI")
+_REPLY: Final = struct.Struct(">IIQ")
+
+
+class NbdReader:
+    """A connection to an export."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    async def read(self) -> None:
+        """Its first sector. Raises ``OSError``, ``EOFError`` or ``TimeoutError``."""
+        self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, 0, 1, 0, _SECTOR))
+        waiting = asyncio.ensure_future(self._reader.readexactly(_REPLY.size + _SECTOR))
+        try:
+            done, _ = await asyncio.wait({waiting}, timeout=ANSWER_S)
+            if not done:  # was it this process that was held up? Then the answer is here at once
+                done, _ = await asyncio.wait({waiting}, timeout=_PATIENCE_S)
+            if not done:
+                raise TimeoutError(f"no answer for {ANSWER_S:g} s")
+            waiting.result()
+        finally:
+            waiting.cancel()
+            await asyncio.gather(waiting, return_exceptions=True)
+
+    async def flush(self) -> None:
+        """Make all writes to the export durable. Raises ``OSError`` or ``EOFError``."""
+        self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, _FLUSH, 1, 0, 0))
+        async with asyncio.timeout(_FLUSH_S):
+            _, error, _ = _REPLY.unpack(await self._reader.readexactly(_REPLY.size))
+        if error:
+            raise OSError(error, f"the flush failed: {os.strerror(error)}")
+
+
+@asynccontextmanager
+async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdReader]:
+    """Raises ``OSError``, ``EOFError`` or ``TimeoutError`` when there is no such export."""
+    async with _greeted(address, tls) as (reader, writer, flags):
+        async with asyncio.timeout(ANSWER_S):
+            name = export.encode()
+            writer.write(_OPTION + struct.pack(">II", _EXPORT_NAME, len(name)) + name)
+            await reader.readexactly(10 if flags & _NO_ZEROES else 134)
+        yield NbdReader(reader, writer)
+
+
+async def flush(address: str, export: str, tls: PoolTls) -> None:
+    """Make durable what any connection has written to an export. Raises ``OSError`` or ``EOFError``."""
+    async with connect(address, export, tls) as connection:
+        await connection.flush()
+
+
+async def describe(address: str, export: str, tls: PoolTls) -> str | None:
+    """What the server says about an export; None: it is not there, or does not answer."""
+    name = export.encode()
+    question = struct.pack(">I", len(name)) + name + struct.pack(">HH", 1, _DESCRIPTION)
+    about = ""
+    try:
+        async with asyncio.timeout(ANSWER_S), _greeted(address, tls) as (reader, writer, _):
+            writer.write(_OPTION + struct.pack(">II", _INFO, len(question)) + question)
+            while True:
+                kind, data = await _answer(reader)
+                if kind == _ACK:
+                    return about
+                if kind != _REP_INFO:
+                    return None
+                if data.startswith(_DESCRIPTION.to_bytes(2)):
+                    about = data[2:].decode(errors="replace")
+    except (OSError, EOFError, TimeoutError):
+        return None
+
+
+@asynccontextmanager
+async def _greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
+    """A connection that takes options, and the server's flags. Over TLS, if the server wants that."""
+    place, secure = parse_server(address)
+    context = tls.context() if secure else None
+    async with asyncio.timeout(ANSWER_S):
+        reader, writer = await asyncio.open_connection(place.host, place.port)
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            _, _, flags = _GREETING.unpack(await reader.readexactly(_GREETING.size))
+            writer.write(struct.pack(">I", 1 | (flags & _NO_ZEROES)))
+            if context is not None:
+                writer.write(_OPTION + struct.pack(">II", _START_TLS, 0))
+                kind, _ = await _answer(reader)
+                if kind != _ACK:
+                    raise ConnectionError("it does not speak TLS")
+                await writer.start_tls(context, server_hostname=place.host)
+        yield reader, writer, flags
+    finally:
+        writer.close()
+
+
+async def _answer(reader: asyncio.StreamReader) -> tuple[int, bytes]:
+    """To an option: what kind it is, and what it says."""
+    _, _, kind, length = _OPTION_REPLY.unpack(await reader.readexactly(_OPTION_REPLY.size))
+    return kind, await reader.readexactly(length)

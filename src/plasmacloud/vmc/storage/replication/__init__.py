@@ -1,0 +1,1 @@
+"""Replicates disks between the storage servers of a pool."""

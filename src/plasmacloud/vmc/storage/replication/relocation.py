@@ -1,0 +1,77 @@
+"""Which disks should be on other servers, and whose turn it is. Pure.
+
+A disk moves by the steps of a failover (`steps`): the better server gets the second copy, and takes over when
+that is in sync. Meanwhile there is one complete copy, so the disks of a pool move one at a time.
+"""
+
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Final
+
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.records import Copies, Phase, RunState
+from plasmacloud.vmc.model.replica_status import DiskPlaces
+
+_ON_ITS_WAY: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOPPING)
+
+
+class Rank(IntEnum):
+    """Of a server, for one disk. Lower is better."""
+
+    LOCAL = 0  # on the host of a VM that wants its disk there
+    ANY = 1
+    DRAINED = 2
+
+
+class DiskMoves:
+    """Of one moment."""
+
+    def __init__(self, inventory: Inventory, places: DiskPlaces) -> None:
+        self._vms = inventory.vms
+        self._closed = {name for name, host in inventory.hosts.items() if host.closed}
+        self._drained = {name for name, host in inventory.hosts.items() if host.drain is not None and host.drain.disks}
+        self.places = places
+
+    def ranks(self, copies: Copies) -> dict[str, Rank]:
+        """Of the living servers of its pool."""
+        vm = self._vms.get(copies.vm)
+        near = vm.owner.host if vm and vm.spec and vm.owner and vm.spec.local_disk else ""
+        return {
+            name: Rank.DRAINED if it.host in self._drained else Rank.LOCAL if near and it.host == near else Rank.ANY
+            for name, it in self.places.servers.items()
+            if it.pool == copies.pool and not it.stands_in_for
+        }
+
+    def is_misplaced(self, copies: Copies) -> bool:
+        """Whether one of its copies could be on a better server, and may go: a guest that moves needs its disk."""
+        vm = self._vms.get(copies.vm)
+        if vm is None or vm.spec is None or vm.owner is None or not (self._drained or vm.spec.local_disk):
+            return False
+        ordered = vm.owner.phase is Phase.RUNNING and vm.spec.migrations != vm.owner.migrations
+        if vm.owner.phase in _ON_ITS_WAY or vm.owner.host in self._closed or ordered:
+            return False
+        ranks = self.ranks(copies)
+        now = [ranks[name] for name in (copies.server, copies.replica) if name in ranks]
+        return copies.server in ranks and now != sorted(ranks.values())[: len(now)]
+
+    def is_copied(self, copies: Copies) -> bool:
+        """Whether it is getting its second copy."""
+        return not copies.in_sync and copies.server in (ranks := self.ranks(copies)) and len(ranks) > 1
+
+    def turn(self, pool: str) -> str:
+        """The disk that may move now; empty: none."""
+        disks = self.places.of(pool)
+        if any(self.is_copied(copies) and copies.size_bytes for copies in disks.values()):
+            return ""
+        return min((disk for disk, copies in disks.items() if copies.in_sync and self.is_misplaced(copies)), default="")
+
+    def is_still(self, name: str) -> bool:
+        """Whether a VM's guest has no requests under way, which would wait seconds for the server that is left."""
+        vm = self._vms.get(name)
+        report = vm.current_report if vm is not None and vm.owner is not None and vm.owner.host else None
+        return report is None or report.state is not RunState.RUNNING
+
+    def on_host(self, host: str) -> Mapping[str, Copies]:
+        """The disks that have a copy there."""
+        here = {name for name, server in self.places.servers.items() if server.host == host}
+        return {disk: copies for disk, copies in self.places.copies.items() if here & {copies.server, copies.replica}}

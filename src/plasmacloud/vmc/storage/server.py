@@ -1,0 +1,426 @@
+"""The server of a pool: follows the records, and does for each VM what `steps` says.
+
+Each VM is worked on by a task of its own, so that a failover never waits for another VM's disk.
+"""
+
+import asyncio
+import functools
+import random
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, ClientError
+from plasmacloud.client.mirror import Mirror
+from plasmacloud.client.ops import Compare, Txn, delete, mod_revision, put
+from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.records import (
+    COPIES,
+    DRAINS,
+    EXPORTS,
+    OWNERS,
+    REPORTS,
+    SERVERS,
+    VMS,
+    Copies,
+    DiskServer,
+    Export,
+    Owner,
+    VmSpec,
+    decode_record,
+    disk_name,
+    encode_record,
+)
+from plasmacloud.vmc.model.replica_status import places_in
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.daemon import DaemonError, StorageDaemon
+from plasmacloud.vmc.storage.directory import Disks, Notes
+from plasmacloud.vmc.storage.disk import Disk, Pool
+from plasmacloud.vmc.storage.error_throttle import Trouble
+from plasmacloud.vmc.storage.registration import Registration
+from plasmacloud.vmc.storage.replication.peer_probe import Links
+from plasmacloud.vmc.storage.replication.relocation import DiskMoves
+from plasmacloud.vmc.storage.replication.steps import Commit, PoolView, Step, next_step
+from plasmacloud.vmc.storage.shared_directory import watch_lock
+from plasmacloud.vmc.storage.steps import Vm, Write
+from plasmacloud.vmc.storage.tls import address_of, name_hosts_without
+
+_STORE_RETRY_S = 0.2
+_LOOK_S = 1.0
+_PAUSE_WITHIN_S = 2.0
+_SETTLE_S = 5.0
+_COPIES_AT_ONCE = 8
+_FLUSH_S = 5.0
+_RENEW_S = 3600.0
+_FORGET_S = 600.0
+"""What was written longer ago need not be copied to a server that was away for a moment."""
+
+log = get_logger("pool")
+Record = TypeVar("Record", VmSpec, Owner, Export, Copies)
+
+
+class PoolServer:
+    """Serves the pool ``name`` from its directory. ``address``: of the NBD server, as hosts reach it."""
+
+    def __init__(
+        self, client: Client, name: str, address: str, files: Disks, qemu: Qemu, daemon: StorageDaemon, host: str = ""
+    ) -> None:
+        self._client = client
+        self._name = name
+        self._address = address
+        self._daemon = daemon
+        self._wake = asyncio.Event()
+        self._pool = Pool(files, qemu, daemon, self._has_news)
+        self._server = files.server_name()
+        self._registration = Registration(
+            client, name, self._server, address, files, tls=daemon.tls.required, host=host
+        )
+        self._servers = f"{SERVERS}{name}/"
+        self._links = Links(self._link_changed, daemon.tls)
+        self._trouble = Trouble("read the store")
+        self._disks = self._pool.disks
+        self._mirror: Mirror | None = None
+        self._written: dict[str, tuple[int, Export | Copies | None]] = {}  # by key: when, and what; None: deleted
+        self._working: dict[str, asyncio.Task[None]] = {}  # by VM
+        self._due: set[str] = set()  # VMs to look at next
+        self._deleted: dict[str, list[str]] = {}  # by VM: keys of disks that are not gone everywhere
+        self._looked_at: Mapping[str, KeyValue] = {}
+        self._reader = InventoryReader()
+        self._moves = DiskMoves(self._reader.read({}), places_in({}))
+        self._moving = ""  # the disk whose turn it is
+        self._moves_at = 0.0  # also if its guest has not paused
+        self._all_at = 0.0  # when to look at all of them
+
+    async def run(self) -> None:
+        """Serve until cancelled. Raises `PlasmaError` when it cannot begin."""
+        notes = self._pool.files.notes()
+        for note in notes.values():
+            disk = Disk(self._pool, note)
+            self._disks[disk.name] = disk
+        await self._daemon.start()
+        try:
+            await self._reopen()
+            log.info(
+                "serving disks", pool=self._name, address=self._address, disks=len(notes), qemu=str(self._pool.qemu)
+            )
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._registration.run())
+                tasks.create_task(self._keep_daemon())
+                tasks.create_task(self._follow())
+                tasks.create_task(self._forget_old_changes())
+                tasks.create_task(self._flush_copies())
+                if self._pool.files.shared:
+                    tasks.create_task(watch_lock(self._pool.files))
+                if self._daemon.tls.required:
+                    tasks.create_task(name_hosts_without(self._client))
+                    tasks.create_task(self._renew_certificate())
+        finally:
+            for task in self._working.values():
+                task.cancel()
+            await asyncio.gather(*self._working.values(), return_exceptions=True)
+            for disk in self._disks.values():
+                await disk.leave()
+            await self._links.close()
+            if self._pool.mirrors.busy:
+                await self._daemon.kill()  # it would wait for the other server, which may just take over
+            else:
+                await self._daemon.stop()
+            for problem in await asyncio.gather(
+                *(disk.flush() for disk in self._disks.values()), return_exceptions=True
+            ):
+                if problem is not None:
+                    log.warning("a copy was not flushed", problem=str(problem))
+
+    async def copy_disk(self, name: str, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
+        """See `Disk.copy_to`. False: that is not this server's job. Raises `PlasmaError`."""
+        stored = (await self._client.get(COPIES + name)).first
+        copies = None if stored is None else decode_record(stored.value, Copies)
+        if name not in self._disks or (
+            copies and self._server != (copies.replica if copies.in_sync else copies.server)
+        ):
+            return False
+        if not await self._disks[name].copy_to(target, alive):
+            return False
+        return (await self._client.get(COPIES + name)).first == stored  # else this copy may have lacked something
+
+    async def _keep_daemon(self) -> None:
+        """Start it again when it ends, with the exports that it had."""
+        while True:
+            await self._daemon.ended.wait()
+            log.warning("the storage daemon has ended; starting it again", said=self._daemon.last_words())
+            try:
+                await self._daemon.start()
+            except PlasmaError as error:
+                log.error("the storage daemon cannot be started", problem=str(error))
+                await asyncio.sleep(_LOOK_S)
+                continue
+            await self._reopen()
+            self._all_at = 0.0
+            self._wake.set()
+
+    async def _renew_certificate(self) -> None:
+        """QEMU reads it once. Not at the same moment as the other servers: guests wait for a second or two."""
+        while True:
+            await asyncio.sleep(random.uniform(_RENEW_S / 2, _RENEW_S))
+            if self._daemon.certificate_is_old:
+                log.info("certificate replaced: starting the storage daemon anew")
+                await self._daemon.kill()
+
+    async def _forget_old_changes(self) -> None:
+        while True:
+            await asyncio.sleep(_FORGET_S)
+            try:
+                await self._pool.mirrors.forget_old_changes()
+            except DaemonError as error:
+                log.warning("the next copies will be larger", problem=str(error))
+
+    async def _flush_copies(self) -> None:
+        """A guest that seldom flushes would otherwise wait for all its writes when this server takes its disk over."""
+        while True:
+            await asyncio.sleep(_FLUSH_S)
+            for disk in tuple(self._disks.values()):
+                await disk.copy.flush()
+
+    async def _reopen(self) -> None:
+        await asyncio.gather(*(disk.reopen() for disk in self._disks.values()))
+
+    # -- what the store says ----------------------------------------------------------------------------------------
+
+    async def _follow(self) -> None:
+        """Look at every VM whenever something has changed."""
+        while True:
+            try:
+                async with self._client.mirror(
+                    [VMS, OWNERS, EXPORTS, COPIES, DRAINS, REPORTS, self._servers]
+                ) as mirror:
+                    self._mirror = mirror
+                    self._trouble.is_over()
+                    while True:
+                        self._wake.clear()
+                        revision = mirror.revision
+                        self._look(mirror)
+                        await self._change(mirror, revision)
+            except ClientError as error:
+                self._trouble.goes_on(error)
+                await asyncio.sleep(_STORE_RETRY_S)
+
+    async def _change(self, mirror: Mirror, revision: int) -> None:
+        """Wait until there may be something to do."""
+        waits = [
+            asyncio.ensure_future(mirror.changed(revision, _LOOK_S)),
+            asyncio.ensure_future(self._wake.wait()),
+        ]
+        try:
+            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            for wait in done:
+                wait.result()
+        finally:
+            for wait in waits:
+                wait.cancel()
+            await asyncio.gather(*waits, return_exceptions=True)
+
+    def _look(self, mirror: Mirror) -> None:
+        """Begin to work on every VM that needs it: those with news, and now and then all of them."""
+        if not self._registration.held.is_set():
+            self._all_at = 0.0
+            return
+        view, now = mirror.view, time.monotonic()
+        servers = self._alive()
+        if now >= self._all_at or servers != self._links.addresses:
+            self._links.follow(servers)
+            self._all_at = now + _LOOK_S
+            self._due = {_vm_of(key) for key in view if key.startswith((OWNERS, COPIES))}
+        else:
+            self._due.update(_vm_of(key) for key, kv in view.items() if self._looked_at.get(key) is not kv)
+        if view is not self._looked_at:
+            self._deleted = _deleted(view)
+            self._moves = DiskMoves(self._reader.read(view), places_in(view))
+            if (turn := self._moves.turn(self._name)) != self._moving:
+                self._due.update(_vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
+                self._moving, self._moves_at = turn, now + _PAUSE_WITHIN_S
+        due, self._due, self._looked_at = self._due, set(), view
+        for name in due:
+            if name not in self._working and any(self._next(vm) is not None for vm in self._vms(name)):
+                task = asyncio.create_task(self._work(name))
+                self._working[name] = task
+                task.add_done_callback(functools.partial(self._worked, name))
+
+    def _has_news(self, name: str) -> None:
+        self._due.add(name)
+        self._wake.set()
+
+    def _worked(self, name: str, task: asyncio.Task[None]) -> None:
+        del self._working[name]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("a defect: work on a disk ended", vm=name, exc_info=error)
+        self._has_news(name)
+
+    def _link_changed(self, server: str, up: bool) -> None:
+        if not up:
+            self._pool.mirrors.break_off(server)
+        self._all_at = 0.0
+        self._wake.set()
+
+    def _alive(self) -> dict[str, str]:
+        """Addresses of the other servers of the pool, by name."""
+        view = self._mirror.view if self._mirror is not None else {}
+        found = (_decode(kv.value, DiskServer) for key, kv in view.items() if key.startswith(self._servers))
+        others = (other for other in found if isinstance(other, DiskServer) and other.name != self._server)
+        return {other.name: address_of(other) for other in others if not other.stands_in_for}
+
+    def _vms(self, name: str) -> list[Vm]:
+        """The VM, and earlier ones of the same name whose disks are not gone everywhere."""
+        owner = self._read(OWNERS + name, Owner)
+        vms = []
+        if owner is not None:
+            spec, export = self._read(VMS + name, VmSpec), self._read(EXPORTS + name, Export)
+            copies = self._read(COPIES + disk_name(name, owner.uuid), Copies)
+            vms.append(Vm(name=name, spec=spec, owner=owner, export=export, copies=copies))
+        for key in self._deleted.get(name, ()):
+            copies = self._read(key, Copies)
+            if copies is not None and (owner is None or owner.uuid != copies.uuid):
+                vms.append(Vm(name=name, copies=copies))
+        return vms
+
+    def _read(self, key: str, kind: type[Record]) -> Record | None:
+        """A record; what was just written counts before it comes back.
+
+        None also for one that cannot be read: nothing is done for such a VM.
+        """
+        revision, written = self._written.get(key, (0, None))
+        if self._mirror is None or revision > self._mirror.revision:
+            assert written is None or isinstance(written, kind)
+            return written
+        found = self._mirror.view.get(key)
+        record = None if found is None else _decode(found.value, kind)
+        assert record is None or isinstance(record, kind)
+        return record
+
+    def _as_seen(self, key: str) -> Compare:
+        """The record is still the one that `_read` gives."""
+        revision, written = self._written.get(key, (0, None))
+        if self._mirror is None or revision > self._mirror.revision:
+            return mod_revision(key) == (0 if written is None else revision)
+        found = self._mirror.view.get(key)
+        return mod_revision(key) == (0 if found is None else found.mod_revision)
+
+    # -- what to do about it ----------------------------------------------------------------------------------------
+
+    def _disk(self, vm: Vm) -> Disk | None:
+        """None: there is no owner, or it has a name that no file can have."""
+        if vm.disk is None:
+            return None
+        disk = self._disks.get(vm.disk)
+        if disk is None:
+            try:
+                disk = self._disks[vm.disk] = Disk(self._pool, Notes(vm=vm.name, uuid=vm.uuid))
+            except ConfigError:
+                return None
+        return disk
+
+    def _next(self, vm: Vm) -> Step | None:
+        disk = self._disk(vm)
+        return None if disk is None else next_step(vm, disk.state(), disk.copy.state(), self._view(vm))
+
+    def _view(self, vm: Vm) -> PoolView:
+        return PoolView(
+            name=self._server,
+            pool=self._name,
+            address=self._address,
+            tls=self._daemon.tls.required,
+            leads=self._registration.leads,
+            alive=self._links.addresses,
+            linked=self._links.up,
+            settled=self._registration.held_s >= _SETTLE_S,
+            copying=self._pool.mirrors.copying >= _COPIES_AT_ONCE,
+            ranks=self._moves.ranks(vm.copies)
+            if vm.copies and (vm.disk == self._moving or not vm.copies.in_sync)
+            else {},
+            may_move=vm.disk == self._moving,
+            guest_is_still=self._moves.is_still(vm.name) or time.monotonic() > self._moves_at,
+        )
+
+    async def _work(self, name: str) -> None:
+        """One step after the other, until there is nothing to do for this VM."""
+        began = time.perf_counter()
+        while True:
+            busy = next((vm for vm in self._vms(name) if self._next(vm) is not None), None)
+            disk = None if busy is None else self._disk(busy)
+            if disk is None:
+                return
+            async with disk.lock:
+                vm = next((vm for vm in self._vms(name) if vm.disk == disk.name), None)
+                step = None if vm is None else self._next(vm)
+                if vm is None or step is None:
+                    continue
+                if isinstance(step, Write):
+                    await self._write(vm, step.export, began)
+                elif isinstance(step, Commit):
+                    await self._commit(vm, disk, step)
+                else:
+                    await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
+
+    async def _write(self, vm: Vm, export: Export, began: float) -> None:
+        """Only while this server has the disk: what one says that was replaced would be no proof."""
+        if await self._put(EXPORTS + vm.name, export, self._as_seen(f"{COPIES}{vm.disk}")) and export.name:
+            took_ms = round((time.perf_counter() - began) * 1000, 1)
+            log.info("a disk is open", export=export.name, closed=",".join(export.closed), ms=took_ms)
+
+    async def _commit(self, vm: Vm, disk: Disk, step: Commit) -> None:
+        key, copies = COPIES + disk.name, step.copies
+        seen = [self._as_seen(key), *([self._as_seen(OWNERS + vm.name)] if step.takes_over else [])]
+        if not await self._put(key, copies if copies.holders else None, *seen):
+            return
+        disk.copy.committed(copies, mine=copies.server == self._server)
+        if copies.server == self._server and step.takes_over:
+            log.warning("taking a disk over", disk=disk.name, epoch=copies.epoch, before=copies.before)
+        elif step.takes_over:
+            log.info("handing a disk over", disk=disk.name, epoch=copies.epoch, to=copies.server)
+        elif copies.in_sync:
+            log.info("a disk has a second copy", disk=disk.name, epoch=copies.epoch, server=copies.replica)
+
+    async def _put(self, key: str, record: Export | Copies | None, *seen: Compare) -> bool:
+        """False: it was not written, as far as is known. The next look says what to do."""
+        write = delete(key) if record is None else put(key, encode_record(record))
+        try:
+            answer = await self._client.txn(Txn().when(*seen).then(write))
+        except ClientError as error:
+            log.warning("a record was not written; trying again", key=key, problem=str(error))
+            await asyncio.sleep(_STORE_RETRY_S)
+            return False
+        if not answer.succeeded:
+            if self._mirror is not None:
+                await self._mirror.reached(answer.header.revision, _LOOK_S)
+            return False
+        self._written[key] = (answer.header.revision, record)
+        return True
+
+
+def _deleted(view: Mapping[str, KeyValue]) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for key, kv in view.items():
+        copies = _decode(kv.value, Copies) if key.startswith(COPIES) else None
+        if isinstance(copies, Copies) and copies.deleted:
+            found.setdefault(copies.vm, []).append(key)
+    return found
+
+
+def _vm_of(key: str) -> str:
+    """Name of the VM that a record is about."""
+    name = key.rpartition("/")[2]
+    return name.rpartition("-")[0] if key.startswith(COPIES) else name
+
+
+@functools.lru_cache(maxsize=10_000)
+def _decode(value: bytes, kind: type[msgspec.Struct]) -> msgspec.Struct | None:
+    try:
+        return decode_record(value, kind)  # type: ignore[type-var]
+    except msgspec.MsgspecError as error:
+        log.warning("a record cannot be read", kind=kind.__name__, problem=str(error))
+        return None

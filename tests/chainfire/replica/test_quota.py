@@ -1,0 +1,127 @@
+"""Members whose state outgrows its quota: writes are refused while a majority has that alarm, and go on again."""
+
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+from chainfire_cluster import Cluster, running_cluster, wait_until
+
+from plasmacloud.chainfire.replica.quota import Quota
+from plasmacloud.cli.chainfire.etcd_values import Interval, QuotaSize
+from plasmacloud.client import RequestRefused, SyncClient
+
+_MIB = 1 << 20
+_VALUE = bytes(100_000)
+
+
+def test_a_quota_counts_what_is_stored_and_what_will_be() -> None:
+    quota = Quota(1000)
+    quota.stored_bytes = 900
+    assert not quota.look(100)
+    assert quota.look(101)
+
+
+def test_an_alarm_ends_when_there_is_room_and_not_with_the_first_free_page() -> None:
+    quota = Quota(1000)
+    quota.stored_bytes = 1001
+    assert quota.look(0)
+    quota.stored_bytes = 960
+    assert quota.look(0)
+    quota.stored_bytes = 950
+    assert not quota.look(0)
+    quota.stored_bytes = 960
+    assert not quota.look(0)
+
+
+def test_without_a_quota_any_state_is_right() -> None:
+    quota = Quota(0)
+    quota.stored_bytes = 1 << 50
+    assert not quota.look(1 << 50)
+
+
+def plasma(cluster: Cluster, *words: str) -> str:
+    """What a command says."""
+    command = [sys.executable, "-m", "plasmacloud", "--endpoints", ",".join(cluster.endpoints), "chainfire", *words]
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
+
+
+def fill(client: SyncClient) -> int:
+    """Put keys until that is refused; returns how many there are."""
+    for number in range(400):
+        if not is_taken(client, f"k{number:03}", _VALUE):
+            return number
+    raise AssertionError("40 MB within a quota of 8 MiB")
+
+
+def is_taken(client: SyncClient, key: str = "again", value: bytes = b"v") -> bool:
+    try:
+        client.put(key, value)
+    except RequestRefused as refusal:
+        if refusal.reason != "etcdserver: mvcc: database space exceeded":
+            raise
+        return False
+    return True
+
+
+def test_deleting_and_compacting_is_all_it_takes(tmp_path: Path) -> None:
+    with (
+        running_cluster(tmp_path, 1, ["--quota-backend-bytes", str(8 * _MIB)]) as cluster,
+        SyncClient(cluster.endpoints, timeout=20.0) as client,
+    ):
+        (node,) = cluster.nodes
+        keys = fill(client)
+        assert len(client.get("k", prefix=True).kvs) == keys
+        assert [alarm.kind.name for alarm in client.alarms()] == ["NOSPACE"]
+        status = client.status(node.client)
+        assert status.db_size_quota == 8 * _MIB
+        assert any("NOSPACE" in error for error in status.errors)
+        assert "leader, NOSPACE" in plasma(cluster, "members")
+        with urllib.request.urlopen(f"http://{node.client}/metrics", timeout=10) as answer:
+            metrics = answer.read().decode()
+        assert "etcd_server_quota_backend_bytes 8.388608e+06" in metrics
+        assert 'alarm_type="NOSPACE"' in metrics
+
+        wait_until("the keys have reached the file", lambda: client.status(node.client).db_size > 4 * _MIB)
+        client.delete("k", prefix=True)
+        assert not is_taken(client), "what was deleted is there until a compaction"
+        client.compact(client.get("k").header.revision)
+        wait_until("writes are taken again", lambda: is_taken(client))
+        assert client.alarms() == ()
+        wait_until("the compaction is through", lambda: client.status(node.client).db_size_in_use < _MIB)
+        assert client.status(node.client).db_size > 4 * _MIB, "the file keeps its size, for what comes next"
+        assert fill(client) > keys // 2
+
+
+def test_one_small_quota_of_three_stops_nobody(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    small = cluster.nodes[2]
+    small.extra += ["--quota-backend-bytes", "4MiB"]
+    try:
+        cluster.start()
+        with SyncClient(cluster.endpoints, timeout=20.0) as client:
+            for number in range(100):
+                client.put(f"k{number:03}", _VALUE)
+            wait_until("its alarm is known", client.alarms)
+            small_id = client.status(small.client).header.member_id
+            assert {alarm.member_id for alarm in client.alarms()} == {small_id}
+        with SyncClient([small.client], timeout=20.0) as client:
+            client.put("k", "v")
+            assert len(client.get("k", prefix=True, serializable=True).kvs) == 101
+        assert "handing over" not in small.log
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.parametrize(
+    ("text", "limit"),
+    [("none", 0), ("-1", 0), ("0", 8 << 30), ("8589934592", 8 << 30), ("64MiB", 64 << 20)],
+)
+def test_the_flag_takes_what_etcd_takes_and_sizes(text: str, limit: int) -> None:
+    assert QuotaSize().convert(text, None, None) == limit
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("0", 0.0), ("0s", 0.0), ("none", 0.0), ("240m", 14_400.0)])
+def test_the_time_between_comparisons_may_be_never(text: str, seconds: float) -> None:
+    assert Interval().convert(text, None, None) == seconds

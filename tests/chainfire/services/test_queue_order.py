@@ -1,0 +1,146 @@
+"""Whose turn it is, without sockets: what happens in one turn of the loop, and more keys than are looked at."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from dict_store import new_machine
+
+from plasmacloud.chainfire.services import queue_order
+from plasmacloud.chainfire.services.queue_order import QueueTurns
+from plasmacloud.chainfire.services.watch import LEAVING, WatchService
+from plasmacloud.rpc.proto.kv_pb2 import KeyValue
+from plasmacloud.rpc.proto.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from plasmacloud.rpc.status import RpcError
+
+
+class Queue:
+    """The queue ``q/`` of a store, and whoever waits in it."""
+
+    def __init__(self) -> None:
+        machine = new_machine()
+        self.store = machine.store
+        member: Any = SimpleNamespace(machine=machine)
+        self.watches = WatchService(member)
+        self.turns = QueueTurns(self.store, self.watches.local, b"q/")
+
+    def put(self, *keys: bytes) -> None:
+        for key in keys:
+            self.store.put(PutRequest(key=b"q/" + key))
+        self.store.watches.wake()
+
+    def delete(self, *keys: bytes) -> None:
+        for key in keys:
+            self.store.delete_range(DeleteRangeRequest(key=b"q/" + key))
+        self.store.watches.wake()
+
+    def wait(self, key: bytes) -> "asyncio.Task[int | None]":
+        record = self.store.newest_record(b"q/" + key)
+        assert record is not None
+        kv = KeyValue.FromString(record)
+        return asyncio.get_running_loop().create_task(self.turns.wait(kv.key, kv.create_revision))
+
+
+async def settled() -> None:
+    """Everything that could happen has happened."""
+    for _ in range(20):
+        await asyncio.sleep(0)
+
+
+def run(story: Callable[[Queue], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with asyncio.timeout(20):
+            await story(Queue())
+
+    asyncio.run(main())
+
+
+def test_one_after_the_other() -> None:
+    async def story(queue: Queue) -> None:
+        queue.put(b"a", b"b", b"c")
+        calls = [queue.wait(key) for key in (b"c", b"b", b"a")]
+        await settled()
+        assert [call.done() for call in calls] == [False, False, True]
+        queue.delete(b"a")
+        assert await calls[1] == queue.store.revision
+        assert not calls[0].done()
+        queue.delete(b"b")
+        await calls[0]
+        assert queue.turns.is_idle
+        assert not queue.store.watches.feeds, "an idle queue costs nothing"
+
+    run(story)
+
+
+def test_a_key_that_is_put_again_is_another_one() -> None:
+    async def story(queue: Queue) -> None:
+        queue.put(b"a", b"b")
+        old, behind = queue.wait(b"a"), queue.wait(b"b")
+        await settled()
+        queue.delete(b"a")
+        queue.put(b"a")
+        new = queue.wait(b"a")  # before anybody has heard of the deletion
+        assert await behind
+        assert (await old, new.done()) == (0, False)
+        queue.delete(b"b")
+        assert await new == queue.store.revision
+
+    run(story)
+
+
+def test_who_is_deleted_hears_of_it() -> None:
+    async def story(queue: Queue) -> None:
+        queue.put(b"a", b"b")
+        twice = [queue.wait(b"b"), queue.wait(b"b")]
+        await settled()
+        queue.delete(b"b")
+        assert [await call for call in twice] == [None, None]
+        assert await queue.turns.wait(b"q/b", 3) is None
+
+    run(story)
+
+
+def test_more_keys_than_are_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_order, "OLDEST", 3)
+
+    async def story(queue: Queue) -> None:
+        keys = [b"%d" % n for n in range(9)]
+        queue.put(*keys)
+        calls = [queue.wait(key) for key in keys]
+        queue.put(b"late")
+        for key, call in zip(keys, calls, strict=True):
+            await call
+            assert sum(each.done() for each in calls) == int(key) + 1
+            queue.delete(key)
+        await queue.wait(b"late")
+
+    run(story)
+
+
+def test_when_the_member_leaves_everybody_hears_of_it() -> None:
+    async def story(queue: Queue) -> None:
+        queue.put(b"a", b"b")
+        waiting = queue.wait(b"b")
+        await settled()
+        queue.watches.end()
+        with pytest.raises(RpcError, match=LEAVING):
+            await waiting
+        with pytest.raises(RpcError, match=LEAVING):
+            await queue.wait(b"b")
+
+    run(story)
+
+
+def test_a_compaction_takes_nothing_from_who_has_kept_up() -> None:
+    async def story(queue: Queue) -> None:
+        queue.put(b"a", b"b")
+        waiting = queue.wait(b"b")
+        await settled()
+        queue.delete(b"a")
+        queue.store.compact(CompactionRequest(revision=queue.store.revision))
+        queue.store.watches.wake()
+        assert await waiting
+
+    run(story)

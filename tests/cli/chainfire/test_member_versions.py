@@ -1,0 +1,70 @@
+"""What an operator reads about the cluster's version while it is being upgraded."""
+
+import msgspec
+import pytest
+
+from plasmacloud.cli.chainfire.member_versions import describe_version
+from plasmacloud.client import ClusterView, MemberProgress
+
+NOBODY = MemberProgress(
+    id=1,
+    name="n1",
+    peer_urls=(),
+    client_urls=(),
+    role="voter",
+    started=True,
+    promote=False,
+    replaces=0,
+    state="replicate",
+    active=True,
+    match=1,
+    lag_entries=0,
+    lag_bytes=0,
+    last_contact_s=0.0,
+    join=None,
+)
+
+
+def view(version: int, *members: tuple[str, int | None]) -> ClusterView:
+    shown = [
+        msgspec.structs.replace(NOBODY, name=f"n{number}", program=program, accepts_version=accepts)
+        for number, (program, accepts) in enumerate(members, 1)
+    ]
+    return ClusterView(
+        cluster_id=1,
+        member_id=1,
+        leader_id=1,
+        raft_term=1,
+        last_index=1,
+        commit_index=1,
+        from_leader=True,
+        joint=False,
+        members=tuple(shown),
+        founding=b"",
+        cluster_version=version,
+    )
+
+
+@pytest.mark.parametrize(
+    ("seen", "text"),
+    [
+        (view(2, ("0.2.0", 2), ("0.2.0", 2)), "cluster version 2"),
+        (
+            view(1, ("0.2.0", 2), ("0.1.0", 1), ("0.1.0", 1)),
+            "cluster version 1; version 2 comes by itself when n2, n3 run plasmacloud 0.2.0 or newer",
+        ),
+        (
+            view(1, ("0.2.0", None), ("0.1.0", None), ("", None)),
+            "cluster version 1; version 2 comes by itself when n2 runs plasmacloud 0.2.0 or newer "
+            "and n3 can be reached",
+        ),
+        (view(1, ("0.2.0", 2), ("0.2.0", 0)), "cluster version 1, held by n2 (--hold-cluster-version)"),
+        (
+            view(2, ("0.2.0", 2), ("0.3.0", 3)),
+            "cluster version 2; version 3 comes by itself when n1 runs a newer plasmacloud",
+        ),
+    ],
+    ids=["all alike", "under way", "a leader of 0.1.0", "held", "newer than this program"],
+)
+def test_the_version_and_what_the_next_one_waits_for(seen: ClusterView, text: str) -> None:
+    assert describe_version(seen) == text

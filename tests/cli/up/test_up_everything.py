@@ -1,0 +1,79 @@
+"""`plasma up` with all that there is: an image out of its own S3, and that guest's screen in a browser."""
+
+import asyncio
+import json
+import signal
+import sys
+
+import pytest
+from headless_chromium import chromium, find_chromium
+from test_up import TIMEOUT_S, free_port_base, running
+from test_up_vms import ready, skip_unless_possible
+
+from plasmacloud.common.s3_protocol.accounts import S3Path, find_account
+from plasmacloud.common.s3_protocol.client import S3Client
+from served_cluster import eventually
+
+pytestmark = pytest.mark.extended
+
+PAINTER = bytes.fromhex("b81300 cd10 6800a0 07 30e4 cd16 31ff b900fa 2c40 f3aa ebf1").ljust(510, b"\0") + b"\x55\xaa"
+"""A guest that fills its screen with the colour of each key: A is blue, B green."""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium here (Debian: chromium)")
+def test_from_an_object_to_a_screen(plasma, tmp_path, monkeypatch):
+    skip_unless_possible()
+    argv = [
+        sys.executable,
+        "-m",
+        "plasmacloud",
+        "up",
+        "--vms",
+        "--s3",
+        "--flaredb",
+        "-o",
+        "json",
+        "--ready-timeout",
+        "2m",
+    ]
+    argv += ["--data-dir", str(tmp_path / "data"), "--port-base", str(free_port_base())]
+
+    def run(*words):
+        done = plasma(*words, "--endpoints", facts["endpoints"], "--timeout", "30s")
+        assert done.exit_code == 0, done.output
+        return done.stdout
+
+    async def upload():
+        async with S3Client(find_account()) as s3:
+            await s3.ask("PUT", S3Path("images"))
+            await s3.ask("PUT", S3Path("images", "painter"), PAINTER.ljust(1 << 20, b"\0"))
+
+    def shows(expression):
+        eventually(expression, lambda: browser.evaluate(expression))
+
+    with running(argv, tmp_path) as up, chromium(tmp_path / "profile") as browser:
+        eventually("all is started", lambda: "Ctrl-C stops" in up.told or up.child.poll() is not None, 300)
+        facts = ready(up, tmp_path)
+        for name, value in json.loads(run("s3", "user", "add", "ann", "-o", "json")).items():
+            monkeypatch.setenv(f"AWS_{name.upper()}", value)
+        monkeypatch.delenv("AWS_ENDPOINT_URL_S3", raising=False)
+        asyncio.run(upload())
+        run("image", "import", "s3://images/painter", "--as", "painter")
+        run("vm", "launch", "painter", "p", "--screen")
+        browser.look(width=1440, height=900)
+        browser.open(facts["page"] + "/vms/p")
+        screen = "document.querySelector('.screen')"
+        shows(f"{screen}?.width === 640 && {screen}.height === 400")
+        browser.evaluate(f"{screen}.focus()")
+        for key, colour in (("A", "0,0,1"), ("B", "0,1,0")):
+            browser.call("Input.dispatchKeyEvent", type="keyDown", key=key)
+            shows(f"{screen}.getContext('2d').getImageData(9, 9, 1, 1).data.slice(0, 3).map(Math.sign) == '{colour}'")
+        browser.screenshot(tmp_path / "screen.png")
+        for page in ("objects", "series"):
+            browser.open(f"{facts['page']}/{page}")
+            shows("document.querySelector('#verdict h1').textContent.endsWith('any one machine may die')")
+            browser.screenshot(tmp_path / f"{page}.png")
+        up.child.send_signal(signal.SIGINT)
+        assert up.child.wait(TIMEOUT_S) == 0

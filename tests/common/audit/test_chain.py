@@ -1,0 +1,64 @@
+"""The chain: what is written verifies, and whatever is changed is found where it was changed."""
+
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from plasmacloud.common.audit.chain import Broken, Verification, link
+from plasmacloud.common.audit.entries import BEGINNING, AuditOutcome, Event, Link
+
+
+def event(what: str, at_s: float = 0.0) -> Event:
+    return Event(at_s=at_s, service="vm", who="ann", what=what, outcome=AuditOutcome.DONE)
+
+
+LINES, HEAD = link([event("a"), event("b"), event("c\n\x1b[31m"), event("d")], BEGINNING)
+
+
+def verified(lines: list[bytes], *known: Link, start: Link = BEGINNING) -> Link:
+    verification = Verification(start, *known)
+    verification.go_on(lines)
+    return verification.at
+
+
+def test_a_chain_goes_on_where_it_ended() -> None:
+    more, last = link([event("e")], HEAD)
+    assert verified([*LINES, *more]) == last == Link(5, last.digest)
+    assert verified(more, start=HEAD) == last, "what was before may have gone"
+    assert not any(b"\n" in line for line in LINES), "a text of users stays in its line"
+
+
+@given(st.integers(0, 3), st.integers(min_value=0), st.integers(1, 255))
+def test_a_changed_byte_is_found(number: int, at: int, change: int) -> None:
+    line = bytearray(LINES[number])
+    line[at % len(line)] ^= change
+    changed = [*LINES[:number], bytes(line), *LINES[number + 1 :]]
+    found = HEAD.number
+    if changed[-1] == LINES[-1]:  # else the head tells
+        with pytest.raises(Broken) as broken:
+            verified(changed)
+        found = broken.value.number
+    assert found in (number, number + 1), "also the digest of the entry before may be what was changed"
+
+
+def test_missing_entries_and_those_of_another_log_are_found() -> None:
+    with pytest.raises(Broken, match="entry 2 is missing"):
+        verified([LINES[0], *LINES[2:]])
+    others, _ = link([event("x"), event("b")], BEGINNING)
+    with pytest.raises(Broken, match="entry 1 is not the one that entry 2"):
+        verified([others[0], *LINES[1:]])
+
+
+def test_a_log_that_was_written_anew_lacks_what_somebody_remembers() -> None:
+    assert verified(LINES, HEAD) == HEAD
+    anew, _ = link([event("a"), event("b"), event("c"), event("d")], BEGINNING)
+    assert verified(anew)
+    with pytest.raises(Broken, match="entry 4 is not the one"):
+        verified(anew, HEAD)
+
+
+def test_fields_of_later_versions_change_nothing() -> None:
+    later = json.dumps(json.loads(LINES[3]) | {"new": 1}).encode()
+    assert verified([*LINES[:3], later]).number == 4

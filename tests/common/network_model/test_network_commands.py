@@ -1,0 +1,210 @@
+"""Networks by commands, files and HTTP, on a real store and without OVN."""
+
+import asyncio
+import json
+import tomllib
+
+import pytest
+
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.client import Client
+from plasmacloud.common.network_model import records
+from plasmacloud.vmc.model import records as of_vms
+from plasmacloud.vmc.network.names import ip_address
+from plasmacloud.vmc.service import vms
+from served_cluster import PLASMA, ServedCluster, eventually, http
+
+SHOP = """# für den Laden
+[network.lan]
+subnet = "10.0.0.0/24"
+backend = "ovn"
+
+[router.gw]
+networks = ["lan"]
+address = "192.0.2.10/24"
+
+[group.web]
+members = ["web1"]
+allow = ["tcp/22", "tcp/443"]
+allow-out = ["any"]
+
+[floating.www]
+address = "192.0.2.20"
+to = "web1"
+"""
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    with ServedCluster("network", tmp_path_factory.mktemp("store")) as store:
+        eventually("the store answers", lambda: store.run("network", "list", code=None).exit_code == 0)
+        yield store
+
+
+def with_client(store, work):
+    async def main():
+        async with Client([store.endpoint]) as client:
+            return await work(client)
+
+    return asyncio.run(main())
+
+
+@pytest.fixture
+def store(served, tmp_path):
+    """With the shop and its VM."""
+    with_client(served, lambda client: client.delete("/plasmacloud/", prefix=True))
+    served.run("kv", "put", of_vms.POOLS + "default", '{"name": "default", "address": ""}')
+    (tmp_path / "shop.toml").write_text(SHOP)
+    assert "there is no web1 yet" in served.run("network", "apply", tmp_path / "shop.toml").stderr
+    launch(served, "web1", "lan")
+    return served
+
+
+def launch(store, name, network):
+    return with_client(store, lambda client: vms.launch(client, "ticker", name, network=network))
+
+
+def enter(store, line, code=0):
+    return store.run("network", *(word.replace("~", " ") for word in line.split()), code=code).output
+
+
+def test_networks_read_the_records_that_vms_write():
+    assert (records.VMS, records.OWNERS) == (of_vms.VMS, of_vms.OWNERS)
+    assert {*records.VmFacts.__struct_fields__} <= {*of_vms.Owner.__struct_fields__}
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("create two --subnet 10.0.0.128/25", "overlaps 10.0.0.0/24 of the network lan"),
+        ("create two --subnet 192.0.0.0/16", "192.0.2.0/24 of the uplink public overlaps"),
+        ("create two --subnet 10.1.0.1/24", "has host bits set"),
+        ("create two --subnet fd00::/64", "addresses are IPv4"),
+        ("create two --subnet 10.1.0.0/30", "no subnet of /8 to /29"),
+        ("create two --subnet 127.1.0.0/24", "no machine can have"),
+        ("create two --subnet 10.1.0.0/24 --dns 192.0.2.53", "need OVN"),
+        ("create two --subnet 10.1.0.0/24 --mtu 9", "--mtu: Expected `int` >= 576"),
+        ("create user --subnet 10.1.0.0/24", "means something else"),
+        ('create a"b --subnet 10.1.0.0/24', "cannot be a name"),
+        ("create lan --subnet 10.1.0.0/24", "there is a network lan already"),
+        ("set lan --subnet 10.1.0.0/24", "the VM web1 is on the network lan"),
+        ("delete lan", "router gw needs the network lan"),
+        ("router delete gw", "floating www needs a router"),
+        ("router create two --network lan", "would have two routers"),
+        ("router set gw --via 198.51.100.1", "an address in the same subnet"),
+        ("router set gw --address 192.0.2.10", "lacks the length of its prefix"),
+        ("router set gw --remove-network lan", "web1 is not behind the router"),
+        ("group set web --allow tcp/0", "ports go from 1 to 65535"),
+        ("group set web --allow tcp/1~||~1", "is no rule"),
+        ("group set web --allow tcp/1~to~lan", "is no rule"),
+        ("group set web --allow tcp/1~from~x)||(1", "needs a group or network"),
+        ("group set web --remove-allow tcp/80", "it has: tcp/22, tcp/443"),
+        ("floating create two --address 192.0.2.10 --to x", "both for the router gw and"),
+        ("floating create two --address 192.0.2.21 --to web1", "two floating addresses"),
+        ("balancer create two --address 10.0.0.2 --port 80", "both for the VM web1 and"),
+        ("port create web1 --network lan --host h1", "is the name of a VM"),
+        ("port create two --network lan --host h1,h2", "cannot be the name of a host"),
+        ("port create two --network lan --host h1 --address 10.9.0.2", "is not in 10.0.0.0/24"),
+        ("confirm", "no change is on trial"),
+    ],
+)
+def test_a_refusal_names_its_cause_and_changes_nothing(store, line, words):
+    before = enter(store, "export")
+    assert words in enter(store, line, code=3)
+    assert enter(store, "export") == before
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_a_file_is_read_however_it_was_saved_and_comes_back(store, tmp_path, encoding):
+    (file := tmp_path / "saved.toml").write_bytes(SHOP.replace("\n", "\r\n").encode(encoding))
+    assert enter(store, f"apply {file} --prune") == "nothing to change\n"
+    assert tomllib.loads(enter(store, "export")) == tomllib.loads(SHOP)
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "line"), [("allow =", "alow =", 12), ("[router.", "[ruoter.", 6), ('= "web1"', "= 1", 17)]
+)
+def test_a_typo_is_told_with_its_line(store, tmp_path, right, wrong, line):
+    (file := tmp_path / "typo.toml").write_text(SHOP.replace(right, wrong))
+    assert f"typo.toml:{line}: " in enter(store, f"apply {file}", code=3)
+
+
+def test_vms_that_are_launched_at_once_get_each_address_once(store):
+    assert "is a socket network" in enter(store, "create small --subnet 10.1.0.0/28")
+    launches = lambda client: (vms.launch(client, "ticker", f"v{n}", network="small") for n in range(13))  # noqa: E731
+    done = with_client(store, lambda client: asyncio.gather(*launches(client), return_exceptions=True))
+    (refused,) = [each for each in done if isinstance(each, Exception)]
+    assert "all 12 addresses of the network small" in str(refused)
+    got = {ip_address(each): each.name for each in done if each is not refused}
+    assert got.keys() == {f"10.1.0.{n}" for n in range(2, 14)}
+    store.run("vm", "set", got["10.1.0.5"], "--network", "small")
+    assert store.ask("show", "small")["members"][got["10.1.0.5"]]["address"] == "10.1.0.5"
+    store.run("vm", "set", got["10.1.0.5"], "--network", "lan")
+    assert ip_address(launch(store, "late", "small")) == "10.1.0.5"
+    assert "late is on no network of OVN" in enter(store, "group set web --member late", code=3)
+    assert "small is a socket network" in enter(store, "router set gw --network small", code=3)
+
+
+def test_a_network_that_nobody_described_works_as_ever(store):
+    assert launch(store, "old", "plain").segment == "plain"
+    assert "the VM old is on a network plain" in enter(store, "create plain --subnet 10.1.0.0/24", code=3)
+
+
+def test_a_change_that_closes_ssh_is_taken_back_unless_it_is_confirmed(store):
+    def rules():
+        return store.ask("group", "list")["group"]["web"]["allow"]
+
+    assert "lock" not in enter(store, "group set web --remove-allow tcp/443")
+    narrow = "group set web --remove-allow tcp/22 --allow TCP/22~~from~198.51.100.0/24"
+    assert "would be changed" in enter(store, f"{narrow} --dry-run")
+    assert "web1 takes SSH only from 198.51.100.0/24" in enter(store, f"{narrow} --trial 2s")
+    eventually("it is taken back", lambda: rules() == ["tcp/22"])
+    for ending, left in (("revert", "tcp/22"), ("confirm", "tcp/22 from 198.51.100.0/24")):
+        enter(store, narrow)
+        assert rules() != ["tcp/22"]
+        assert "on trial" in enter(store, "group create other", code=3)
+        enter(store, ending)
+        assert rules() == [left]
+    said = enter(store, "floating delete www --confirm")
+    assert ("no SSH at 192.0.2.20" in said, "taken back" in said) == (True, False)
+
+
+def test_a_topology_of_a_newer_version_is_not_overwritten(store):
+    store.run("kv", "put", records.TOPOLOGY, '{"firewall": {}}')
+    assert "cannot be read" in enter(store, "group create other", code=3)
+    assert "cannot be read" in enter(store, "status", code=1)
+
+
+def test_the_same_over_http(store, tmp_path):
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
+    (tmp_path / "token").write_text("t" * 32)
+    (tmp_path / "token").chmod(0o600)
+    words = ["vm", "serve", "--listen", listen, "--endpoints", store.endpoint, "--token-file", str(tmp_path / "token")]
+    store.servers["api"] = ManagedProcess("api", [*PLASMA, *words], log_path=tmp_path / "api.log")
+    store.servers["api"].start()
+    eventually("it serves", lambda: http(f"http://{listen}/readyz")[0] == 200)
+
+    def call(method, path, body=None, token="t" * 32):
+        sent = None if body is None else json.dumps(body).encode()
+        status, text, _ = http(f"http://{listen}/v1/{path}", sent, {"Authorization": f"Bearer {token}"}, method)
+        return status, json.loads(text)
+
+    try:
+        assert call("GET", "topology") == (200, tomllib.loads(SHOP))
+        assert call("PUT", "networks/db", {"subnet": "10.2.0.0/24"}, token="wrong")[0] == 401
+        assert call("PUT", "networks/db", {"subnet": "10.2.0.0/24"})[1]["differences"] == ["network db: created"]
+        assert (
+            call("GET", "networks/db")[1]
+            == call("GET", "networks")[1]["db"]
+            == {"subnet": "10.2.0.0/24", "backend": "socket"}
+        )
+        bodies = ({"subnet": "10.2.0.0/25"}, {"subnet": "x"}, {"subnet": "10.3.0.0/24", "sub": 1})
+        assert [call("PUT", "networks/x", body)[0] for body in bodies] == [409, 400, 400]
+        assert [call("DELETE", "networks/db")[0] for _ in range(2)] == [200, 404]
+        assert call("PUT", "security-groups/web", {"members": ["web1"]})[1]["trial_s"] == 60
+        assert call("GET", "topology/status")[1]["on_trial"]
+        assert call("POST", "topology/revert")[0] == 200
+        assert call("PUT", "topology", tomllib.loads(SHOP))[1]["differences"] == []
+        assert "does not run" in call("GET", "topology/trace?from=web1&to=192.0.2.1&service=icmp")[1][0]["text"]
+    finally:
+        store.servers.pop("api").stop()

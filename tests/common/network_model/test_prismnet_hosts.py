@@ -1,0 +1,317 @@
+"""Real OVN on three hosts, real packets, and `ovn-nbctl` beside our commands. Each test leaves the cloud as it was."""
+
+import asyncio
+import json
+import shlex
+import shutil
+import subprocess
+
+import pytest
+from click.testing import CliRunner
+
+from plasmacloud.cli.main import cli
+from plasmacloud.client import Client
+from plasmacloud.common.network_model.health import gateways
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.lab.sandbox.network.namespaces import environment
+from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR, Cloud, settled
+from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
+from plasmacloud.prismnet.controller import EPOCH, read_northbound
+from plasmacloud.prismnet.jsonrpc import JsonRpc, NotNow
+from served_cluster import PLASMA, eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+SET_UP = """create lan --subnet 10.0.1.0/24
+create back --subnet 10.0.2.0/24
+router create gw --network lan --network back --address 192.0.2.10/24 --via 192.0.2.1
+port create a --network lan --host h1
+port create b --network lan --host h2
+port create c --network back --host h3
+group create front-end --member a --member b --allow tcp/22 --allow tcp/80 --allow 'tcp/81 from back'
+group create db --member c --allow tcp/22 --allow 'tcp/80-81 from front-end' --allow-out 'tcp/81 to lan'
+floating create www --address 192.0.2.20 --to a
+balancer create shop --address 192.0.2.30 --port 8080 --member-port 80 --member a --member b
+balancer create inner --address 10.0.2.100 --port 80 --member c"""
+
+
+class Hosts(Cloud):
+    def enter(self, line, code=0):
+        done = CliRunner().invoke(cli, ["--endpoints", ",".join(self.endpoints), "network", *shlex.split(line)])
+        assert code in (None, done.exit_code), (line, done.output, done.exception)
+        return done
+
+    def on(self, machine, *words):
+        return subprocess.run(
+            [*self.site.inside(machine), *words], capture_output=True, text=True, timeout=60, env=environment()
+        )
+
+    def nbctl(self, *words):
+        remotes = ",".join(f"tcp:{self.site.address(host)}:6641" for host in GUESTS)
+        return eventually(
+            "ovn-nbctl",
+            lambda: (done := self.on("h1", "ovn-nbctl", f"--db={remotes}", *words)).returncode == 0 and done,
+        ).stdout
+
+    def fetch(self, machine, address, port):
+        """Who answers."""
+        return self.on(machine, "curl", "-s", "--noproxy", "*", "-m", "0.7", f"http://{address}:{port}/").stdout
+
+    def settle(self, also=lambda _: True):
+        async def wait():
+            async with Client(self.endpoints) as client:
+                return await settled(client, also)
+
+        return asyncio.run(wait())
+
+    def serve(self, machine, port):
+        (pages := self.data / machine).mkdir(exist_ok=True)
+        (pages / "index.html").write_text(machine)
+        self._run(machine, str(port), ["busybox", "httpd", "-f", "-p", str(port), "-h", str(pages)])
+
+    def carries(self):
+        eventually(
+            "a reaches c and outside", lambda: self.fetch("a", "10.0.2.2", 80) and self.fetch("a", "192.0.2.1", 80)
+        )
+
+
+@pytest.fixture(scope="module")
+def cloud(tmp_path_factory):
+    if problem := site_problem() or next(
+        (f"there is no {it}" for it in ("busybox", "curl") if not shutil.which(it)), ""
+    ):
+        pytest.skip(problem)
+    data = tmp_path_factory.mktemp("a-directory-whose-name-is-too-long-for-the-address-of-a-unix-socket")
+    hosts = Hosts([*GUESTS.values(), "h4"], data, data / "logs")
+    try:
+        for host in GUESTS:
+            hosts.start(host)
+        hosts.settle()
+        for line in SET_UP.splitlines():
+            hosts.enter(f"{line} --no-wait")
+        state = hosts.settle()
+        for name, member in state.members.items():
+            asyncio.run(hosts.site.plug(name, member, str(state.topology.network[member.network].gateway)))
+        for machine in (*GUESTS.values(), OUTSIDE):
+            for port in (80, 81):
+                hosts.serve(machine, port)
+        hosts.carries()
+        yield hosts
+    finally:
+        hosts.close()
+    for log in (data / "logs").iterdir():
+        assert [it for it in log.read_text().splitlines() if "Traceback" in it or "error parsing" in it] == [], log
+
+
+@pytest.mark.parametrize(
+    ("source", "address", "port", "answers"),
+    [
+        ("a", "10.0.1.3", 80, "b"),
+        ("a", "10.0.1.3", 81, ""),
+        ("a", "10.0.2.2", 81, "c"),
+        ("c", "10.0.1.2", 81, "a"),
+        ("c", "10.0.1.2", 80, ""),
+        ("b", "192.0.2.1", 80, OUTSIDE),
+        ("c", "192.0.2.1", 80, ""),
+        ("b", "10.0.2.100", 80, "c"),
+        ("b", "192.0.2.20", 80, "a"),
+        (OUTSIDE, "192.0.2.20", 80, "a"),
+        (OUTSIDE, "192.0.2.20", 81, ""),
+        (OUTSIDE, "192.0.2.30", 80, ""),
+    ],
+)
+def test_packets_do_what_trace_says(cloud, source, address, port, answers):
+    if answers:
+        assert eventually("an answer", lambda: cloud.fetch(source, address, port), 30) == answers
+    else:
+        assert cloud.fetch(source, address, port) == ""
+    words = ["network", "trace", "192.0.2.1" if source == OUTSIDE else source, address, f"tcp/{port}"]
+    said = cloud.on("h1", *PLASMA, *words, "--endpoints", "10.77.0.1:2379")
+    assert said.returncode == (0 if answers else 1), said
+    assert ("OVN's flows say the same" in said.stdout) == (address in ("10.0.1.2", "10.0.1.3", "10.0.2.2")), said
+
+
+def test_a_route_from_outside_does_not_lead_past_nat(cloud):
+    assert cloud.on(OUTSIDE, "ip", "route", "add", "10.0.1.0/24", "via", "192.0.2.10").returncode == 0
+    assert not arrives(cloud, OUTSIDE, "b", "10.0.1.3")
+    eventually("it is seen from inside", lambda: arrives(cloud, "a", "b", "10.0.1.3"))
+
+
+def arrives(cloud, source, machine, address, *flags):
+    """Whether its kernel gets a first packet for port 22, whatever becomes of the answer."""
+    rule = "table inet t { chain c { type filter hook input priority 0; tcp dport 22 counter; }; }"
+    assert cloud.on(machine, "nft", f"add table inet t; delete table inet t; {rule}").returncode == 0
+    cloud.on(source, "curl", "--noproxy", "*", "-m", "0.7", *flags, f"http://{address}:22/")
+    return "packets 0 " not in cloud.on(machine, "nft", "list table inet t").stdout
+
+
+def test_a_guest_cannot_take_another_address_or_reach_its_host(cloud):
+    interface = cloud.settle().members["a"].interface
+    card = json.loads(cloud.on("h1", "ip", "-j", "link", "show", interface).stdout)[0]["address"]
+    direct = f"ip route add 10.77.0.1 dev eth0; ip neighbour add 10.77.0.1 lladdr {card} dev eth0"
+    assert cloud.on("a", "sh", "-ec", f"ip address add 10.0.1.99/24 dev eth0; {direct}").returncode == 0
+    assert not arrives(cloud, "a", "b", "10.0.1.3", "--interface", "10.0.1.99")
+    assert not arrives(cloud, "a", "h1", "10.77.0.1")
+
+
+def test_dhcp_and_names_work_whatever_a_group_forbids(cloud):
+    (script := cloud.data / "lease").write_text('#!/bin/sh\necho "$hostname $ip/$mask $router $dns $mtu"\n')
+    script.chmod(0o755)
+    assert "c 10.0.2.2/24 10.0.2.1 10.0.2.1 1442" in cloud.on("c", "busybox", "udhcpc", "-qfn", "-s", script).stdout
+    for name, address in (("a", "10.0.1.2"), ("inner.internal", "10.0.2.100")):
+        assert f"Address: {address}" in cloud.on("c", "busybox", "nslookup", "-type=a", name, "10.0.2.1").stdout
+
+
+def test_names_need_no_router_and_a_card_may_be_made_anew(cloud):
+    def plug(port, gateway):
+        asyncio.run(cloud.site.plug("c", cloud.settle().members[port], gateway))
+
+    cloud.enter("create island --subnet 10.0.9.0/24")
+    cloud.enter("port create alone --network island --host h3")
+    for _ in range(2):
+        plug("alone", "10.0.9.1")
+        ask = ("busybox", "nslookup", "-type=a", "-timeout=1", "alone", "10.0.9.1")
+        eventually("its name is known", lambda ask=ask: "Address: 10.0.9.2" in cloud.on("c", *ask).stdout, 30)
+    plug("c", "10.0.2.1")
+    cloud.carries()
+
+
+def test_who_sends_more_than_a_tunnel_takes_is_told_so(cloud):
+    def told():
+        cloud.on(OUTSIDE, "bash", "-c", "head -c 1470 /dev/zero >/dev/udp/192.0.2.20/9")
+        return "mtu 1442" in cloud.on(OUTSIDE, "ip", "route", "get", "192.0.2.20").stdout
+
+    eventually("the sender knows the MTU", told, 30)
+
+
+def test_a_balancer_shares_connections_among_those_that_answer(cloud):
+    def answers():
+        return {cloud.fetch(OUTSIDE, "192.0.2.30", 8080) for _ in range(12)}
+
+    eventually("both answer", lambda: answers() == {"a", "b"})
+    cloud.programs["b", "80"].stop()
+    eventually("only a is asked", lambda: answers() == {"a"})
+    cloud.serve("b", 80)
+    eventually("both answer again", lambda: answers() == {"a", "b"})
+
+
+def test_a_trial_holds_and_ends_by_itself(cloud):
+    cloud.enter("group set front-end --remove-allow tcp/22 --trial 6s")
+    assert not arrives(cloud, "a", "b", "10.0.1.3")
+    eventually("SSH is open again", lambda: arrives(cloud, "a", "b", "10.0.1.3"))
+
+
+def test_drift_is_mended_and_rows_of_others_stay(cloud):
+    def shown():
+        lists = ("lr-nat-list", "gw", "--", "acl-list", "group_db", "--", "acl-list", "lan", "--", "lb-list", "inner")
+        return sorted(cloud.nbctl(*lists).splitlines()), cloud.nbctl(
+            "--bare", "--columns=name", "find", "logical_switch_port", "enabled=false"
+        )
+
+    before, port = shown(), cloud.settle().members["a"].interface
+    harm = "lr-nat-del gw -- pg-del group_db -- acl-add lan to-lport 2000 ip drop -- ls-del back"
+    harm += f" -- lsp-set-enabled {port} disabled"
+    cloud.nbctl(*harm.split(), "--", "ls-add", "mine")
+    eventually("it is as before", lambda: shown() == before)
+    assert "(mine)" in cloud.nbctl("ls-list")
+    cloud.carries()
+
+
+def test_a_controller_that_wakes_up_late_writes_nothing(cloud):
+    async def late():
+        database = JsonRpc(cloud.directory("h2") / "nb.sock")
+        try:
+            seen = await read_northbound(database)
+            await asyncio.to_thread(cloud.enter, "group create meanwhile")
+            await database.transact(
+                "OVN_Northbound", *seen.transaction(NetworkState({}, Topology()), seen.epoch), timeout=30
+            )
+        finally:
+            database.close()
+
+    with pytest.raises(NotNow):
+        asyncio.run(late())
+    assert "(lan)" in cloud.nbctl("ls-list")
+
+
+def test_an_epoch_from_before_a_restore_of_the_store_stops_nobody(cloud):
+    cloud.nbctl("set", "nb_global", ".", f'external_ids:"{EPOCH}"=999999999')
+    cloud.enter("group create restored")
+    assert "group_restored" in cloud.nbctl("list", "port_group")
+
+
+def test_a_new_supervisor_adopts_the_switch_and_mends_its_address(cloud):
+    before = [cloud.processes("h1", piece) for piece in ("vswitchd", "conf")]
+    cloud.programs["h1", SUPERVISOR].kill()
+    eventually("it is missed", lambda: "h1 is silent" in cloud.enter("status", None).stdout)
+    cloud.carries()
+    assert "not known to be effective on h1" in cloud.enter("group create unseen", 9).stderr
+    cloud.on("h1", "ip", "address", "flush", "dev", "br-tunnel")
+    cloud.start_supervisor("h1")
+    cloud.settle()
+    cloud.carries()
+    assert "10.78.0.1/24" in cloud.on("h1", "ip", "address").stdout
+    assert [cloud.processes("h1", piece) for piece in ("vswitchd", "conf")] == before
+
+
+def test_an_uplink_without_a_cable_is_left(cloud):
+    first = gateways(cloud.settle(gateways))["gw"]
+    cloud.on(first, "ip", "link", "set", "eth2", "down")
+    cloud.settle(lambda state: gateways(state).get("gw", first) != first)
+    cloud.carries()
+    cloud.on(first, "ip", "link", "set", "eth2", "up")
+
+
+def test_hosts_lose_their_disks_and_are_replaced(cloud):
+    def stop(host):
+        assert cloud.programs[host, SUPERVISOR].stop(30) == 0
+        assert cloud.running(host, "--pidfile") == ()
+        assert "br-int" not in cloud.on(host, "ip", "link").stdout
+
+    def servers():
+        words = ("-t", str(cloud.directory("h1") / "sb.ctl"), "cluster/status", "OVN_Southbound")
+        return cloud.on("h1", "ovs-appctl", *words).stdout.count(" at tcp:")
+
+    before = cloud.settle().central
+    stop("h2")
+    shutil.rmtree(cloud.directory("h2"))
+    cloud.start_supervisor("h2")
+    assert cloud.settle(lambda state: state.central != before).central.cluster == before.cluster
+    cloud.start_supervisor("h4")
+    assert "h4" not in cloud.settle(lambda state: "h4" in state.hosts).central.voters
+    assert "is alive" in cloud.enter("remove-host h2", 3).stderr
+    stop("h2")
+    eventually("it is removed", lambda: cloud.enter("remove-host h2", None).exit_code == 0)
+    eventually("h4 has taken its place", lambda: "10.77.0.8:6641" in cloud.enter("status", None).stdout)
+    cloud.start_supervisor("h2")
+    assert "nb" not in cloud.settle().statuses["h2"].pieces
+    eventually("no server of before is left", lambda: servers() == 3)
+    cloud.carries()
+    stop("h4")
+    eventually("it is removed", lambda: cloud.enter("remove-host h4", None).exit_code == 0)
+    cloud.enter("rebuild --yes")
+    cloud.enter("group create rebuilt --no-wait")
+    cloud.settle(lambda state: state.central.cluster not in ("", before.cluster))
+    cloud.carries()
+
+
+@pytest.mark.parametrize(
+    ("before", "flags", "words"),
+    [
+        ("", "", "on loopback a host can only be alone"),
+        ("", "--name h1", "is called h1 already"),
+        ("", "--address 10.77.0.8", "without TLS"),
+        ("", "--address 10.77.0.8 --insecure", "tunnels need an interface of their own"),
+        ("", "--uplink eth0", "would lock out whoever uses that"),
+        ("", "--uplink eth9", "has no interface 'eth9'"),
+        ("mount -t tmpfs none /dev/net;", "", "no TUN here"),
+        ("mount -t tmpfs none /usr/sbin;", "", "apt-get install openvswitch-switch"),
+        ("setpriv --bounding-set=-net_admin", "", "the right to administer the network"),
+    ],
+)
+def test_a_host_that_cannot_take_part_says_why_and_starts_nothing(cloud, tmp_path, before, flags, words):
+    serve = f"{shlex.join(PLASMA)} network serve --data-dir {tmp_path} --datapath userspace --endpoints 10.77.0.1:2379"
+    done = cloud.on("h4", "unshare", "--mount", "sh", "-ec", f"{before} {serve} {flags}")
+    assert (done.returncode, words in done.stderr) == (6, True), done.stderr
+    assert cloud.running("h4", "--pidfile") == ()

@@ -1,0 +1,136 @@
+"""`plasma election serve --iam`: roles decide about orders, and the election never waits for the identities."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from iam_server import ChainFire, IamServer, User
+from server_rig import ElectionServer, Rig, call, eventually, new_name, running_rig
+
+from plasmacloud.base.errors import ExitCode
+
+PASSWORD = "correct horse"
+ORDER = json.dumps({"operator": "somebody else", "reason": "drill"}).encode()
+
+
+class Site:
+    """A database for elections, and a store of identities with ann, who administers."""
+
+    def __init__(self, rig: Rig, directory: Path) -> None:
+        self.rig = rig
+        self.store = ChainFire(directory / "store")
+        self.iam = IamServer(self.store, directory)
+        self.ann = User(directory / "ann", self.store)
+
+    def start(self) -> None:
+        self.store.start()
+        self.ann.does("iam", "init", "ann", "--new-password-file", "-", input=PASSWORD)
+        self.iam.start()
+        self.ann.log_in("ann", PASSWORD, self.iam.url)
+
+    def stop(self) -> None:
+        self.iam.process.stop()
+        self.store.stop()
+
+    def server(self, node: str, election: str) -> ElectionServer:
+        server = self.rig.server(node, "--iam", "--endpoints", ",".join(self.store.endpoints), election=election)
+        server.wait_ready()
+        return server
+
+    def token_for(self, server: ElectionServer, name: str, role: str) -> dict[str, str]:
+        """Of a machine with this role for everything, as a header."""
+        self.ann.does("iam", "user", "add", name, "--machine")
+        self.ann.does("iam", "bind", name, role, "*")
+        header = {"authorization": f"Bearer {self.ann.does('token', 'create', '--user', name).strip()}"}
+        nodes = f"{server.url}/v1/ha/nodes"
+        eventually("the server knows the token", lambda: call("GET", nodes, headers=header).status == 200)
+        return header
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with running_rig(tmp_path_factory.mktemp("elections")) as rig:
+        site = Site(rig, tmp_path_factory.mktemp("site"))
+        try:
+            site.start()
+            yield site
+        finally:
+            site.stop()
+
+
+@pytest.fixture
+def site(shared: Site) -> Iterator[Site]:
+    yield shared
+    shared.rig.stop_servers()
+
+
+@pytest.mark.extended
+def test_what_each_role_may_do(site: Site) -> None:
+    server = site.server("n1", new_name())
+    eventually("it leads", lambda: server.leads)
+    recovery = json.dumps({"strategy": "promote-leader", "reason": "drill"}).encode()
+    calls = {
+        "read": ("GET", "/v1/ha/quorum", None),
+        "fail over": ("POST", "/v1/ha/failover", ORDER),
+        "probe": ("PUT", "/v1/probe/a", b'{"value": "x"}'),
+        "recover": ("POST", "/v1/ha/split-brain/recover", recovery),
+    }
+    may = {"viewer": {"read"}, "operator": {"read", "fail over", "probe"}, "admin": set(calls)}
+    for role, allowed in may.items():
+        header = site.token_for(server, f"an-{role}", role)
+        said = {
+            what: call(method, server.url + path, body, headers=header).status
+            for what, (method, path, body) in calls.items()
+        }
+        assert {what for what, status in said.items() if status != 403} == allowed, said
+        assert 401 not in said.values()
+
+
+def test_who_calls_without_a_token_learns_who_leads_and_nothing_else(site: Site) -> None:
+    server = site.server("n1", new_name())
+    eventually("it leads", lambda: server.leads)
+    for path in ("/v1/ha/status", "/v1/health/leader", "/v1/health/write-ready", "/livez", "/readyz"):
+        assert call("GET", server.url + path).status == 200
+    for path in ("/v1/ha/quorum", "/v1/ha/nodes", "/v1/ha/split-brain", "/v1/probe/a", "/metrics"):
+        assert call("GET", server.url + path).status == 401
+    assert server.post("/v1/ha/failover", ORDER).status == 401
+
+
+def test_the_command_line_sends_the_login_by_itself(site: Site) -> None:
+    election = new_name()
+    nodes = [site.server(name, election) for name in ("n1", "n2")]
+    eventually("one leads", lambda: any(node.leads for node in nodes))
+    both = [word for node in nodes for word in ("--server", node.url)]
+    ann = {"authorization": f"Bearer {site.ann.does('token', 'show').strip()}"}
+    for node in nodes:
+        asked = f"{node.url}/v1/ha/nodes"
+        eventually("they know each other", lambda asked=asked: len(call("GET", asked, headers=ann).json()) == 2)
+    stranger = User(site.ann.directory / "stranger", site.store)
+    refused = stranger.plasma("ha", "quorum", "status", *both)
+    assert (refused.exit_code, "nothing proves who calls" in refused.stderr) == (ExitCode.NOT_EXECUTED, True)
+    assert "healthy" in site.ann.does("ha", "quorum", "status", *both)
+
+    assert "->" in site.ann.does("ha", "failover", "trigger", "--reason", "drill", *both)
+    rows = site.rig.sql(
+        "SELECT DISTINCT operator, details->>'token_id' <> '' FROM ha_audit WHERE election = $1", election
+    )
+    assert rows == [("ann", True)]
+
+
+def test_orders_are_taken_without_the_store(site: Site) -> None:
+    server = site.server("n1", new_name())
+    eventually("it leads", lambda: server.leads)
+    operator = site.token_for(server, "night-shift", "operator")
+    viewer = site.token_for(server, "screen", "viewer")
+    site.store.stop()
+    try:
+        assert server.post("/v1/ha/failover", ORDER, **operator).json()["type"].endswith(":no-contender")
+        assert server.post("/v1/ha/failover", ORDER, **viewer).status == 403
+        later = site.rig.server("n1", "--iam", "--endpoints", ",".join(site.store.endpoints), election=new_name())
+        later.wait_ready()
+        eventually("one that starts now leads, too", lambda: later.leads)
+        assert later.post("/v1/ha/failover", ORDER, **operator).json()["type"].endswith(":identities-stale")
+    finally:
+        site.store.start()
+    eventually("it finds the store", lambda: later.post("/v1/ha/failover", ORDER, **operator).status == 409)

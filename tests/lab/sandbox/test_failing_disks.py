@@ -1,0 +1,185 @@
+"""Disks that fail: what of a file is lost, and programs whose syncs are answered by the supervisor."""
+
+import asyncio
+import errno
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.lab.sandbox.disks.protocol import Do, Syncs
+from plasmacloud.lab.sandbox.disks.small_disk import SmallDisk, small_disks_problem
+from plasmacloud.lab.sandbox.disks.syncs import SupervisedSyncs, syncs_problem
+from plasmacloud.lab.sandbox.disks.unsynced import PAGE_BYTES, SECTOR_BYTES, changed, lost_pages, torn
+
+DEADLINE_S = 20.0
+WRITER = """
+import os, sys, time
+file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+for number in range(100000):
+    os.pwrite(file, b"%04d" % number * 1024, 4096 * number)
+    try:
+        os.fsync(file)
+        print(number, "synced", flush=True)
+    except OSError as error:
+        print(number, error.strerror, flush=True)
+    time.sleep(0.005)
+"""
+
+
+def test_changes_are_found_by_sector_and_beyond_the_end() -> None:
+    synced = bytes(10 * SECTOR_BYTES)
+    written = bytearray(synced + b"new")
+    written[SECTOR_BYTES + 7] = written[5 * SECTOR_BYTES - 1] = 1
+    assert [*changed(synced, written, SECTOR_BYTES)] == [SECTOR_BYTES, 4 * SECTOR_BYTES, 10 * SECTOR_BYTES]
+    assert [*changed(synced, synced, SECTOR_BYTES)] == []
+
+
+def test_half_of_a_torn_write_arrives() -> None:
+    synced, written = b"a" * 4 * SECTOR_BYTES, b"b" * 5 * SECTOR_BYTES + b"c"
+    old, arrived, lost = torn(synced, written)
+    assert (arrived, lost) == (3, 3)
+    assert [(patch.at // SECTOR_BYTES, patch.data[:1], len(patch.data)) for patch in old] == [
+        (3, b"a", SECTOR_BYTES),
+        (4, b"\0", SECTOR_BYTES),
+        (5, b"\0", 1),
+    ]
+
+
+def test_a_failed_sync_loses_whole_pages() -> None:
+    synced = b"a" * 100
+    ((was, seen),) = lost_pages(synced, synced + b"b" * 100)
+    assert (was.at, was.data, seen.data) == (0, b"a" * 100 + bytes(100), b"a" * 100 + b"b" * 100)
+    assert len(lost_pages(b"", bytes(1) + b"x" * 2 * PAGE_BYTES)) == 3
+
+
+Course = Callable[[SupervisedSyncs, ManagedProcess, Callable[[str], Awaitable[list[str]]]], Awaitable[None]]
+
+
+def carried_out(folder: Path, course: Course, program: str = WRITER) -> bytes:
+    """What is in the file of a program that syncs after each page, once the course is over."""
+    if problem := syncs_problem():
+        pytest.skip(problem)
+
+    async def life() -> None:
+        syncs = SupervisedSyncs(folder / "supervisor.log")
+        words = [*syncs.inside("n1"), sys.executable, "-c", program, str(folder / "file")]
+        writer = ManagedProcess("writer", words, log_path=folder / "log", pass_fds=[syncs.nodes.fileno()])
+
+        async def says(text: str) -> list[str]:
+            """Wait until the program says it; returns all lines."""
+            async with asyncio.timeout(DEADLINE_S):
+                while text not in (said := writer.log_path.read_text()):
+                    assert writer.running, said
+                    await asyncio.sleep(0.01)
+                return said.split("\n")[:-1]
+
+        try:
+            writer.start()
+            await says("5 synced")
+            await course(syncs, writer, says)
+        finally:
+            writer.kill()
+            syncs.close()
+
+    asyncio.run(life())
+    return (folder / "file").read_bytes()
+
+
+async def until(syncs: SupervisedSyncs, reached: Callable[[Syncs], bool]) -> Syncs:
+    async with asyncio.timeout(DEADLINE_S):
+        while not reached(found := await syncs.tell("n1", Do.LOOK)):
+            await asyncio.sleep(0.01)
+        return found
+
+
+def test_a_failed_sync_is_reported_once_and_what_it_was_for_is_lost(tmp_path: Path) -> None:
+    numbers: list[int] = []
+
+    async def course(
+        syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
+    ) -> None:
+        assert (await syncs.tell("n1", Do.FAIL)).failed == 0
+        lines = await says("Input/output error")
+        numbers.extend(int(line.split()[0]) for line in lines if "error" in line)
+        await says(f"{numbers[0] + 2} synced")
+        writer.kill()
+        assert (await syncs.tell("n1", Do.POWER_OFF)).lost == 1
+
+    content = carried_out(tmp_path, course)
+    (failed,) = numbers
+    pages = [content[at : at + 4] for at in range(0, len(content), PAGE_BYTES)]
+    assert pages[failed - 1 : failed + 2] == [b"%04d" % (failed - 1), bytes(4), b"%04d" % (failed + 1)]
+
+
+def test_a_page_that_is_written_again_with_the_same_bytes_is_not_lost(tmp_path):
+    """SQLite does so: the next transaction takes the place of the failed one in its log, and has much of it."""
+    if subprocess.check_output(["stat", "-f", "-c", "%T", tmp_path], text=True).strip() == "tmpfs":
+        pytest.skip("pages of tmpfs are always dirty")
+    again = 'as error:\n        os.pwrite(file, b"%04d" % number * 1024, 4096 * number)'
+
+    async def course(syncs, writer, says):
+        await syncs.tell("n1", Do.FAIL)
+        await says(f"{len(await says('Input/output error')) + 2} synced")
+        writer.kill()
+        assert (await syncs.tell("n1", Do.POWER_OFF)).lost == 0
+
+    assert b"\0" not in carried_out(tmp_path, course, WRITER.replace("as error:", again))
+
+
+def test_half_of_the_last_write_is_there_after_a_power_loss(tmp_path: Path) -> None:
+    async def course(
+        syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
+    ) -> None:
+        await syncs.tell("n1", Do.TEAR)
+        await until(syncs, lambda found: found.caught)
+        writer.kill()
+        found = await syncs.tell("n1", Do.POWER_OFF)
+        assert (found.file, found.arrived, found.lost) == ("file", 4, 4)
+
+    content = carried_out(tmp_path, course)
+    last = (tmp_path / "log").read_text().split("\n")[-2].split()[0]
+    assert content[-PAGE_BYTES:] == (b"%04d" % (int(last) + 1)) * 512 + bytes(2048)
+
+
+def test_slow_syncs(tmp_path: Path) -> None:
+    async def course(
+        syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
+    ) -> None:
+        await syncs.tell("n1", Do.DELAY, delay_ms=50)
+        assert (await until(syncs, lambda found: found.delayed >= 3)).failed == 0
+        before = (await syncs.tell("n1", Do.PASS)).seen
+        assert before == 0
+        await until(syncs, lambda found: found.seen >= 3 and not found.delayed)
+
+    carried_out(tmp_path, course)
+
+
+def test_a_small_disk_is_full_and_has_space_again(tmp_path: Path) -> None:
+    if problem := small_disks_problem():
+        pytest.skip(problem)
+    folder = tmp_path / "data"
+
+    async def life() -> None:
+        disk = SmallDisk("n1", folder, tmp_path)
+        try:
+
+            def written(size: int) -> subprocess.CompletedProcess[str]:
+                program = f"import pathlib; pathlib.Path('data/file').write_bytes(bytes({size}))"
+                argv = [*disk.inside(tmp_path), sys.executable, "-c", program]
+                return subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S)
+
+            assert written(100_000).returncode == 0
+            space = await disk.fill()
+            assert (space.free_bytes, space.refused) == (0, errno.ENOSPC)
+            assert "No space left on device" in written(200_000).stderr
+            assert (await disk.free()).refused == 0
+            assert written(200_000).returncode == 0
+        finally:
+            disk.close()
+
+    asyncio.run(life())
+    assert [*folder.iterdir()] == []

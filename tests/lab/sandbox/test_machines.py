@@ -1,0 +1,299 @@
+"""Machines that lose their power: everything on them ends at once, nothing is said any more, and it can be proven."""
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.process import ManagedProcess, ProcessError, free_ports
+from plasmacloud.lab.sandbox.network import both
+from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.lab.sandbox.network.processes import pid_namespace, processes_of, thread_states
+
+DEADLINE_S = 20.0
+ECHO_PORT = 7
+ECHO = """
+import socket, threading
+def echo(link):
+    while data := link.recv(100):
+        link.send(data)
+listener = socket.create_server(('0.0.0.0', 7))
+while True:
+    threading.Thread(target=echo, args=(listener.accept()[0],), daemon=True).start()
+"""
+CALLER = """
+import socket, sys, time
+link = socket.create_connection((sys.argv[1], 7))
+link.settimeout(0.1)
+while True:
+    try:
+        link.send(b'x')
+        print('answered' if link.recv(1) else 'closed', flush=True)
+    except TimeoutError:
+        print('silent', flush=True)
+    time.sleep(0.01)
+"""
+pytestmark = pytest.mark.skipif(machines_problem() is not None, reason=f"no machines here: {machines_problem()}")
+
+
+STARTED: list[ManagedProcess] = []
+
+
+@asynccontextmanager
+async def machines(directory: Path) -> AsyncIterator[tuple[Machines, int]]:
+    """Two hosts, and the port on loopback that leads to port 7 of ``b``."""
+    (port,) = free_ports(1)
+    made = Machines(("a", "b"), directory, {"b": {port: ECHO_PORT}})
+    made.open()
+    try:
+        yield made, port
+    finally:
+        made.close()
+        while STARTED:
+            STARTED.pop().wait(DEADLINE_S)  # they end with their machines
+        await asyncio.sleep(0.05)  # for transports that were aborted
+
+
+def program(made: Machines, host: str, directory: Path, *argv: str) -> ManagedProcess:
+    started = ManagedProcess(host, [*made.inside(host), *argv], log_path=directory / f"{host}.log")
+    started.start()
+    STARTED.append(started)
+    return started
+
+
+def output(made: Machines, host: str, script: str) -> str:
+    command = [*made.inside(host), "sh", "-e", "-c", script]
+    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=True).stdout
+
+
+async def until(condition: Callable[[], object], what: str) -> None:
+    deadline = time.monotonic() + DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline, what
+        await asyncio.sleep(0.01)
+
+
+async def echoed(port: int) -> None:
+    """Wait until the service answers on loopback."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            try:
+                reader, writer = await asyncio.open_connection("127.0.0.1", port)
+                writer.write(b"y")
+                answer = await reader.read(1)
+                writer.transport.abort()
+                if answer == b"y":
+                    return
+            except OSError:
+                pass
+            await asyncio.sleep(0.02)
+
+
+def test_a_host_has_a_name_processes_and_a_boot_id_of_its_own(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, _):
+            look = "hostname; cat /proc/sys/kernel/random/boot_id; ls /proc | grep -c '^[0-9]'; pwd"
+            name, boot, processes, directory = output(made, "a", look).split()
+            assert name == "a"
+            assert int(processes) < 8
+            assert directory == os.getcwd()
+            assert output(made, "b", look).split()[1] != boot
+            assert "forwarder.py" in Path(f"/proc/{made.pid('a')}/cmdline").read_text()
+
+    asyncio.run(life())
+
+
+def test_power_off_ends_everything_at_once_and_nothing_is_said(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, port):
+            server = program(made, "b", tmp_path, sys.executable, "-c", ECHO)
+            await echoed(port)
+            caller = program(made, "a", tmp_path, sys.executable, "-c", CALLER, made.address("b"))
+            said = caller.log_path
+            await until(lambda: said.exists() and said.read_text().count("answered") > 5, "no answers")
+            boot = output(made, "b", "cat /proc/sys/kernel/random/boot_id")
+
+            proof = await made.power_off("b")
+
+            assert proof.landed, proof.text
+            assert proof.processes >= 2
+            assert proof.stopped.packets > 0
+            assert await server.wait_async(DEADLINE_S) == -signal.SIGKILL
+            assert not made.running("b")
+            assert made.ways == frozenset()
+            await until(lambda: "silent" in said.read_text(), "the caller still hears something")
+            assert "closed" not in said.read_text()
+            assert caller.running, said.read_text()
+            with pytest.raises(ProcessError, match="b has no power"):
+                await made.power_off("b")
+
+            await made.power_on("b")
+            await made.power_on("b")
+            assert output(made, "b", "cat /proc/sys/kernel/random/boot_id") != boot
+            program(made, "b", tmp_path, sys.executable, "-c", ECHO)
+            await echoed(port)
+
+    asyncio.run(life())
+
+
+def test_killing_the_first_process_by_hand_is_a_power_cut_too(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, port):
+            server = program(made, "b", tmp_path, sys.executable, "-c", ECHO)
+            await echoed(port)
+            os.kill(made.pid("b"), signal.SIGKILL)
+            assert await server.wait_async(DEADLINE_S) == -signal.SIGKILL
+            await until(lambda: not made.running("b"), "it still runs")
+            await made.power_on("b")
+            program(made, "b", tmp_path, sys.executable, "-c", ECHO)
+            await echoed(port)
+
+    asyncio.run(life())
+
+
+def test_a_frozen_host_does_nothing_and_goes_on(tmp_path: Path) -> None:
+    count = "import time\nwhile True: print(1, flush=True); time.sleep(0.005)"
+
+    async def life() -> None:
+        async with machines(tmp_path) as (made, _):
+            log = program(made, "a", tmp_path, sys.executable, "-c", count).log_path
+            await until(lambda: log.exists() and log.stat().st_size > 10, "nothing is counted")
+
+            proof = await made.freeze("a")
+
+            assert proof.landed, proof.text
+            assert len(proof.states) >= 2
+            before = log.stat().st_size
+            await asyncio.sleep(0.1)
+            assert log.stat().st_size == before
+            assert made.states("a").landed
+            made.thaw("a")
+            await until(lambda: log.stat().st_size > before, "it does not go on")
+            assert not made.states("a").landed
+
+            await made.freeze("a")
+            assert (await made.power_off("a")).landed
+
+    asyncio.run(life())
+
+
+def test_a_program_gets_signals_and_its_status_comes_back(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, _):
+            polite = program(
+                made, "a", tmp_path, "sh", "-c", "trap 'exit 7' TERM; echo on; while :; do sleep 0.01; done"
+            )
+            await until(lambda: "on" in polite.log_path.read_text(), "it does not start")
+            assert await polite.stop_async() == 7
+            assert await program(made, "a", tmp_path, "sh", "-c", "kill -KILL $$").wait_async(DEADLINE_S) == -9
+            assert await program(made, "a", tmp_path, "no-such-program").wait_async(DEADLINE_S) == 127
+
+            namespace = pid_namespace(made.pid("a"))
+            killed = program(made, "a", tmp_path, "sleep", "1000")
+            await until(lambda: len(processes_of(namespace)) == 2, "it does not start")
+            killed.kill()
+            await until(lambda: processes_of(namespace) == [made.pid("a")], "the program outlives its stand-in")
+
+    asyncio.run(life())
+
+
+def test_a_service_on_the_host_s_own_address_is_reached_from_outside(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, port):
+            program(made, "b", tmp_path, sys.executable, "-c", ECHO.replace("0.0.0.0", made.address("b")))
+            await echoed(port)
+
+    asyncio.run(life())
+
+
+def test_orphans_are_reaped(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, _):
+            output(made, "a", "(sleep 0.05 & sleep 0.06 &) >/dev/null 2>&1")
+            namespace = pid_namespace(made.pid("a"))
+            await until(lambda: processes_of(namespace) == [made.pid("a")], "an orphan is not reaped")
+
+    asyncio.run(life())
+
+
+def test_cuts_and_power_are_apart(tmp_path: Path) -> None:
+    async def life() -> None:
+        async with machines(tmp_path) as (made, _):
+            await made.cut(both("a", "b"))
+            await made.power_off("b")
+            assert made.ways == frozenset(both("a", "b"))
+            await made.power_on("b")
+            await made.heal()
+            assert made.ways == frozenset()
+
+    asyncio.run(life())
+
+
+STORY = """
+import asyncio, subprocess, sys, time
+from pathlib import Path
+from plasmacloud.lab.sandbox.network.machines import Machines
+async def life():
+    made = Machines(('a', 'b'), Path(sys.argv[1]))
+    made.open()
+    subprocess.Popen([*made.inside('b'), 'sleep', '1000'])
+    await made.freeze('a')
+    made.thaw('a')
+    proof = await made.power_off('a')
+    await made.power_on('a')
+    print(proof.landed, made.pid('a'), made.pid('b'), flush=True)
+    time.sleep(60)
+asyncio.run(life())
+"""
+
+
+@pytest.mark.parametrize("root", [True, False], ids=["as-this-user", "as-nobody"])
+def test_machines_end_with_the_process_that_made_them(root: bool, tmp_path: Path) -> None:
+    """Killed, it cannot clean anything up; there must be nothing to clean."""
+    before: list[str] = []
+    if not root:
+        if os.geteuid() != 0 or shutil.which("setpriv") is None:
+            pytest.skip("only root can become nobody")
+        before = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--"]
+        if subprocess.run([*before, "test", "-x", sys.executable], check=False).returncode != 0:
+            pytest.skip("nobody may not use this environment")
+        for directory in (tmp_path, *tmp_path.parents):
+            if directory == Path(tempfile.gettempdir()):
+                break
+            directory.chmod(0o755)
+        os.chown(tmp_path, 65534, 65534)
+    maker = subprocess.Popen(
+        [*before, sys.executable, "-c", STORY, str(tmp_path)], stdout=subprocess.PIPE, text=True, cwd=tmp_path
+    )
+    assert maker.stdout is not None
+    landed, *pids = maker.stdout.readline().split()
+    assert landed == "True"
+    namespaces = [pid_namespace(int(pid)) for pid in pids]
+    maker.send_signal(signal.SIGKILL)
+    maker.communicate(timeout=DEADLINE_S)
+    deadline = time.monotonic() + DEADLINE_S
+    while any(processes_of(namespace) for namespace in namespaces):
+        assert time.monotonic() < deadline, "machines outlive who made them"
+        time.sleep(0.02)
+
+
+def test_a_port_that_is_taken_leaves_nothing_behind(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    made = Machines(("a", "b"), tmp_path, {"a": {port: 1}, "b": {port: 1}})
+    with pytest.raises(ConfigError, match="cannot make network namespaces"):
+        made.open()
+    assert not made.running("a")
+
+
+def test_a_process_that_is_gone_has_no_states() -> None:
+    assert thread_states(2**22 + 1) == ""

@@ -1,0 +1,47 @@
+"""What each shape of a partition cuts."""
+
+import pytest
+
+from plasmacloud.lab.sandbox.network.base import Way
+from plasmacloud.lab.scenarios.partition import Shape, cut_ways, shapes, victim
+
+THREE = ("n1", "n2", "n3")
+FIVE = ("n1", "n2", "n3", "n4", "n5")
+
+
+def reached(ways: tuple[Way, ...], nodes: tuple[str, ...]) -> dict[str, str]:
+    """Whom each node still reaches."""
+    return {src: " ".join(dst for dst in nodes if dst != src and Way(src, dst) not in ways) for src in nodes}
+
+
+@pytest.mark.parametrize(
+    ("shape", "left"),
+    [
+        (Shape.LEADER_ALONE, {"n1": "n3", "n2": "", "n3": "n1"}),
+        (Shape.FOLLOWER_ALONE, {"n1": "", "n2": "n3", "n3": "n2"}),
+        (Shape.BRIDGE, {"n1": "n3", "n2": "n3", "n3": "n1 n2"}),
+        (Shape.LEADER_MUTE, {"n1": "n2 n3", "n2": "", "n3": "n1 n2"}),
+        (Shape.LEADER_DEAF, {"n1": "n3", "n2": "n1 n3", "n3": "n1"}),
+        (Shape.FOLLOWER_MUTE, {"n1": "", "n2": "n1 n3", "n3": "n1 n2"}),
+        (Shape.FOLLOWER_DEAF, {"n1": "n2 n3", "n2": "n3", "n3": "n2"}),
+    ],
+)
+def test_three_nodes_of_which_the_second_leads(shape: Shape, left: dict[str, str]) -> None:
+    assert reached(cut_ways(shape, "n2", THREE), THREE) == left
+
+
+def test_five_nodes_in_halves_and_with_a_bridge() -> None:
+    halves = reached(cut_ways(Shape.HALVES, "n3", FIVE), FIVE)
+    assert halves == {"n1": "n3", "n2": "n4 n5", "n3": "n1", "n4": "n2 n5", "n5": "n2 n4"}
+    bridge = reached(cut_ways(Shape.BRIDGE, "n3", FIVE), FIVE)
+    assert bridge == {"n1": "n3 n5", "n2": "n4 n5", "n3": "n1 n5", "n4": "n2 n5", "n5": "n1 n2 n3 n4"}
+
+
+def test_whom_a_shape_is_about_and_which_differ() -> None:
+    assert [victim(shape, "n2", THREE) for shape in (Shape.LEADER_DEAF, Shape.FOLLOWER_DEAF, Shape.BRIDGE)] == [
+        "n2",
+        "n1",
+        "n2",
+    ]
+    assert Shape.HALVES not in shapes(3)
+    assert shapes(5) == [*Shape]

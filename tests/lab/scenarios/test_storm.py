@@ -1,0 +1,242 @@
+"""Schedules of storms: drawn within limits, read with the line of every mistake, and made shorter."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from lab_handmade import plan
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.lab.engine import target as targets_base
+from plasmacloud.lab.engine.plan import UNCUT, Traits
+from plasmacloud.lab.engine.recorder import PLAN
+from plasmacloud.lab.faults.partition import CutWays
+from plasmacloud.lab.replay.plan import plan_again
+from plasmacloud.lab.replay.shrink import Tried, shrink
+from plasmacloud.lab.sandbox.network.base import Stopped, Way
+from plasmacloud.lab.sandbox.network.proxies import ProxyNetwork
+from plasmacloud.lab.scenarios.storm.generator import draw, survivable
+from plasmacloud.lab.scenarios.storm.planned_schedule import possible_kinds, schedule_of, with_schedule
+from plasmacloud.lab.scenarios.storm.schedule import (
+    CUTS,
+    FILE,
+    Header,
+    Kind,
+    PlannedFault,
+    Schedule,
+    decode,
+    encode,
+    problems,
+    roles,
+)
+from plasmacloud.lab.scenarios.storm.steps import name_nodes, ways_of
+from plasmacloud.lab.targets.service.target import TEXT
+
+HEADER = '{"target": "canary", "nodes": 3}\n'
+SERVICE = Traits(term_lags=False, graceful_statuses=(0,), election_timeout_ms=0)
+
+
+def line(**changes: object) -> str:
+    fault = PlannedFault(round=1, at_s=1, fault=Kind.KILL, node="leader", for_s=2)
+    return encode(Schedule(Header("canary"), (msgspec.structs.replace(fault, **changes),))).splitlines()[1]
+
+
+@given(seed=st.integers(0, 2**31), nodes=st.sampled_from([2, 3, 5, 7]), rounds=st.integers(1, 12))
+def test_a_storm_never_hits_more_nodes_than_the_cluster_survives(seed: int, nodes: int, rounds: int) -> None:
+    faults = draw(seed, nodes=nodes, rounds=rounds, kinds=tuple(Kind), election_timeout_s=1)
+    assert faults == draw(seed, nodes=nodes, rounds=rounds, kinds=tuple(Kind), election_timeout_s=1)
+    hit: dict[int, set[str]] = defaultdict(set)
+    for at, fault in enumerate(faults):
+        hit[fault.round].add(fault.node)
+        assert [*problems(fault, nodes, faults[:at])] == []
+    assert [*hit] == [*range(1, rounds + 1)]
+    assert max(map(len, hit.values())) <= survivable(nodes)
+
+
+def test_fewer_than_half_of_the_nodes_survive_and_one_where_there_are_only_two() -> None:
+    assert [survivable(nodes) for nodes in (2, 3, 4, 5, 7)] == [1, 1, 1, 2, 3]
+
+
+def test_a_long_storm_does_everything_to_everybody() -> None:
+    faults = draw(1, nodes=5, rounds=100, kinds=tuple(Kind), election_timeout_s=0.3)
+    assert {fault.fault for fault in faults} == set(Kind)
+    assert {fault.node for fault in faults} == set(roles(5))
+    assert any(two.at_s < one.end_s for one in faults for two in faults if one.round == two.round and one != two)
+
+
+def test_the_schedule_is_a_function_of_the_plan_and_survives_its_file() -> None:
+    settings = plan("storm", "chainfire", 4)
+    schedule = schedule_of(settings)
+    assert schedule == schedule_of(settings)
+    assert len(schedule.rounds) == 4
+    assert decode(encode(schedule), "file") == schedule
+    assert schedule_of(with_schedule(settings, schedule)) == schedule
+    assert schedule_of(msgspec.structs.replace(settings, seed=8)).faults != schedule.faults
+
+
+def test_only_what_a_target_can_take_is_drawn() -> None:
+    settings = plan("storm")
+    service = msgspec.structs.replace(settings, options={TEXT: "...", UNCUT: "needs {host}"})
+    assert possible_kinds(settings) == tuple(Kind)
+    assert possible_kinds(msgspec.structs.replace(settings, options={TEXT: "..."})) == tuple(Kind)
+    assert possible_kinds(service) == (Kind.KILL, Kind.RESTART, Kind.FREEZE)
+    assert possible_kinds(msgspec.structs.replace(service, traits=SERVICE)) == (Kind.KILL, Kind.RESTART)
+    uncut = msgspec.structs.replace(settings, options={UNCUT: "there is no nft"})
+    assert not CUTS & {*possible_kinds(uncut)}
+    deaf = decode(HEADER + line(fault=Kind.DEAF), "file")
+    with pytest.raises(ConfigError, match="deaf cannot be done to etcd: there is no nft"):
+        with_schedule(uncut, deaf)
+    with pytest.raises(ConfigError, match="for 3 nodes, and etcd has 5"):
+        with_schedule(msgspec.structs.replace(settings, nodes=5), deaf)
+
+
+@pytest.mark.parametrize(
+    ("text", "what"),
+    [
+        ("", "there is nothing in it"),
+        ("{", "line 1: this is no JSON"),
+        ('{"nodes": 3}', "line 1: .*missing.*target"),
+        ('{"target": "canary", "nodes": 0}', "line 1: nodes: 0 is not between"),
+        (HEADER, "line 1: no faults follow"),
+        (HEADER + "# a remark\n\n" + line(node="n1"), "line 4: node: there is no 'n1'; there are leader, follower-1"),
+        (HEADER + line(at_s=-1), "line 2: at_s: -1 is not"),
+        (HEADER + line(at_s=float("1e9")), "line 2: at_s"),
+        (HEADER + line(for_s=0), "line 2: for_s: 0 is not"),
+        (HEADER + line(round=0), "line 2: round: 0 is not"),
+        (HEADER + line(fault=Kind.CUT_FROM_LEADER), "line 2: node: the leader cannot"),
+        (HEADER + line().replace("kill", "explode"), "line 2: fault: it is one of kill, restart"),
+        (
+            HEADER + line().replace("for_s", "for"),
+            "line 2: contains unknown field `for`; a line has round, at_s, fault, node, for_s",
+        ),
+        (HEADER + line() + "\n" + line(at_s=2.5, fault=Kind.FREEZE), "line 3: leader still has the kill of 1 s to 3 s"),
+    ],
+)
+def test_a_mistake_in_a_schedule_has_its_line(text: str, what: str) -> None:
+    with pytest.raises(ConfigError, match=f"^mine: {what}"):
+        decode(text, "mine")
+
+
+def test_a_node_can_be_killed_while_it_is_cut_off_and_rounds_are_counted_anew() -> None:
+    text = HEADER + "\n".join((line(round=7), line(round=7, fault=Kind.MUTE), line(round=3)))
+    found = decode(text, "mine")
+    assert [[fault.fault for fault in faults] for faults in found.rounds] == [[Kind.KILL], [Kind.KILL, Kind.MUTE]]
+    assert [fault.round for fault in found.faults] == [1, 2, 2]
+
+
+def test_a_schedule_of_ones_own_becomes_a_plan(tmp_path: Path) -> None:
+    file = tmp_path / "mine.jsonl"
+    file.write_text(HEADER + line() + "\n" + line(round=2))
+    found = plan_again(file)
+    assert (found.target, found.scenario, found.trials, found.nodes) == ("canary", "storm", 2, 3)
+    assert plan_again(file, "canary-stale").target == "canary-stale"
+    with pytest.raises(ConfigError, match="there is no storm in"):
+        plan_again(tmp_path)
+
+
+def test_evidence_is_run_again_as_it_was_planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(targets_base, "namespaces_problem", lambda: None)
+    settings = plan("storm", "canary", 3)
+    for target in ("canary", "canary-stale"):
+        folder = tmp_path / target / "storm"
+        folder.mkdir(parents=True)
+        (folder / PLAN).write_bytes(msgspec.json.encode(settings))
+        (folder / FILE).write_text(encode(schedule_of(settings)))
+    with pytest.raises(ConfigError, match="there are 2 storms in"):
+        plan_again(tmp_path)
+    found = plan_again(tmp_path / "canary/storm")
+    assert schedule_of(found) == schedule_of(settings)
+    assert (found.trials, found.seed, found.rate_per_s) == (3, settings.seed, settings.rate_per_s)
+    monkeypatch.setattr(targets_base, "namespaces_problem", lambda: "there is no nft")
+    with pytest.raises(ConfigError, match="cannot be done to canary: no network namespaces: there is no nft"):
+        plan_again(tmp_path / "canary/storm")
+
+
+def test_roles_are_those_at_the_beginning_of_a_round() -> None:
+    nodes = ("n1", "n2", "n3")
+    assert name_nodes("n2", nodes) == {"leader": "n2", "follower-1": "n1", "follower-2": "n3"}
+    assert name_nodes("", nodes)["leader"] == "n1"
+
+
+def test_the_shapes_of_a_cut() -> None:
+    nodes = ("n1", "n2", "n3")
+    assert set(ways_of(Kind.DEAF, "n1", "n2", nodes)) == {Way("n2", "n1"), Way("n3", "n1")}
+    assert set(ways_of(Kind.MUTE, "n1", "n2", nodes)) == {Way("n1", "n2"), Way("n1", "n3")}
+    assert set(ways_of(Kind.CUT_FROM_LEADER, "n1", "n2", nodes)) == {Way("n1", "n2"), Way("n2", "n1")}
+    assert len(ways_of(Kind.CUT_OFF, "n1", "n2", nodes)) == 4
+
+
+class Cuts(ProxyNetwork):
+    """A network on which there is always traffic."""
+
+    async def stopped(self) -> dict[Way, Stopped]:
+        return {way: Stopped(1, 1) for way in self.ways}
+
+
+def test_what_two_faults_have_cut_is_open_when_both_are_over() -> None:
+    nodes = ("n1", "n2", "n3", "n4", "n5")
+    network = Cuts(dict.fromkeys(nodes, ()))
+    recorded: list[str] = []
+    rig: Any = SimpleNamespace(
+        cluster=SimpleNamespace(network=network),
+        watcher=SimpleNamespace(fast=lambda wanted: None),
+        doing=lambda what: None,
+        record=lambda make, **facts: recorded.append(make.__name__),
+    )
+    present: list[frozenset[Way]] = []
+    first, second = (
+        CutWays("cut-off", node, ways_of(Kind.CUT_OFF, node, "n3", nodes), 1.0, present) for node in ("n1", "n2")
+    )
+
+    async def overlap() -> None:
+        await first.inject(rig)
+        await second.inject(rig)
+        await first.undo(rig)
+        assert network.ways == {*ways_of(Kind.CUT_OFF, "n2", "n3", nodes)}
+        await second.undo(rig)
+        assert not network.ways
+
+    asyncio.run(overlap())
+    assert recorded == ["FaultInjected", "FaultProof"] * 2 + ["CutEnded"] * 2
+
+
+class FailsWith:
+    """A cluster that fails when some faults come together, and then only in every ``every``-th run."""
+
+    def __init__(self, needed: Sequence[PlannedFault], every: int = 1) -> None:
+        self.needed = {(fault.at_s, fault.node) for fault in needed}
+        self.every = every
+        self.runs = 0
+        self.told: list[Tried] = []
+
+    def __call__(self, schedule: Schedule) -> bool:
+        self.runs += 1
+        return self.runs % self.every == 0 and self.needed <= {(fault.at_s, fault.node) for fault in schedule.faults}
+
+
+@pytest.mark.parametrize("every", [1, 3])
+def test_only_the_faults_that_matter_are_left(every: int) -> None:
+    schedule = schedule_of(plan("storm", "chainfire", 12))
+    cluster = FailsWith([schedule.faults[4], schedule.faults[-2]], every)
+    found = shrink(schedule, cluster, 3, cluster.told.append)
+    assert found is not None
+    assert {(fault.at_s, fault.node) for fault in found.schedule.faults} == cluster.needed
+    assert [fault.round for fault in found.schedule.faults] == [1, 2]
+    assert (found.runs, found.failures) == (3, 3 // every)
+    assert cluster.told[-1] == found
+    assert str(found) == f"2 faults in 2 rounds: failed in {3 // every} of 3 runs"
+
+
+def test_what_never_fails_is_not_made_shorter() -> None:
+    schedule = schedule_of(plan("storm", "chainfire", 2))
+    cluster = FailsWith([PlannedFault(1, 999, Kind.KILL, "leader", 1)])
+    assert shrink(schedule, cluster, 4, cluster.told.append) is None
+    assert cluster.runs == 4
+    assert cluster.told == [Tried(schedule, 4, 0)]

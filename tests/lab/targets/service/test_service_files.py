@@ -1,0 +1,399 @@
+"""What a target's file says, and what is wrong with it: line by line, before anything is started."""
+
+import asyncio
+import os
+import pty
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.process import free_ports
+from plasmacloud.cli.lab.commands import lab
+from plasmacloud.lab import examples
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
+from plasmacloud.lab.engine.plan import FULL
+from plasmacloud.lab.engine.run_request import RunRequest
+from plasmacloud.lab.engine.server_logs import last_words, shorten
+from plasmacloud.lab.engine.target import NodeSpec
+from plasmacloud.lab.planner import make_plans
+from plasmacloud.lab.targets.service import processes
+from plasmacloud.lab.targets.service.definition import Read, Write
+from plasmacloud.lab.targets.service.processes import ServiceProcess, family
+from plasmacloud.lab.targets.service.python_class import PythonClient, load_class
+from plasmacloud.lab.targets.service.replies import Reply, check_written, value_in
+from plasmacloud.lab.targets.service.target_file import BadTargetFile, described_target, make_target, open_target
+from plasmacloud.lab.targets.service.template import WAYS, Answers, render
+
+EXAMPLES = Path(examples.__path__[0])
+GOOD = """\
+name = "shop"
+start = "{python} -m http.server {port}"
+
+[write]
+http = "PUT /items/{key}"
+body = "{value}"
+
+[read]
+http = "GET /items/{key}"
+"""
+
+
+def mistakes(text: str, here: Path = Path("/")) -> list[str]:
+    try:
+        make_target(text, here, "target.toml")
+    except BadTargetFile as error:
+        return [str(mistake) for mistake in error.mistakes]
+    return []
+
+
+def test_a_directory_that_client_commands_may_write_to_is_not_rolled_back() -> None:
+    node = NodeSpec("n1", Address("127.0.0.1", 1), Address("127.0.0.1", 2), Path("/data"))
+    direct = GOOD.replace('http = "PUT /items/{key}"', 'command = "store {dir}/db {key} {value}"')
+    found = [make_target(text, Path("/"), "target.toml").tracked_directories(node) for text in (GOOD, direct)]
+    assert found == [[Path("/data")], []]
+
+
+def test_a_short_file_is_enough() -> None:
+    assert mistakes(GOOD) == []
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "said"),
+    [
+        ('"shop"', '"shop', "line 1: this is no TOML: illegal character"),
+        ('"shop"', '"My Shop"', "line 1: name: 'My Shop' is not made of small letters"),
+        ("start = ", "strat = ", "line 2: there is no 'strat': did you mean 'start'?"),
+        ("[write]", "nodes = 0\n[write]", "line 4: nodes: expected `int` >= 1"),
+        ("{port}", "{prot}", "line 2: start: there is no placeholder {prot}"),
+        ("{port}", "8000", "line 2: start: nobody tells the service its port"),
+        ("{python} -m", "{python} 'it", "line 2: start: no closing quotation"),
+        ("body = ", "bdoy = ", "line 6: [write] there is no 'bdoy': did you mean 'body'?"),
+        ('"{value}"', "7", "line 6: [write] body: expected `str`, got `int`"),
+        ('body = "{value}"', "", "line 5: [write] http: {value} is nowhere in it"),
+        ("PUT /items", "/items", "line 5: [write] http: '/items/{key}' is not a method and a path"),
+        ('"GET /items/{key}"', '"GET /items"', "line 9: [read] http: {key} is nowhere in it"),
+        ("[read]", '[read]\nmatch = "("', "line 9: [read] match: this is no regular expression"),
+        ("[read]", '[read]\nmatch = "v"', "line 9: [read] match: the value must be in a group"),
+        ("[read]", '[read]\nredis = "GET {key}"', "line 9: [read] redis: there is http already"),
+        ("PUT /items/{key}", "PUT :{prot}/{key}", "line 5: [write] http: there is no placeholder {prot}"),
+        (
+            "GET /items",
+            "GET :{node}/items",
+            "line 9: [read] http: 'GET :{node}/items/{key}' is not a method and a path",
+        ),
+        ('http = "GET /items/{key}"', "redis = ':x GET {key}'", "line 9: [read] redis: a port is written as"),
+        ("GET /items", "GET :{port:n2}/items", "nodes: there is no node n2, which a placeholder names"),
+        ('http = "GET /items/{key}"', "redis = ['GET {key}', '']", "line 9: [read] redis: there is an empty command"),
+        ('http = "GET /items/{key}"', "command = 'get \"{key}'", "line 9: [read] command: no closing quotation"),
+        ("[read]", '[load]\ntimeout = "5"\n[read]', "line 9: [load] timeout: '5' is not a duration"),
+        ('[read]\nhttp = "GET /items/{key}"', "", "there is no [read]: the lab cannot read anything"),
+    ],
+)
+def test_a_mistake_has_its_line_and_says_what_would_be_right(right: str, wrong: str, said: str) -> None:
+    found = mistakes(GOOD.replace(right, wrong, 1))
+    assert any(each.startswith(said) for each in found), found
+
+
+def test_all_mistakes_are_told_at_once(tmp_path: Path) -> None:
+    text = GOOD.replace("name = ", "nmae = ").replace("PUT /items/{key}", "PUT").replace("body", "boddy")
+    (tmp_path / "target.toml").write_text(text)
+    ran = CliRunner().invoke(lab, ["check", str(tmp_path / "target.toml")])
+    assert ran.exit_code == 6
+    assert [line.split(":")[1] for line in ran.output.splitlines()] == ["1", "6", " 'name' is missing"]
+
+
+def test_a_script_beside_the_file_is_not_found_from_a_nodes_folder(tmp_path: Path) -> None:
+    (tmp_path / "server.py").touch()
+    (found,) = mistakes(GOOD.replace("-m http.server", "server.py"), tmp_path)
+    assert "write {here}/server.py" in found
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_what_init_writes_is_right(way: str, tmp_path: Path) -> None:
+    file = tmp_path / "target.toml"
+    ran = CliRunner().invoke(lab, ["init", str(file), "--way", way, "--nodes", "3", "--start", "cat {port}"])
+    assert ran.exit_code == 0, ran.output
+    target = open_target(file)
+    assert target.missing() is None
+    assert target.lacks("node-kill") is None
+    assert "[leader]" in str(target.lacks("leader-kill"))
+    with pytest.raises(ConfigError, match="is there already"):
+        CliRunner().invoke(lab, ["init", str(file)], catch_exceptions=False)
+
+
+def test_every_commented_line_of_the_template_can_be_used() -> None:
+    """Whoever takes a # away has a file that is right, too."""
+    said = Answers("shop", "cat {port}", 3, "http")
+    lines = render(said, "target.toml", "client.py").splitlines()
+    settings = [re.sub(r"^# (?=\[|\w+ = )", "", line) for line in lines]
+    assert settings != lines
+    assert mistakes("\n".join(settings)) == []
+
+
+def test_a_run_takes_what_the_file_makes_possible_and_says_what_the_rest_needs(tmp_path: Path) -> None:
+    file = tmp_path / "replicated.toml"
+    file.write_text((EXAMPLES / "replicated.toml").read_text())
+    request = RunRequest((), (str(file),), FULL, None, 1, 3, None, None, None, {"leader-kill.rto_max_ms": 700.0})
+    plans, remarks = make_plans(request)
+    assert [plan.scenario for plan in plans] == [
+        "write-replicate-commit",
+        "leader-kill",
+        "follower-kill",
+        "power-loss",
+        "quorum-loss",
+        "pause",
+        "partition",
+        "flapping",
+        "delay",
+        "loss",
+        "rate",
+        "wan",
+        "disk-full",
+        "slow-disk",
+        "fsync-error",
+        "torn-write",
+        "clock-jump",
+        "cpu-starved",
+        "memory-pressure",
+        "restart-storm",
+        "rolling-restart",
+    ]
+    limits = {plan.scenario: plan.thresholds.get("rto_max_ms") for plan in plans}
+    assert (limits["leader-kill"], limits["power-loss"]) == (700, 3000)
+    assert (plans[0].rate_per_s, plans[0].clients, plans[0].op_timeout_ms) == (100, 100, 1000)
+    assert "not run on replicated: leader-term: needs hands_over = true in [leader]" in remarks
+    file.unlink()  # the plan has all that is needed
+    again = described_target(plans[0])
+    assert again is not None
+    assert again.name == "replicated"
+
+
+def test_networks_are_cut_only_where_each_node_has_an_address_of_its_own() -> None:
+    text = (EXAMPLES / "replicated.toml").read_text()
+    for changed, need in (
+        (text, None),
+        (text.replace("--host {host}", ""), None),  # it listens everywhere
+        (text.replace("={host}:", "=127.0.0.1:"), "needs {host} in place of 127.0.0.1 in start, member and [setup]"),
+        (text.replace("{host}", "localhost"), "needs {host} in place of 127.0.0.1 in start, member and [setup]"),
+        (text.replace("quorum = true", ""), "needs quorum = true"),
+    ):
+        said = make_target(changed, EXAMPLES, "mine").uncuttable()
+        assert said is None if need is None else said is not None and said.startswith(need), changed
+
+
+def test_each_node_is_told_where_it_finds_the_others_and_the_lab_finds_all_on_loopback() -> None:
+    target = make_target((EXAMPLES / "replicated.toml").read_text(), EXAMPLES, "mine")
+    ports = {"n1": 7001, "n2": 7002, "n3": 7003}
+
+    def seen_from(name: str) -> list[NodeSpec]:
+        """As behind proxies: every node finds the others at ports that only it has for them."""
+        more = 0 if name == "n1" else 10 * int(name[1])
+        return [
+            NodeSpec(
+                each, Address("10.0.0.1", port), Address("10.0.0.1", port if each == name else port + more), Path()
+            )
+            for each, port in ports.items()
+        ]
+
+    for at, name in enumerate(ports):
+        argv = target.argv(seen_from(name)[at], seen_from(name))
+        assert argv[argv.index("--host") + 1] == "10.0.0.1"
+    assert argv[-1] == "n1=10.0.0.1:7031,n2=10.0.0.1:7032"
+    values = target.connect(seen_from("n1")[0])._values
+    assert (values["host"], values["peers"]) == ("127.0.0.1", "n2=127.0.0.1:7002,n3=127.0.0.1:7003")
+
+
+def test_names_tell_targets_apart(tmp_path: Path) -> None:
+    """Their evidence is in folders of these names."""
+    for name in ("one", "two"):
+        (tmp_path / f"{name}.toml").write_text(GOOD)
+    files = (str(tmp_path / "one.toml"), str(tmp_path / "two.toml"))
+    with pytest.raises(ConfigError, match="two targets are called shop"):
+        make_plans(RunRequest((), files, FULL, None, 1, 3, None, None, None, {}))
+    (tmp_path / "one.toml").write_text(GOOD.replace("shop", "etcd"))
+    with pytest.raises(ConfigError, match="the lab has a target 'etcd' of its own"):
+        make_plans(RunRequest((), files[:1], FULL, None, 1, 3, None, None, None, {}))
+    ran = CliRunner().invoke(lab, ["run", "--nodes", "5", "--target", files[1]])
+    assert ran.exit_code == 2
+    assert "a target's file says how many nodes it has" in ran.output
+
+
+def test_a_shell_runs_a_service_only_when_the_file_asks_for_one(tmp_path: Path) -> None:
+    start = "echo {dir} $HOME; exec nothing"
+    node = NodeSpec("n1", Address("127.0.0.1", 1001), Address("127.0.0.1", 2001), tmp_path / "a b")
+    text = GOOD.replace("{python} -m http.server {port}", start).replace("name =", "port = 9\nname =")
+    assert make_target(text, tmp_path, "x").argv(node, [node]) == [
+        "echo",
+        f"{tmp_path}/a b",
+        "$HOME;",
+        "exec",
+        "nothing",
+    ]
+    shell = make_target(f"shell = true\n{text}", tmp_path, "x").argv(node, [node])
+    assert shell == ["/bin/sh", "-c", f"echo '{tmp_path}/a b' $HOME; exec nothing"]
+
+
+def test_a_node_gets_its_own_ports_and_those_of_others(tmp_path: Path) -> None:
+    text = GOOD.replace("-m http.server {port}", '{port:n2} {peers} {members} {"json": 1}'.replace('"', "'"))
+    target = make_target(text.replace("name =", 'nodes = 2\nmember = "{node}={port}"\nname ='), tmp_path, "x")
+    nodes = [
+        NodeSpec(f"n{i}", Address("127.0.0.1", 1000 + i), Address("127.0.0.1", 2000 + i), tmp_path) for i in (1, 2)
+    ]
+    assert target.argv(nodes[0], nodes)[1:] == ["1002", "n2=1002", "n1=1001,n2=1002", "{json:", "1}"]
+
+
+def known(write: Write, reply: Reply) -> Known | None:
+    """What is known of a write after that answer; None: acknowledged."""
+    try:
+        check_written(write, reply)
+    except AttemptFailed as error:
+        return error.known
+    return None
+
+
+def test_only_what_promises_it_was_not_executed() -> None:
+    write = Write(http="PUT /", refused=(409,))
+    assert known(write, Reply(201, "")) is None
+    assert known(write, Reply(409, "")) is Known.NOT_EXECUTED
+    assert known(write, Reply(500, "")) is Known.UNKNOWN
+    assert known(Write(http="PUT /", ok=(202,)), Reply(200, "")) is Known.UNKNOWN
+    assert known(Write(redis="WAIT", match="[1-9]"), Reply(0, "0")) is Known.UNKNOWN
+
+
+def test_a_value_is_the_answer_or_a_part_of_it() -> None:
+    assert value_in(Read(http="GET /"), Reply(200, "a\n")) == "a"
+    assert value_in(Read(http="GET /", match='"v": "(.*?)"'), Reply(200, '{"v": "a"}')) == "a"
+    assert value_in(Read(http="GET /"), Reply(404, "none")) is None
+    assert value_in(Read(redis="GET"), Reply(0, None)) is None
+    with pytest.raises(AttemptFailed, match="status 500: oops"):
+        value_in(Read(http="GET /"), Reply(500, "oops"))
+
+
+def test_a_class_of_the_users_may_wait_and_refuse(tmp_path: Path) -> None:
+    (tmp_path / "client.py").write_text("""\
+import time
+class Client:
+    def __init__(self, host, port, timeout): pass
+    def write(self, key, value):
+        if key == "refuse": raise ConnectionRefusedError("no")
+        if key == "hang": time.sleep(30)
+        if key == "break": raise ValueError("oops")
+    async def read(self, key): return key
+""")
+    client = PythonClient(load_class("client.py:Client", tmp_path), "127.0.0.1", 1)
+
+    async def outcomes() -> dict[str, Known | None]:
+        found: dict[str, Known | None] = {}
+        for key in ("good", "refuse", "hang", "break"):
+            try:
+                found[key] = await client.write(key, "v", 0.2)
+            except AttemptFailed as error:
+                found[key] = error.known
+        assert await client.read("k", 5.0) == "k"
+        return found
+
+    assert asyncio.run(outcomes()) == {
+        "good": None,
+        "refuse": Known.NOT_EXECUTED,
+        "hang": Known.UNKNOWN,
+        "break": Known.UNKNOWN,
+    }
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("class Client:\n    def read(self, key): ...", "has no method write"),
+        ("import nothing_like_this", "ModuleNotFoundError: No module named 'nothing_like_this' (line 1)"),
+        ("", "has no class 'Client'"),
+    ],
+)
+def test_a_class_that_cannot_be_used_is_a_mistake_in_the_file(text: str, said: str, tmp_path: Path) -> None:
+    (tmp_path / "client.py").write_text(text)
+    (found,) = mistakes('python = "client.py:Client"\n' + GOOD[: GOOD.index("[write]")], tmp_path)
+    assert found.startswith("line 1: ")
+    assert said in found
+
+
+def test_the_commands_of_the_manual_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (Path(__file__).parents[4] / "docs/lab-target.md").read_text()
+    lines = re.findall(r"plasma lab ((?:init|check|run)\b[^#&`\n]*)", page)
+    assert len(lines) > 8
+    monkeypatch.chdir(tmp_path)
+    Path("target.toml").touch()
+    for line in lines:
+        name, *words = line.replace("NAME", "sqlite").split()
+        command = lab.get_command(click.Context(lab), name)
+        assert command is not None
+        command.make_context(name, words)  # raises for what it does not know
+    for text in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL):
+        assert "failover" in str(yaml.safe_load(text))
+
+
+def test_init_asks_on_a_terminal(tmp_path: Path) -> None:
+    ours, theirs = pty.openpty()
+    command = [sys.executable, "-m", "plasmacloud", "lab", "init", "mine.toml"]
+    with subprocess.Popen(command, cwd=tmp_path, stdin=theirs, stdout=theirs, stderr=theirs) as asking:
+        os.write(ours, b"./shop --listen {port}\n3\nredis\n\nGET /primary\n")
+        try:
+            assert asking.wait(60) == 0
+        finally:
+            asking.kill()
+    os.close(theirs)
+    os.close(ours)
+    text = (tmp_path / "mine.toml").read_text()
+    assert 'start = "./shop --listen {port}"' in text
+    assert "nodes = 3" in text
+    assert '\n[leader]\nhttp = "GET /primary"' in text
+    assert 'redis = "GET {key}"' in text
+
+
+def test_a_family_is_who_descends_and_who_is_left_of_the_session() -> None:
+    """By PID: parent and session."""
+    everybody = {10: (1, 10), 11: (10, 10), 12: (11, 12), 13: (1, 10), 20: (1, 20), 21: (20, 20)}
+    assert family(10, everybody) == [10, 11, 12, 13]
+    del everybody[10], everybody[11]
+    assert family(10, everybody) == [13]
+
+
+def test_a_pid_that_somebody_else_has_got_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = ServiceProcess("n1", ["true"], log_path=tmp_path / "log", env={}, folder=tmp_path, started=set())
+    node.start()
+    node.wait(10)
+    monkeypatch.setattr(processes, "relations", lambda: {node.pid: (1, node.pid), 7: (node.pid, node.pid)})
+    monkeypatch.setattr(processes, "send", lambda *_: pytest.fail("a stranger was sent a signal"))
+    node.kill()
+
+
+def test_a_log_keeps_its_beginning_and_the_server_writes_on(tmp_path: Path) -> None:
+    log = tmp_path / "n1.log"
+    with log.open("ab", buffering=0) as server:
+        server.write(b"begins\n" + b"x" * 100)
+        assert shorten(log, kept=7, limit=50) == 100
+        server.write(b"ends\n")
+    assert log.read_text() == "begins\n\n[the lab has cut 100 bytes out of this log]\nends\n"
+    assert last_words(log) == "ends"
+    assert shorten(log, kept=7, limit=1000) == 0
+
+
+def test_a_node_that_cannot_be_read_back_says_why(tmp_path: Path) -> None:
+    node = NodeSpec("n1", Address("127.0.0.1", free_ports(1)[0]), Address("127.0.0.1", 1), tmp_path)
+    target = make_target(GOOD, tmp_path, "x")
+    target.argv(node, [node])
+
+    async def read_back() -> None:
+        connection = target.connect(node)
+        with pytest.raises(AttemptFailed):
+            await connection.put("lab/1", "v", timeout=1.0)
+        await connection.read_prefix("lab/", 0, timeout=0.1)
+
+    with pytest.raises(AttemptFailed, match="Connect call failed"):
+        asyncio.run(read_back())

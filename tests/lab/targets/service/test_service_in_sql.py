@@ -1,0 +1,32 @@
+"""Files that ask their service in SQL, and what `plasma lab init` makes of the answers about readiness and leaders."""
+
+from pathlib import Path
+
+import pytest
+
+from plasmacloud.lab.targets.service.target_file import BadTargetFile, make_target
+from plasmacloud.lab.targets.service.template import Answers, render
+
+SQL = render(Answers("shop", "cat {port}", 3, "sql"), "target.toml", "client.py")
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "said"),
+    [
+        ("database = ", "# database = ", "say where it goes"),
+        ("{host}:{port}/postgres", "db.example:5432/postgres", "not the database of a node"),
+        ("key = '{key}'", "key = '{kye}'", "there is no placeholder {kye}"),
+        ("# [leader]", '[leader]\nsql = "SELECT NOT pg_is_in_recovery()"', "which answer means yes"),
+    ],
+)
+def test_mistakes_are_named_with_their_line(right, wrong, said) -> None:
+    with pytest.raises(BadTargetFile) as raised:
+        make_target(SQL.replace(right, wrong), Path(), "target.toml")
+    assert any(said in each.what and each.line for each in raised.value.mistakes)
+
+
+def test_the_answers_become_requests() -> None:
+    said = Answers("shop", "cat {port}", 3, "sql", ready='pg_isready -p "{port}"', leader="GET :{peer_port}/primary")
+    target = make_target(render(said, "target.toml", "client.py"), Path(), "target.toml")
+    assert (target.definition.ready.command, target.definition.leader.http) == (said.ready, said.leader)
+    assert target.lacks("leader-kill") is None

@@ -1,0 +1,171 @@
+"""The judge of identities: a store that is lost for a while, all well, and each way of being wrong."""
+
+import json
+from pathlib import Path
+
+import msgspec
+from lab_handmade import MS, plan
+
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.recorder import Record
+from plasmacloud.lab.engine.result import DegradedState
+from plasmacloud.lab.evaluation import judge_record
+from plasmacloud.lab.registry.suites import SUITES
+from plasmacloud.lab.targets.iam import observations
+from plasmacloud.lab.targets.iam.observations import Entry, Evidence, LoginTried, Revocation, ServiceRequest, State
+from plasmacloud.lab.targets.iam.scenarios import IamAskingService, IamFailover
+from plasmacloud.lab.targets.iam.table import render_states
+from plasmacloud.verify.checks import Verdict
+from plasmacloud.verify.events import CaughtUp, FaultInjected, FaultProof, ServiceResumed, TrialBegan, WindowClosed
+from plasmacloud.verify.files import encode_lines
+from plasmacloud.verify.history import Op, Outcome
+from plasmacloud.verify.observations import KeyRecord, Reading
+
+FAULT_MS, MENDED_MS, END_MS = 1000, 5000, 7000
+LEAVER = "disabled-in-1"
+
+
+def change(at_ms: int, outcome: Outcome = Outcome.OK, took_ms: int = 20) -> Op:
+    return Op(
+        trial=1,
+        client=0,
+        seq=at_ms,
+        node="iam1",
+        key=f"lab-001-00-{at_ms:05d}",
+        value=f"v{at_ms}",
+        invoke_ns=at_ms * MS,
+        return_ns=(at_ms + took_ms) * MS,
+        outcome=outcome,
+        revision=int(outcome is Outcome.OK),
+        error="" if outcome is Outcome.OK else "store-unavailable: no leader",
+    )
+
+
+def request(at_ms: int, entry: Entry = Entry.LET_IN, caller: str = "machine-1", problem: str = "") -> ServiceRequest:
+    return ServiceRequest(1, caller, at_ms * MS, (at_ms + 5) * MS, entry, problem)
+
+
+def record() -> Record:
+    """Changes are taken until the store is lost, refused meanwhile, and taken again when it is back."""
+    away = range(1100, MENDED_MS, 100)
+    history = [change(at, Outcome.FAIL if at in away else Outcome.OK) for at in range(0, END_MS, 100)]
+    held = [KeyRecord(op.key, op.value, 1, 1, 1) for op in history if op.outcome is Outcome.OK]
+    events = [
+        TrialBegan(at_ns=0, trial=1, leader="n1", leader_member=0, term=0),
+        FaultInjected(at_ns=FAULT_MS * MS, trial=1, fault="store-lost", nodes=("n1", "n2")),
+        FaultProof(at_ns=(FAULT_MS + 50) * MS, trial=1, fault="store-lost", landed=True, evidence="seen"),
+        ServiceResumed(at_ns=6000 * MS, trial=1, ok=True, waited_ms=1000),
+        WindowClosed(at_ns=6500 * MS, trial=1),
+        CaughtUp(at_ns=6600 * MS, trial=1, ok=True, revision=1, waited_ms=1600),
+    ]
+    settings = msgspec.structs.replace(
+        plan(), scenario=IamFailover.name, target="iam", trials=1, thresholds=dict(IamFailover.thresholds)
+    )
+    reading = Reading("final", "lab-", 0, (END_MS + 100) * MS, {"iam1": held, "iam2": held}, {})
+    return Record(plan=settings, events=events, history=history, statuses=[], readings=[reading])
+
+
+def evidence() -> Evidence:
+    """One who may ask, and one who is disabled when the store is back."""
+    leaver = [request(at, caller=LEAVER) for at in range(0, 6000, 50)]
+    leaver += [request(at, Entry.REFUSED, LEAVER, "401") for at in range(6100, 6500, 50)]
+    return Evidence(
+        requests=[*(request(at) for at in range(0, END_MS, 100)), *leaver],
+        logins=[LoginTried(1, at * MS, (at + 200) * MS) for at in (200, 5200, 6200)],
+        revocations=[
+            Revocation(1, LEAVER, 1200 * MS, 2200 * MS, Outcome.FAIL, "store-unavailable"),
+            Revocation(1, LEAVER, 5980 * MS, 6000 * MS, Outcome.OK),
+        ],
+        states=[State(1, "store-lost", "the store", FAULT_MS * MS, MENDED_MS * MS, True, True)],
+    )
+
+
+def judged(directory: Path, record: Record, evidence: Evidence) -> dict[str, Verdict]:
+    directory.mkdir(exist_ok=True)
+    for name, found in (
+        (observations.REQUESTS, evidence.requests),
+        (observations.LOGINS, evidence.logins),
+        (observations.REVOCATIONS, evidence.revocations),
+        (observations.STATES, evidence.states),
+    ):
+        (directory / name).write_bytes(encode_lines(found))
+    return {check.name: check.verdict for check in judge_record(record, directory).checks}
+
+
+def failed(verdicts: dict[str, Verdict]) -> set[str]:
+    return {name for name, verdict in verdicts.items() if verdict is Verdict.FAIL}
+
+
+def test_a_store_that_was_lost_and_came_back(tmp_path: Path) -> None:
+    verdicts = judged(tmp_path, record(), evidence())
+    # Nothing but the store was away here, so nobody can say how long changes pause where they are possible.
+    assert {name for name, verdict in verdicts.items() if verdict is Verdict.INCONCLUSIVE} == {"rto"}
+    assert not failed(verdicts)
+
+
+def test_one_refusal_of_a_good_token_is_too_many(tmp_path: Path) -> None:
+    right = evidence()
+    for entry in (Entry.REFUSED, Entry.SILENT):
+        wrong = [*right.requests, request(3333, entry, problem="503 identities-stale")]
+        assert failed(judged(tmp_path, record(), msgspec.structs.replace(right, requests=wrong))) == {"let-in"}
+
+
+def test_who_is_disabled_may_not_come_back(tmp_path: Path) -> None:
+    right = evidence()
+    wrong = [*right.requests, request(8000, caller=LEAVER), request(8050, Entry.REFUSED, LEAVER)]
+    one = State(1, "store-leader-killed", "the store's leader", FAULT_MS * MS, MENDED_MS * MS)
+    connected = msgspec.structs.replace(right, requests=wrong, states=[one])
+    assert "revoked" in failed(judged(tmp_path, record(), connected))
+
+
+def test_a_change_that_nobody_can_take_is_refused_and_not_lost_in_silence(tmp_path: Path) -> None:
+    right = record()
+    for wrong in (change(3333, Outcome.INFO), change(1200, Outcome.FAIL, took_ms=3700), change(3334)):
+        history = [op for op in right.history if op.key != wrong.key]
+        changed = msgspec.structs.replace(right, history=[*history, wrong])
+        assert "refused-clearly" in failed(
+            judged(tmp_path, msgspec.structs.replace(changed, plan=patient(changed, 3000)), evidence())
+        )
+
+
+def patient(record: Record, refused_max_ms: float) -> object:
+    """The plan with another limit."""
+    thresholds = {**record.plan.thresholds, "refused_max_ms": refused_max_ms}
+    return msgspec.structs.replace(record.plan, thresholds=thresholds)
+
+
+def test_whoever_types_his_password_while_servers_run_is_logged_in(tmp_path: Path) -> None:
+    one = State(1, "server-killed", "one identity server", FAULT_MS * MS, MENDED_MS * MS)
+    right = msgspec.structs.replace(evidence(), states=[one])
+    for problem, expected in (("", Verdict.PASS), ("no answer within 5 s", Verdict.FAIL)):
+        tried = [*right.logins, LoginTried(1, 2000 * MS, 2200 * MS, problem)]
+        assert judged(tmp_path, record(), msgspec.structs.replace(right, logins=tried))["log-ins"] is expected
+
+
+def test_an_acknowledged_change_that_is_gone(tmp_path: Path) -> None:
+    right = record()
+    (reading,) = right.readings
+    gone = msgspec.structs.replace(reading, nodes={**reading.nodes, "iam2": reading.nodes["iam2"][1:]})
+    assert failed(judged(tmp_path, msgspec.structs.replace(right, readings=[gone]), evidence())) == {"rpo"}
+
+
+def test_whoever_does_not_come_back_by_himself(tmp_path: Path) -> None:
+    right = evidence()
+    silent = msgspec.structs.replace(right, logins=right.logins[:1])
+    assert failed(judged(tmp_path, record(), silent)) == {"back"}
+
+
+def test_what_worked_in_each_state(tmp_path: Path) -> None:
+    judged(tmp_path, record(), evidence())
+    (state,) = IamFailover().degraded(Case(record()), tmp_path)
+    assert (state.away, state.requests, state.let_in, state.changes, state.changed) == ("the store", 118, 118, 39, 0)
+    assert state.back_ms == 400, "the log-in was the last to work"
+    said = render_states([state])
+    assert said.splitlines()[2] == "| the store | all 118 let in | none of 39 | has to wait | after 0.4 s |"
+    report = json.loads(msgspec.json.encode([state]))
+    assert msgspec.convert(report, list[DegradedState]) == [state]
+
+
+def test_the_lab_knows_both() -> None:
+    for suite in (IamFailover(), IamAskingService()):
+        assert SUITES[suite.name].must_hold == suite.must_hold

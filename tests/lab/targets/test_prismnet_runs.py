@@ -1,0 +1,57 @@
+"""The lab on PrismNet: real runs, and that its judge finds what is wrong."""
+
+import json
+import subprocess
+
+import pytest
+
+from plasmacloud.lab.engine.trials import Trial
+from plasmacloud.lab.registry.suites import SUITES
+from plasmacloud.lab.targets.prismnet.faults import Cut
+from plasmacloud.lab.targets.prismnet.observations import Expectation, longest_silence_ms, measure_trial
+from plasmacloud.lab.targets.prismnet.steps import expect
+from plasmacloud.verify.events import FaultInjected
+from served_cluster import PLASMA
+
+MS = 1_000_000
+
+
+@pytest.mark.parametrize(("echoes", "silence"), [([], 100), ([90], 110), ([90, 150, 190], 60), ([0, 99, 120, 500], 80)])
+def test_a_silence_counts_whether_or_not_it_ends(echoes, silence):
+    assert longest_silence_ms([each * MS for each in echoes], 100 * MS, 200 * MS) == silence
+
+
+def test_one_flow_is_not_hidden_by_the_others():
+    trial = Trial(1, "h1", 1, 1, 0, [FaultInjected(at_ns=100 * MS, fault="x", nodes=())], closed_ns=900 * MS)
+    echoes = {"good": range(0, 900 * MS, MS), "bad": [99 * MS, 899 * MS], "never": [], "open": [50 * MS]}
+    found = measure_trial(trial, Expectation(1, ["good", "bad"], opened=["never", "open"]), echoes)
+    assert (found.times_ms, found.early) == ({"interruption": 800, "change": 800}, ["open"])
+
+
+def test_a_host_without_management_has_to_forward_all_the_same():
+    assert len(expect(1, Cut("management", "both", "sb"), "h1", "h1", 7).steady) == 9
+    cut = Expectation(1, ["b>c", "c>b"], ["b>outside", "c>outside"], ["b>c:7", "c>b:7"])
+    assert expect(1, Cut("data", "in", "gateway"), "h1", "h1", 7) == cut
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("name", "trials"),
+    [
+        ("prismnet-ovn-leader", 5),
+        pytest.param("prismnet-partition", 2, marks=pytest.mark.extended),
+        pytest.param("prismnet-migration", 1, marks=pytest.mark.extended),
+    ],
+)
+def test_a_run_passes_and_its_evidence_says_the_same(tmp_path, name, trials):
+    if problem := SUITES[name].missing():
+        pytest.skip(problem)
+    limits = [f"--threshold={name}.{each}=25000" for each in SUITES[name].thresholds]  # speed is the machine's business
+    for words in (["run", name, f"--trials={trials}", *limits, "--out"], ["report"]):
+        ran = subprocess.run(
+            [*PLASMA, "lab", *words, str(tmp_path / "out")], capture_output=True, text=True, timeout=550
+        )
+        assert ran.returncode == 0, ran.stdout + ran.stderr
+    (result,) = json.loads((tmp_path / "out/report.json").read_text())["results"]
+    assert len(result["distributions"]["interruption_ms"]) == trials

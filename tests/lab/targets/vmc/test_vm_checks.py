@@ -1,0 +1,198 @@
+"""What the judge says of a lost host: what must pass passes, and every way in which it can go wrong is seen."""
+
+from pathlib import Path
+
+import pytest
+from vm_handmade import BACK_MS, FAULT_MS, WALL, Story, check
+
+from plasmacloud.guests.ticker import Tick
+from plasmacloud.lab.engine.plan import ScenarioPlan
+from plasmacloud.lab.registry.suites import headlines
+from plasmacloud.lab.targets.vmc.failovers import PARTS, printed_ticks, split
+from plasmacloud.lab.targets.vmc.observations import GuestProcess
+from plasmacloud.lab.targets.vmc.scenarios import VmHostFreeze
+from plasmacloud.lab.targets.vmc.steps import draw
+from plasmacloud.lab.targets.vmc.store_records import MoveSeen
+from plasmacloud.verify.checks import Verdict
+
+MS = 1_000_000
+
+
+def test_a_vm_that_ticks_elsewhere_in_time_once_and_complete_passes(tmp_path: Path) -> None:
+    result = Story().judge(tmp_path / "x")
+    assert [(each.name, each.findings) for each in result.checks if each.verdict is not Verdict.PASS] == []
+    assert result.verdict is Verdict.PASS
+    assert (result.acknowledged, result.lost) == (36, 0)
+    assert result.distributions["rto_ms"] == [BACK_MS - FAULT_MS]
+    assert [result.distributions[part] for part in PARTS] == [[3_000], [100], [50], [450]]
+    assert headlines([result])[0][0] == (
+        "host lost: its VM ticked elsewhere after 3.6 s; never a second copy; no acknowledged tick lost"
+    )
+
+
+def test_a_vm_that_never_ticks_again_fails(tmp_path: Path) -> None:
+    story = Story()
+    story.ticks = [tick for tick in story.ticks if tick[3] == 1]
+    result = story.judge(tmp_path / "x")
+    assert check(result, "rto").verdict is Verdict.FAIL
+    assert check(result, "rto").findings == ("trial 1: vm1 never ticked again: generation 2 is running on h3",)
+    assert headlines([result])[0][0] == "host lost: its VM never ticked elsewhere"
+
+
+def test_a_vm_that_takes_too_long_fails(tmp_path: Path) -> None:
+    story = Story()
+    story.thresholds["rto_max_ms"] = 3_500
+    result = story.judge(tmp_path / "x")
+    assert check(result, "rto").findings == ("trial 1: vm1 ticked on h3 after 3600 ms",)
+    assert "TOO LATE" in headlines([result])[0][0]
+
+
+def test_a_vm_that_only_starts_again_where_it_was_fails(tmp_path: Path) -> None:
+    story = Story()
+    for _, _, owner in story.owners:
+        owner["host"] = "h1"
+    assert check(story.judge(tmp_path / "x"), "rto").verdict is Verdict.FAIL
+
+
+def test_an_acknowledged_tick_that_is_not_on_the_disk_is_lost(tmp_path: Path) -> None:
+    story = Story()
+    story.console = "boot 00000001\r\n" + "".join(f"T{n:08X}\r\n" for n in range(1, 38))
+    result = story.judge(tmp_path / "x")
+    assert check(result, "rpo").verdict is Verdict.FAIL
+    assert check(result, "rpo").findings == ("trial 1: vm1: tick 37 of boot 1 was acknowledged and is lost",)
+    assert result.lost == 1
+    assert "1 ACKNOWLEDGED TICKS LOST" in headlines([result])[0][0]
+
+
+def test_a_console_without_ticks_proves_nothing(tmp_path: Path) -> None:
+    story = Story()
+    story.console = ""
+    assert check(story.judge(tmp_path / "x"), "rpo").verdict is Verdict.INCONCLUSIVE
+
+
+def test_an_old_copy_that_writes_behind_the_new_one_fails(tmp_path: Path) -> None:
+    """On the kept disk: the ring has a tick of boot 1 after one of boot 2."""
+    story = Story()
+    story.rings["vm1"][40] = Tick(41, 1)
+    result = story.judge(tmp_path / "x")
+    assert "two copies ran" in " ".join(check(result, "one-writer").findings)
+    assert "A SECOND COPY RAN" in headlines([result])[0][0]
+
+
+def test_an_old_copy_that_was_seen_once_fails_though_the_disk_was_overwritten_since(tmp_path: Path) -> None:
+    story = Story()
+    story.ticks.append((BACK_MS + 300, "vm1", 37, 1))
+    assert check(story.judge(tmp_path / "x"), "one-writer").verdict is Verdict.FAIL
+
+
+def test_a_guest_that_found_foreign_writes_fails(tmp_path: Path) -> None:
+    story = Story()
+    story.rings["vm1"][-1] = Tick(story.rings["vm1"][-1].counter, 2, 0, 1)
+    assert check(story.judge(tmp_path / "x"), "one-writer").verdict is Verdict.FAIL
+
+
+def test_a_start_before_the_proof_fails(tmp_path: Path) -> None:
+    story = Story()
+    story.exports[1] = (25, *story.exports[1][1:])
+    assert check(story.judge(tmp_path / "x"), "fenced-first").findings == (
+        "trial 1: vm1: generation 2 was started at revision 22, the proof came at 25",
+    )
+
+
+def test_a_start_without_any_proof_fails(tmp_path: Path) -> None:
+    story = Story()
+    story.exports.pop()
+    assert check(story.judge(tmp_path / "x"), "fenced-first").verdict is Verdict.FAIL
+
+
+def test_a_proof_that_does_not_name_the_old_way_to_the_disk_fails(tmp_path: Path) -> None:
+    story = Story()
+    story.exports[1][2]["closed"] = []
+    assert check(story.judge(tmp_path / "x"), "fenced-first").verdict is Verdict.FAIL
+
+
+def test_a_generation_that_rises_by_more_than_one_fails(tmp_path: Path) -> None:
+    story = Story()
+    story.owners[0][2]["generation"] = 2
+    for _, _, owner in story.owners[2:]:
+        owner["generation"] = 3
+    assert check(story.judge(tmp_path / "x"), "generation").verdict is Verdict.FAIL
+
+
+@pytest.mark.parametrize(
+    "processes",
+    [
+        [GuestProcess("h3", 71, "vm1.g2"), GuestProcess("h2", 72, "vm2.g1"), GuestProcess("h1", 73, "vm1.g1")],
+        [GuestProcess("h2", 72, "vm2.g1")],
+        [GuestProcess("h1", 71, "vm1.g1"), GuestProcess("h2", 72, "vm2.g1")],
+    ],
+    ids=["one too many", "none", "the old one"],
+)
+def test_each_vm_has_one_process_where_it_belongs(processes: list[GuestProcess], tmp_path: Path) -> None:
+    story = Story()
+    story.processes = processes
+    assert check(story.judge(tmp_path / "x"), "runs-once").verdict is Verdict.FAIL
+
+
+def test_a_vm_on_another_host_that_was_started_anew_fails(tmp_path: Path) -> None:
+    story = Story()
+    story.ticks = [(ms, vm, n, 2 if vm == "vm2" and ms > FAULT_MS else boot) for ms, vm, n, boot in story.ticks]
+    assert check(story.judge(tmp_path / "x"), "others-undisturbed").verdict is Verdict.FAIL
+
+
+def test_without_proof_of_the_fault_nothing_is_proven(tmp_path: Path) -> None:
+    story = Story()
+    story.landed = False
+    assert story.judge(tmp_path / "x").verdict is Verdict.INCONCLUSIVE
+
+
+def frozen() -> Story:
+    story = Story()
+    story.scenario = VmHostFreeze.name
+    return story
+
+
+def test_a_host_that_wakes_up_and_ends_its_old_copies_passes(tmp_path: Path) -> None:
+    result = frozen().judge(tmp_path / "x")
+    assert [(each.name, each.findings) for each in result.checks if each.verdict is not Verdict.PASS] == []
+    assert result.distributions["old_copy_ms"] == [800]
+    assert headlines([result])[0][0].startswith("host frozen: its VM ticked elsewhere after 3.6 s")
+
+
+@pytest.mark.parametrize("took_ms", [None, 20_000])
+def test_an_old_copy_that_stays_fails(took_ms: float | None, tmp_path: Path) -> None:
+    story = frozen()
+    story.old_copy_ms = took_ms
+    assert check(story.judge(tmp_path / "x"), "old-copy-ended").verdict is Verdict.FAIL
+
+
+@pytest.mark.parametrize(("frozen_ms", "states"), [(2_000, "TTT"), (5_000, "TRT")], ids=["too short", "one ran"])
+def test_a_host_that_was_not_really_frozen_proves_nothing(frozen_ms: int, states: str, tmp_path: Path) -> None:
+    story = frozen()
+    story.frozen_ms, story.frozen_states = frozen_ms, states
+    assert check(story.judge(tmp_path / "x"), "frozen").verdict is Verdict.INCONCLUSIVE
+
+
+def test_the_parts_are_never_longer_than_the_whole() -> None:
+    late = MoveSeen(2, "host lost", detected_ns=WALL + 50 * MS, fenced_ns=WALL + 40 * MS, started_ns=WALL + 900 * MS)
+    parts = split(10 * MS, 100 * MS, late, WALL)
+    assert parts == {"detect_ms": 40, "fence_ms": 0, "place_ms": 50, "boot_ms": 0}
+    assert split(10 * MS, 100 * MS, MoveSeen(2, "host lost", detected_ns=1), 0) == {}
+
+
+def test_ticks_are_read_from_a_console() -> None:
+    text = b"T00000001\r\nboot 00000002\r\nT0000000A\r\nboot 00000003\r\nT0000000B\r\nT0000"
+    assert printed_ticks(text) == (Tick(1, 0), Tick(10, 2), Tick(11, 3))
+
+
+def test_some_trials_take_the_store_s_leader_and_some_do_not(tmp_path: Path) -> None:
+    def plan(trials: int, seed: int) -> ScenarioPlan:
+        traits = {"term_lags": False, "graceful_statuses": (), "election_timeout_ms": 1}
+        return ScenarioPlan("vmc", "", traits, "x", trials, 3, 1, 1, seed, {})  # type: ignore[arg-type]
+
+    for seed in range(20):
+        assert len(draw(plan(1, seed))) == 1
+        assert len(draw(plan(2, seed))) == 1
+        assert len(draw(plan(3, seed))) == 1
+        assert len(draw(plan(10, seed))) == 4
+    assert len({draw(plan(10, seed)) for seed in range(20)}) > 1

@@ -1,0 +1,75 @@
+"""What lies in a folder, what goes, and when the next backup is due."""
+
+import msgspec
+import pytest
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.operations.backup.folder import Busy, Folder
+from plasmacloud.operations.backup.records import Backup, Trial
+from plasmacloud.operations.backup.retention import find_superfluous
+from plasmacloud.operations.backup.schedule import due_in_s
+
+SECOND = 10**9
+GOOD, BAD = Trial(at_ns=0, took_s=1.0), Trial(at_ns=0, took_s=1.0, problem="it has revision 2 only")
+
+
+def backup(at_s: int, trial: Trial | None = GOOD, name: str = "") -> Backup:
+    name = name or f"store-20260101T{at_s:06}Z"
+    facts = {"machine": "n1", "release": "0.2.0", "endpoint": "n1:2379", "size_bytes": 4, "sha256": "", "revision": 7}
+    return Backup(name=name, taken_ns=at_s * SECOND, keys=1, trial=trial, **facts)
+
+
+def put(folder: Folder, at_s: int) -> Backup:
+    name, draft = folder.draft(at_s * SECOND)
+    draft.write_bytes(b"data")
+    made = backup(at_s, name=name)
+    folder.finish(made, draft)
+    return made
+
+
+def test_backups_are_there_when_they_are_finished(tmp_path) -> None:
+    folder = Folder(tmp_path / "made" / "by-us")
+    with folder.taking():
+        first, second = put(folder, 100), put(folder, 100)
+        assert first.name != second.name, "two in a second"
+        _, left = folder.draft(200 * SECOND)
+        left.write_bytes(b"the machine died here")
+    assert {each.name for each in folder.backups()} == {first.name, second.name}
+    assert folder.data(first).read_bytes() == b"data"
+    with folder.taking():
+        assert not left.exists()
+    folder.remove(first)
+    assert folder.backups() == [second]
+
+
+def test_one_at_a_time(tmp_path) -> None:
+    folder = Folder(tmp_path)
+    with folder.taking(), pytest.raises(Busy), folder.taking():
+        pass
+
+
+def test_what_cannot_be_read_is_named(tmp_path) -> None:
+    folder = Folder(tmp_path)
+    with folder.taking():
+        made = put(folder, 100)
+    note = tmp_path / f"{made.name}.json"
+    note.write_bytes(msgspec.json.encode(msgspec.structs.replace(made, format=2)))
+    with pytest.raises(ConfigError, match="newer release"):
+        folder.backups()
+    note.write_text("{")
+    with pytest.raises(ConfigError, match=made.name):
+        folder.backups()
+
+
+def test_the_newest_stay_and_the_last_that_was_proven() -> None:
+    kept = [backup(9, BAD), backup(8, None)]
+    assert find_superfluous([backup(1), backup(5), *kept], keep=2) == [backup(1)]
+    assert find_superfluous([backup(1), backup(5), backup(9)], keep=1) == [backup(5), backup(1)]
+    assert find_superfluous(kept, keep=5) == []
+
+
+def test_when_the_next_one_is_due() -> None:
+    assert due_in_s([], 60.0, 1000.0) == 0
+    assert due_in_s([backup(100), backup(990)], 60.0, 1000.0) == 50
+    assert due_in_s([backup(900)], 60.0, 1000.0) == 0
+    assert due_in_s([backup(900), backup(5000)], 60.0, 1000.0) == 0, "a clock was set back"

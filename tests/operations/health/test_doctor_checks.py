@@ -1,0 +1,78 @@
+"""What will hurt tomorrow is said, with its cure; and nothing is said where nothing is wrong."""
+
+import msgspec
+import pytest
+
+from plasmacloud.cluster.records import MachineStatus
+from plasmacloud.cluster.supervisor.machine_state import RoleReport
+from plasmacloud.operations.backup.records import Report
+from plasmacloud.operations.health.doctor_checks import DAY_S, Examination, Space, find_troubles
+from plasmacloud.vmc.model.records import DiskServer
+
+NOW_S = 1_800_000_000.0
+GIB = 2**30
+
+
+def at(days: float) -> int:
+    return int((NOW_S + days * DAY_S) * 1e9)
+
+
+MACHINE = MachineStatus(name="n1", program="0.2.0", url="https://10.0.0.1:7300", certificate_until_ns=at(300))
+BACKUP = Report(machine="n1", folder="/mnt/nas", last_ns=at(-1), proven_ns=at(-1), every_s=DAY_S)
+WELL = Examination(
+    now_s=NOW_S,
+    machines=(MACHINE,),
+    clocks_s={"n1": -0.7},
+    programs={"n1": "0.2.0"},
+    space={"n1:2379": Space(GIB, 8 * GIB)},
+    pools=(DiskServer(name="s1", pool="default", address="n1:1", free_bytes=100 * GIB),),
+    backups=(BACKUP,),
+)
+
+
+def changed(record: msgspec.Struct, **facts: object) -> object:
+    return msgspec.structs.replace(record, **facts)
+
+
+def said(**facts: object) -> list[str]:
+    found = find_troubles(msgspec.structs.replace(WELL, **facts))
+    assert all(each.command for each in found)
+    return [f"{each.subject} {each.says}" for each in found]
+
+
+def test_who_is_well_hears_nothing() -> None:
+    assert said() == []
+
+
+@pytest.mark.parametrize(
+    ("facts", "words"),
+    [
+        ({"backups": ()}, "the store was never backed up"),
+        ({"backups": (changed(BACKUP, proven_ns=0),)}, "no backup of it was ever restored"),
+        ({"backups": (changed(BACKUP, proven_ns=at(-9)),)}, "that proven, 9 days ago"),
+        ({"backups": (changed(BACKUP, problem="disk full"),)}, "n1 cannot take backups into /mnt/nas: disk full"),
+        ({"space": {"n1:2379": Space(7 * GIB, 8 * GIB)}}, "7.0 GiB of 8.0 GiB taken"),
+        ({"pools": (changed(WELL.pools[0], free_bytes=GIB),)}, "s1 has only 1.0 GiB left"),
+        ({"silent": ("n3",)}, "n3 belongs to this cloud and is silent"),
+        ({"clocks_s": {"n2": 75.0}}, "n2 has a clock that is 1m15s ahead"),
+        ({"clocks_s": {"n2": -4.0}}, "n2 has a clock that is 4.00s behind"),
+        ({"machines": (changed(MACHINE, certificate_until_ns=at(5.5)),)}, "which ends in 5 days"),
+        ({"machines": (changed(MACHINE, certificate_until_ns=at(-2)),)}, "which has ended"),
+        ({"programs": {"n1": "0.10.0", "n2": "0.9.0"}}, "n1 and n2 run an older release than 0.10.0"),
+        ({"programs": {"n2": "0.1.0"}}, "n2 runs an older release than 0.2.0"),
+        (
+            {"machines": (changed(MACHINE, roles=(RoleReport(name="host", state="ready", restarts=6),)),)},
+            "n1 had to start its host 6 times again",
+        ),
+    ],
+)
+def test_what_will_hurt(facts: dict[str, object], words: str) -> None:
+    (found,) = said(**facts)
+    assert words in found
+
+
+def test_a_schedule_says_how_old_a_backup_may_be() -> None:
+    hourly = changed(BACKUP, every_s=3600.0, proven_ns=at(-1.2))
+    by_hand = changed(BACKUP, every_s=0.0, proven_ns=at(-6))
+    assert said(backups=(hourly,))
+    assert said(backups=(by_hand,)) == []

@@ -1,0 +1,193 @@
+"""The sentence, in every situation that the console knows, and what it advises."""
+
+import pytest
+from stories import GIB, Story, store
+
+from plasmacloud.operations.health.incidents import Way, steps
+from plasmacloud.operations.health.snapshot import StoreHealth
+
+
+def calm(health: StoreHealth | None = None) -> Story:
+    """db1 and web1 on h1, erp on h2, git on h3; all disks on two servers."""
+    story = Story(health=health)
+    story.run(db1=4, erp=8, git=8, web1=2)
+    story.serve_disks("s1", "s2")
+    return story
+
+
+def crowded() -> Story:
+    """db1, of 14 GiB, is on h1; h2 and h3 have 12 GiB left until mail has moved."""
+    story = Story()
+    story.run(db1=14, git=10, erp=9, web=9, mail=8)
+    return story
+
+
+def test_any_one_host_may_die() -> None:
+    story = calm()
+    now = story.look()
+    assert story.sentence == "✓ Any one host may die"
+    assert (now.verdict.may_die, now.verdict.up, now.verdict.wanted) == (True, 4, 4)
+    assert [figure.value for figure in now.verdict.figures] == ["never", "4 of 4", "4 of 4"]
+    assert [(line.status.name, line.may_die, line.role) for line in now.hosts] == [
+        ("h1", True, "leader"),
+        ("h2", True, "follower"),
+        ("h3", True, "follower"),
+    ]
+    assert now.advice == ()
+
+
+def test_one_that_is_too_large_for_the_others_must_not_lose_its_host_and_the_cure_cures() -> None:
+    story = crowded()
+    assert story.sentence == "! h1 must not die: db1 would have no room elsewhere"
+    (advice,) = story.look().advice
+    assert (advice.subject, advice.command) == ("h1", "plasma vm migrate mail --to h1")
+    story.cluster.order("mail", migrations=1, migrate_to="h1")
+    story.cluster.settle()
+    assert story.sentence == "✓ Any one host may die"
+
+
+def test_a_drained_host_may_be_all_that_is_missing() -> None:
+    story = Story(2)
+    story.run(a=4)
+    story.cluster.drain("h2")
+    assert story.sentence == "! h1 must not die: a would have no room elsewhere"
+    assert story.look().advice[0].command == "plasma host undrain h2"
+    story.cluster.boot("rack 2; reboot", memory_mib=30 * GIB)
+    story.cluster.drain("rack 2; reboot")
+    story.cluster.lose("h2")
+    assert story.look().advice[-1].command == "plasma host remove h2"
+    assert story.look().advice[0].command == "plasma host undrain 'rack 2; reboot'"
+
+
+def test_from_silence_to_the_last_vm() -> None:
+    """The clock begins with the host's last word, and the steps follow each other."""
+    story = calm()
+    cluster = story.cluster
+    cluster.lose("h1")
+    cluster.decide()
+    now = story.look()
+    assert now.verdict.sentence(now.now_ns) == "h1 fell silent: 2 of 4 VMs up"
+    cluster.now_s += 0.5
+    cluster.decide()
+    now = story.look()
+    assert now.verdict.sentence(now.now_ns) == "h1 died 3.5 s ago: 2 of 4 VMs up"
+    (incident,) = now.incidents
+    assert [(step.name, step.done) for step in steps(incident, now.now_ns)] == [
+        ("detect", True),
+        ("place", True),
+        ("fence", False),
+        ("boot", False),
+    ]
+    marks = {block.vm: (block.mark, block.note) for line in now.hosts for block in line.blocks if line.may_die is None}
+    assert marks == {"db1": ("left", "→ h2"), "web1": ("left", "→ h3")}
+
+    cluster.now_s += 0.25
+    cluster.settle()
+    now = story.look()
+    (incident,) = now.incidents
+    assert (incident.host, incident.back, incident.took_ns) == ("h1", 2, 3_750_000_000)
+    assert all(step.done for step in steps(incident, now.now_ns))
+    assert now.verdict.figures[0].value == "3.8 s"
+    assert incident.id == "h1-1000000"
+
+
+def test_afterwards_no_other_host_may_die() -> None:
+    """Since the store needs both of the members that are left."""
+    story = calm()
+    story.cluster.lose("h3")
+    story.cluster.settle(after_s=1)
+    story.health = store(2)
+    assert story.sentence == "! No other host may die: the store has 2 of 3 votes, and needs them all"
+    assert [advice.subject for advice in story.look().advice] == ["h3"]
+
+
+def test_a_vm_without_room_is_down() -> None:
+    story = crowded()
+    story.cluster.lose("h1")
+    story.cluster.settle(after_s=1)
+    now = story.look()
+    assert story.sentence == "✕ db1 is down: h1 is lost, and no host has room for 1 CPU and 14336 MiB"
+    (incident,) = now.incidents
+    assert [each.way for each in incident.returns] == [Way.WAITS]
+    assert now.hosts[0].blocks[0].note == "waits for h1"
+    assert now.advice[0].says == "is lost, and db1 cannot run elsewhere: bring it back, or make room"
+
+
+@pytest.mark.parametrize(
+    ("health", "sentence"),
+    [
+        (store(5, of=5), "✓ Any one host may die"),
+        (store(4, of=5), "✓ Any one host may die"),
+        (store(3, of=5), "! No other host may die: the store has 3 of 5 votes, and needs them all"),
+        (store(1, of=1), "! No host may die: the store has 1 of 1 votes, and needs it"),
+        (store(2, of=2), "! No host may die: the store has 2 of 2 votes, and needs them all"),
+        (store(1), "✕ 1 of 3 votes left: VMs stand still. Bring back one of h2 and h3"),
+        (store(2, of=5), "✕ 2 of 5 votes left: VMs stand still. Bring back one of h3, h4 and h5"),
+        (store(1, of=2), "✕ 1 of 2 votes left: VMs stand still. Bring back h2"),
+        (store(1, of=5), "✕ 1 of 5 votes left: VMs stand still. Bring back 2 of h2, h3, h4 and 1 more"),
+        (store(leader=""), "✕ The store has no leader: nothing can move until it has one, in a moment"),
+    ],
+)
+def test_without_votes_to_spare(health: StoreHealth, sentence: str) -> None:
+    assert calm(health).sentence == sentence
+
+
+def test_an_etcd_does_not_tell() -> None:
+    story = calm()
+    story.health = None
+    assert story.sentence == "✓ Any one host may die"
+
+
+def test_the_only_copy_of_a_disk() -> None:
+    story = calm()
+    story.serve_disks("s1", "s2", in_sync=False)
+    assert story.sentence == "! s1 must not die: it has the only copy of the disks of db1, erp, git and 1 more"
+    assert story.look().advice[0].command == "plasma pool list"
+    alone = Story()
+    alone.run(db1=8)
+    alone.serve_disks("s1")
+    assert alone.sentence == "! s1 must not die: it has the only copy of the disk of db1"
+    assert alone.look().advice[0].command.startswith("plasma pool serve --name default")
+    alone.cluster.order("db1", running=False)
+    alone.cluster.settle()
+    assert alone.sentence == "✓ Any one host may die"
+
+
+def test_several_that_must_not_die_are_named_together() -> None:
+    story = Story()
+    story.run(a=20, b=20, c=6, d=6)
+    assert story.sentence == "! h1 and h2 must not die: a and b would have no room elsewhere"
+    story.run(e=8)
+    assert story.sentence == "! No host may die: a, b and d would have no room elsewhere"
+
+
+def test_nothing_there_yet_and_nothing_alive() -> None:
+    assert Story(0).sentence == "! No host is alive: no VM can run"
+    assert Story(0).look().advice[0].command.startswith("plasma host run ")
+    assert Story(3).sentence == "✓ Any one host may die"
+    assert Story(3).look().advice[0].command == "plasma vm launch ticker clock"
+    story = Story(1)
+    story.run(a=1)
+    assert story.sentence == "! h1 must not die: a would have no room elsewhere"
+    story.cluster.lose("h1")
+    story.cluster.settle(after_s=60)
+    assert story.sentence == "✕ No host is alive: 0 of 1 VMs up"
+
+
+def test_who_crashes_for_good_and_who_is_paused() -> None:
+    story = calm()
+    story.cluster.order("git", paused=True)
+    assert story.look().verdict.up == 4
+    for _ in range(6):
+        story.cluster.guest_ends("erp", "exit 1: out of memory", ran=False)
+        story.cluster.settle(after_s=11)
+    assert story.sentence.startswith("✕ erp is down: ended by itself 6 times in a row")
+    assert story.look().advice[0].command == "plasma vm start erp"
+
+
+def test_a_large_cloud_is_judged_without_trying_every_cure() -> None:
+    story = Story(4)
+    story.run(**{f"v{number}": 1 for number in range(40)})
+    story.cluster.order("v0", memory_mib=29 * GIB)
+    assert story.sentence.startswith("! ")
+    assert story.look().advice[0].command.startswith("plasma ")

@@ -1,0 +1,82 @@
+"""Hosts that do not reach a disk, or lack a network; disks that are lost with their VM's host."""
+
+from msgspec.structs import replace
+from vm_cluster import Cluster
+
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.replica_status import DiskPlaces
+from plasmacloud.vmc.service.protection import Protections
+
+
+def says(cluster, host, **facts):
+    key = records.HOSTS + host
+    cluster.put(key, replace(records.decode_record(cluster.store.view[key].value, records.HostRecord), **facts))
+
+
+def reach(cluster, **hosts):
+    for host, answers in hosts.items():
+        says(cluster, host, reaches={cluster.vm("web").export.address: answers})
+    cluster.settle()
+
+
+def running():
+    cluster = Cluster()
+    cluster.launch("web")
+    cluster.settle()
+    assert cluster.owner("web").host == "h1"
+    return cluster
+
+
+def test_after_half_a_minute_it_goes_to_a_host_that_reaches_its_disk():
+    cluster = running()
+    reach(cluster, h1=False, h2=False, h3=True)
+    cluster.settle(29)
+    assert cluster.owner("web").generation == 1
+    cluster.settle(2)
+    move = cluster.moves("web")[-1]
+    assert (move.to_host, move.cause, move.proof) == ("h3", "cut off from its disk", "export")
+
+
+def test_nobody_is_restarted_for_a_server_that_dies_and_comes_back():
+    cluster = running()
+    for h1, h2, lasts_s in ((False, True, 20), (False, False, 600), (False, True, 20), (True, True, 600)):
+        reach(cluster, h1=h1, h2=h2)
+        cluster.settle(lasts_s)
+    assert cluster.owner("web").generation == 1
+
+
+def test_without_room_elsewhere_it_waits_where_it_is():
+    cluster = running()
+    cluster.drain("h2")
+    before = cluster.owner("web")
+    reach(cluster, h1=False, h2=True)
+    cluster.settle(600)
+    assert cluster.owner("web") == before
+
+
+def test_a_guest_whose_writes_are_lost_is_started_anew():
+    cluster = running()
+    cluster.put(records.EXPORTS + "web", replace(cluster.vm("web").export, generation=2, name="", writes_lost=True))
+    cluster.settle()
+    assert (cluster.owner("web").generation, cluster.owner("web").cause) == (3, "disk lost power")
+
+
+def test_a_vm_on_ovn_waits_for_a_host_with_it():
+    cluster = Cluster()
+    cluster.launch("web", segment="ovn:lan:10.0.0.2/24")
+    cluster.settle()
+    assert "no host with OVN" in cluster.reason("web")
+    says(cluster, "h3", ovn=True)
+    cluster.settle()
+    assert cluster.owner("web").host == "h3"
+
+
+def test_a_vm_whose_only_disk_is_on_its_host_is_not_protected():
+    cluster = running()
+    vm, inventory = cluster.vm("web"), InventoryReader().read(cluster.store.view)
+    servers = {name: records.DiskServer(name=name, pool="default", address="", host=name) for name in ("h1", "h2")}
+    for in_sync in (False, True):
+        copies = records.Copies(vm="web", uuid="", pool="default", epoch=1, server="h1", replica="h2", in_sync=in_sync)
+        places = DiskPlaces(servers, {records.disk_name("web", vm.spec.uuid): copies})
+        assert Protections(inventory, (), places).of(vm).protected == in_sync

@@ -1,0 +1,73 @@
+"""One guest, with a program in QEMU's place that answers as the test wants."""
+
+import os
+import select
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import cast
+from unittest.mock import Mock
+
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.keeper.guest_process import FACTS, PRESS_EVERY_S, Guest
+from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
+from plasmacloud.vmc.host.protocol import GuestState, Start
+
+# Listens to the power button from the start, and notices it when it is pressed for the third time.
+SLEEPY = """
+import json, re, socket, sys
+fd = int(re.search(r"fd=(\\d+)", " ".join(sys.argv))[1])
+monitor = socket.socket(fileno=fd)
+pressed = 0
+for line in monitor.makefile("r"):
+    command = json.loads(line)["execute"]
+    said = [{"return": "portw[0x0602] = 0x0100" if command == "human-monitor-command" else {}, "id": command}]
+    pressed += command == "system_powerdown"
+    if command == "cont":
+        said.append({"event": "RESUME"})
+    if pressed == 3 or command == "quit":
+        said.append({"event": "SHUTDOWN", "data": {"reason": "guest-shutdown" if pressed == 3 else command}})
+    monitor.sendall(b"".join(json.dumps(each).encode() + b"\\n" for each in said))
+    if pressed == 3 or command == "quit":
+        break
+"""
+
+
+def hear_until(guest: Guest, condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline, guest.view()
+        ready, _, _ = select.select([guest.monitor, guest.exit_fd], [], [], 1.0)
+        try:
+            if guest.monitor in ready:
+                guest.hear(0.0)
+        except Disconnected:
+            select.select([guest.exit_fd], [], [], 30.0)
+            guest.ended()
+
+
+def test_all_that_changes_is_kept_for_the_next_program() -> None:
+    order = Start(id=1, vm="a", uuid="u", generation=1, epoch=1, argv=())
+    guest = Guest(order, cast(DataDir, Mock()), cast(LineSocket, Mock()), cast(ManagedProcess, Mock()))
+    by_themselves = {"monitor", "process", "exit_fd", "state", "mentioned"}
+    from_the_order = {"_order", "vm", "uuid", "generation", "epoch", "arrives", "segment", "_directory", "_stem"}
+    assert vars(guest).keys() - by_themselves - from_the_order == set(FACTS)
+
+
+def test_a_guest_that_forgot_its_power_button_is_reminded(tmp_path: Path) -> None:
+    order = Start(id=1, vm="a", uuid="u", generation=1, epoch=1, argv=(sys.executable, "-c", SLEEPY))
+    lock = os.open(tmp_path, os.O_RDONLY)
+    guest = Guest.start(order, DataDir(tmp_path), lock)
+    os.close(lock)
+    guest.run()
+    hear_until(guest, lambda: guest.state is GuestState.RUNNING)
+    guest.power_down(0.0, within_s=30.0)
+    hear_until(guest, lambda: guest.wake_at() == PRESS_EVERY_S)
+    guest.tick(PRESS_EVERY_S)
+    assert guest.wake_at() == 2 * PRESS_EVERY_S
+    guest.tick(2 * PRESS_EVERY_S)
+    hear_until(guest, lambda: guest.state is GuestState.ENDED)
+    assert (guest.view().cause, guest.view().ordered) == ("guest-shutdown", True)
+    guest.monitor.close()

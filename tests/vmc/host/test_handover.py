@@ -1,0 +1,107 @@
+"""Another version of the keeper takes over, in the same process, under a guest that runs. It is killed at each step."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+from host_rig import Etcd, World, eventually
+
+from plasmacloud.guests.ticker import find_flaws, read_disk
+from plasmacloud.vmc.host.keeper.handover import REPLACES
+from plasmacloud.vmc.host.keeper.handover_guard import stands_still
+from plasmacloud.vmc.model.records import Phase, RunState
+
+TAKEN_OVER = "this version has taken over"
+
+
+def begin(world: World) -> int:
+    """A guest runs, and the keeper hears of another version. Returns QEMU's PID."""
+    world.launch()
+    pid = world.wait_until(RunState.RUNNING).pid
+    world.set_phase(Phase.RUNNING)
+    world.wait_for_ticks()
+    world.host.process.signal(REPLACES)
+    return pid
+
+
+def command_of(pid: int) -> list[bytes]:
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+    except OSError:
+        return []
+
+
+def wait_for_the_next_program(world: World) -> int:
+    """Until the keeper's process has begun to run it. Returns that process."""
+    pid = world.host.process.pid
+    eventually("the process runs another program", lambda: b"take-over" in command_of(pid))
+    return pid
+
+
+@pytest.mark.extended
+def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None:
+    pid, life = begin(world), world.incarnation()
+    eventually("it has taken over", lambda: TAKEN_OVER in world.host.log.read_text())
+    world.wait_for_ticks()
+    world.host.process.signal(REPLACES)
+    eventually("and another one", lambda: world.host.log.read_text().count(TAKEN_OVER) == 2)
+    eventually("there is an agent", world.agent_pid)
+    world.wait_for_ticks(60)  # they take longer than the lease
+    assert world.wait_until(RunState.RUNNING).pid == pid
+    assert world.incarnation() == life
+    log = read_disk(world.pool.disk)
+    assert find_flaws(log) == ()
+    assert {tick.boot for tick in log.ring} == {1}
+
+    os.kill(pid, signal.SIGKILL)
+    assert world.wait_until(RunState.ENDED).status == "signal 9", "it is still a child of the keeper"
+    world.launch()
+    world.wait_until(RunState.RUNNING)
+    world.host.process.signal(signal.SIGTERM)
+    assert world.host.process.wait(20.0) == 0
+
+
+@pytest.mark.parametrize("store", [(Etcd, 3)], ids=["etcd"], indirect=True)
+def test_a_program_that_does_not_get_ready_has_its_guests_paused_in_time(world: World) -> None:
+    """On three members the lease is longer: a busy machine can look between the pause and its end."""
+    pid = begin(world)
+    keeper = wait_for_the_next_program(world)
+    os.kill(keeper, signal.SIGSTOP)
+    eventually("the guest stands still", lambda: world.status() == "paused")
+    assert world.incarnation(), "the lease has not run out yet"
+    os.kill(keeper, signal.SIGCONT)
+    world.wait_for_ticks()
+    assert world.wait_until(RunState.RUNNING).pid == pid
+
+
+def test_a_keeper_that_is_killed_meanwhile_takes_its_guests_along_and_comes_back(world: World) -> None:
+    pid = begin(world)
+    os.kill(wait_for_the_next_program(world), signal.SIGKILL)
+    eventually("QEMU is gone", lambda: not Path(f"/proc/{pid}").exists())
+    world.host.process.kill()
+    world.host.process.start()
+    eventually("the host is back", lambda: "looking after VMs" in world.host.log.read_text().rpartition("consoles=")[2])
+
+
+def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
+    pid = begin(world)
+
+    def trial() -> int:
+        keeper = world.host.process.pid
+        children = Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split()
+        return next((int(child) for child in children if b"--trial" in command_of(int(child))), 0)
+
+    os.kill(eventually("it is tried", trial), signal.SIGKILL)
+    eventually("the old one goes on", lambda: "no other version takes over" in world.host.log.read_text())
+    world.wait_for_ticks()
+    assert b"run" in command_of(world.host.process.pid)
+    assert world.wait_until(RunState.RUNNING).pid == pid
+
+
+def test_a_guest_stands_still_when_it_has_stopped_and_not_gone_on() -> None:
+    stop, resume = b'{"event": "STOP"}\r\n', b'{"event": "RESUME"}\r\n'
+    assert stands_still(stop)
+    assert stands_still(resume + stop)
+    assert not stands_still(b"")
+    assert not stands_still(stop + resume)

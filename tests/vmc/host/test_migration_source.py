@@ -1,0 +1,163 @@
+"""A copy of a running guest that is broken off, and one that the store does not hear of."""
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+
+from plasmacloud.base.logging import kept_events
+from plasmacloud.client import Client, ClientError
+from plasmacloud.vmc.host.agent.migration_source import Departures
+from plasmacloud.vmc.host.agent.tls import HostTls
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.model.records import DEPARTURES, Arrival, Departure, Owner, Phase, decode_record
+
+GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
+ARRIVAL = Arrival(uuid="u", generation=2, host="h2", address="127.0.0.1:1")
+MIGRATING = Owner(uuid="u", generation=1, phase=Phase.MIGRATING, host="h1", next_host="h2", next_generation=2)
+
+
+class Monitor:
+    """Speaks QMP for a guest whose copy does not end until it is cancelled, which takes a while.
+
+    ``guest``: what `query-status` says of it.
+    """
+
+    def __init__(self, guest: str = "running") -> None:
+        self.guest = guest
+        self.commands: list[str] = []
+        self.clients = 0
+        self.may_cancel = asyncio.Event()
+        self._status = "active"
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.clients += 1
+        version = {"qemu": {"major": 9, "minor": 0, "micro": 0}, "package": ""}
+        writer.write(json.dumps({"QMP": {"version": version, "capabilities": ["oob"]}}).encode() + b"\n")
+        said = ""
+        while more := await reader.read(1 << 16):
+            said += more.decode()
+            while said.strip():  # orders have no end of line
+                order, end = json.JSONDecoder().raw_decode(said)
+                said = said[end:].lstrip()
+                answer = await self._obey(order)
+                writer.write(json.dumps({"return": answer, "id": order.get("id")}).encode() + b"\n")
+        writer.close()
+        await writer.wait_closed()
+        self.clients -= 1
+
+    async def _obey(self, order: dict[str, Any]) -> object:
+        command = str(order["execute"])
+        self.commands.append(command)
+        if command == "query-version":
+            return {"qemu": {"major": 9, "minor": 0, "micro": 0}}
+        if command == "migrate_cancel":
+            await self.may_cancel.wait()
+            self._status = "cancelled"
+        status = {"query-migrate": self._status, "query-status": self.guest}.get(command)
+        return {} if status is None else {"status": status}
+
+
+class Store:
+    """Takes records, after it has failed a number of times."""
+
+    def __init__(self, fails: int = 0) -> None:
+        self.fails = fails
+        self.said: list[Departure] = []
+
+    async def put(self, key: str, value: bytes) -> None:
+        assert key == DEPARTURES + "web"
+        if self.fails:
+            self.fails -= 1
+            raise ClientError("no leader")
+        self.said.append(decode_record(value, Departure))
+
+
+PLAIN = HostTls("h1", None, required=False)
+
+
+def departures(store: Store, path: Path) -> Departures:
+    return Departures(cast(Client, store), "h1", lambda _: str(path), asyncio.Event(), accelerator="kvm", tls=PLAIN)
+
+
+async def until(condition: Any) -> None:
+    async with asyncio.timeout(10):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+def test_a_copy_is_broken_off_once_however_often_the_agent_looks(tmp_path: Path) -> None:
+    async def main() -> None:
+        monitor, store = Monitor(), Store()
+        async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
+            copies = departures(store, tmp_path / "ctl")
+            copies.begin(GUEST, ARRIVAL, None, tasks)
+            await until(lambda: "migrate" in monitor.commands)
+            given_up = msgspec.structs.replace(MIGRATING, phase=Phase.RUNNING, next_host="")
+            copies.check("web", given_up)
+            await until(lambda: "migrate_cancel" in monitor.commands)
+            for _ in range(3):  # other VMs have news meanwhile
+                copies.check("web", given_up)
+                await asyncio.sleep(0)
+            assert copies.has("web"), "QEMU has not broken it off yet"
+            assert monitor.clients == 1
+            monitor.may_cancel.set()
+            await until(lambda: monitor.clients == 0)
+            copies.check("web", given_up)
+            await until(lambda: copies.check("web", given_up) or not copies.has("web"))
+
+    asyncio.run(main())
+
+
+def test_a_guest_whose_disk_fails_is_not_copied_any_further(tmp_path: Path) -> None:
+    async def main() -> None:
+        monitor, store = Monitor(guest="io-error"), Store()
+        monitor.may_cancel.set()
+        async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
+            departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, None, tasks)
+            await until(lambda: store.said and store.said[-1].problem and not monitor.clients)
+        assert (store.said[-1].problem, store.said[-1].complete) == ("its disk could not be reached", False)
+
+    asyncio.run(main())
+
+
+def test_no_copy_begins_between_different_hardware_versions(tmp_path: Path) -> None:
+    async def main() -> None:
+        monitor, store = Monitor(), Store()
+        async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
+            departures(store, tmp_path / "ctl").begin(GUEST, msgspec.structs.replace(ARRIVAL, hardware=2), None, tasks)
+        assert [each.problem for each in store.said] == ["h2 provides hardware version 2, but the VM runs with 1"]
+        assert monitor.commands == []
+
+    asyncio.run(main())
+
+
+def test_a_host_without_a_certificate_is_told_by_name_what_it_lacks(tmp_path: Path) -> None:
+    async def main() -> None:
+        monitor, store = Monitor(), Store()
+        over_tls = msgspec.structs.replace(ARRIVAL, tls=True)
+        async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
+            departures(store, tmp_path / "ctl").begin(GUEST, over_tls, None, tasks)
+            await until(lambda: store.said and store.said[-1].problem and not monitor.clients)
+        assert store.said[-1].problem.startswith("h1 has no certificate, and the other side speaks TLS only")
+        assert "migrate" not in monitor.commands
+
+    asyncio.run(main())
+
+
+def test_a_store_that_does_not_answer_is_mentioned_once(tmp_path: Path) -> None:
+    async def main() -> None:
+        store = Store(fails=5)
+        before = Departure(uuid="u", generation=2, host="h1")
+        monitor = Monitor()
+        monitor.may_cancel.set()
+        async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
+            departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, before, tasks)
+            await until(lambda: store.said and not monitor.clients)
+        assert [said.problem for said in store.said] == ["the agent was restarted meanwhile"]
+
+    with kept_events() as events:
+        asyncio.run(main())
+    assert [event["problem"] for event in events if event["level"] == "warning"] == ["no leader"]

@@ -1,0 +1,81 @@
+"""What a guest is told at its first boot: from a file into the store, and out of it only for those who may."""
+
+import json
+from pathlib import Path
+
+import pytest
+from running_plane import Plasma, RunningPlane
+
+from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.vmc.model.cloud_init import MAX_BYTES, digest, files_of, read_seed
+from plasmacloud.vmc.model.records import SEEDS, CloudInit, decode_record
+
+USER_DATA = "#cloud-config\npackages: [nginx]\n"
+
+
+def test_a_file_is_the_user_data_and_a_directory_has_all(tmp_path: Path) -> None:
+    file = tmp_path / "user-data"
+    file.write_text(USER_DATA)
+    alone = read_seed(file)
+    assert alone == read_seed(tmp_path) == CloudInit(user_data=USER_DATA)
+    assert files_of(alone, "web1", "u-1") == {
+        "user-data": USER_DATA.encode(),
+        "meta-data": b"instance-id: u-1\nlocal-hostname: web1\n",
+    }
+    (tmp_path / "meta-data").write_text("instance-id: mine\n")
+    (tmp_path / "network-config").write_text("version: 2\n")
+    whole = read_seed(tmp_path)
+    assert files_of(whole, "web1", "u-1") == {
+        "user-data": USER_DATA.encode(),
+        "meta-data": b"instance-id: mine\n",
+        "network-config": b"version: 2\n",
+    }
+    assert digest(whole) != digest(alone)
+
+
+def test_what_cannot_be_stored_is_refused_at_once(tmp_path: Path) -> None:
+    file = tmp_path / "large"
+    file.write_bytes(b"#" * MAX_BYTES)
+    assert len(read_seed(file).user_data) == MAX_BYTES
+    file.write_bytes(b"#" * (MAX_BYTES + 1))
+    with pytest.raises(ConfigError, match=r"cloud-init may have 64 KiB, and .*/large is larger"):
+        read_seed(file)
+    with pytest.raises(ConfigError, match="has no file user-data"):
+        read_seed(tmp_path)
+    (tmp_path / "user-data").write_text(USER_DATA)
+    (tmp_path / "network-config").write_bytes(b"#" * MAX_BYTES)
+    with pytest.raises(ConfigError, match="may have 64 KiB, and all of it together is larger"):
+        read_seed(tmp_path)
+    file.write_bytes(b"\xff\xfe")
+    with pytest.raises(ConfigError, match="is not text in UTF-8"):
+        read_seed(file)
+
+
+def test_it_comes_and_goes_with_its_vm(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+    file = tmp_path / "web.yaml"
+    file.write_text(USER_DATA)
+    launched = plasma("vm", "launch", "ticker", "web1", "--cloud-init", str(file), "--network", "user")
+    assert launched.exit_code == ExitCode.OK, launched.output
+    stored = plane.do(lambda plane: plane.client.get(SEEDS + "web1")).first
+    assert stored is not None
+    assert decode_record(stored.value, CloudInit).user_data == USER_DATA
+    shown = json.loads(plasma("vm", "show", "web1", "-o", "json").stdout)
+    assert (shown["cloud_init"], shown["network"]) == (True, "user")
+    plasma("vm", "delete", "web1", "--force")
+    assert plane.do(lambda plane: plane.client.get(SEEDS + "web1")).first is None
+
+
+def test_a_file_of_vms_names_it_from_where_it_lies(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+    (tmp_path / "web.yaml").write_text(USER_DATA)
+    file = tmp_path / "shop.toml"
+    file.write_text('[vm.web1]\nimage = "ticker"\nnetwork = "user"\ncloud-init = "web.yaml"\n')
+    assert plasma("vm", "apply", str(file)).stdout == "web1: launched\n"
+    assert plasma("vm", "apply", str(file)).stdout == "web1: is as described\n"
+    (tmp_path / "web.yaml").write_text(USER_DATA + "# more\n")
+    refused = plasma("vm", "apply", str(file))
+    assert refused.exit_code == ExitCode.NOT_EXECUTED
+    assert "web1: its cloud-init cannot change: the guest has read it at its first boot" in refused.stderr
+    (tmp_path / "web.yaml").unlink()
+    missing = plasma("vm", "apply", str(file))
+    assert missing.exit_code == ExitCode.CONFIG
+    assert f"{file}:4: web1: cannot read {tmp_path}/web.yaml: No such file" in missing.stderr

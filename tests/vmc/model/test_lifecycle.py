@@ -1,0 +1,38 @@
+"""The table of phases is complete, refuses what cannot happen, and is what the manual shows."""
+
+from pathlib import Path
+
+import pytest
+
+from plasmacloud.vmc.model.lifecycle import TABLE, Event, IllegalEvent, after, diagram
+from plasmacloud.vmc.model.records import Phase
+
+MANUAL = Path(__file__).parents[3] / "docs" / "vm.md"
+
+
+def test_a_failover_in_the_words_of_the_table() -> None:
+    phase = Phase.RUNNING
+    for event in (Event.PLACED, Event.FENCED, Event.RUNS):
+        phase = after(phase, event)
+    assert phase is Phase.RUNNING
+
+
+def test_only_a_fence_proof_leads_to_starting() -> None:
+    assert {pair for pair, phase in TABLE.items() if phase is Phase.STARTING} == {(Phase.FENCING, Event.FENCED)}
+
+
+def test_what_cannot_happen_raises() -> None:
+    with pytest.raises(IllegalEvent, match="a VM that is stopped cannot take the event 'older ways to the disk"):
+        after(Phase.STOPPED, Event.FENCED)
+
+
+def test_every_phase_can_be_reached_and_left() -> None:
+    assert {phase for phase, _ in TABLE} == set(Phase) == set(TABLE.values())
+
+
+def test_the_manual_shows_the_table() -> None:
+    assert f"```mermaid\n{diagram()}```\n" in MANUAL.read_text(), f"replace the diagram by:\n{diagram()}"
+
+
+def test_the_manual_explains_every_phase() -> None:
+    assert {phase for phase in Phase if f"\n| `{phase.value}` |" in MANUAL.read_text()} == set(Phase)

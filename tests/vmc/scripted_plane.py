@@ -1,0 +1,193 @@
+"""Hosts and a pool that do on a real store what the real ones do, without QEMU: the controller's other half."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from types import TracebackType
+from typing import Self
+
+import msgspec
+
+from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
+from plasmacloud.vmc.model.records import (
+    Departure,
+    Export,
+    HostLease,
+    HostRecord,
+    Owner,
+    Phase,
+    PoolRecord,
+    Report,
+    RunState,
+    encode_record,
+)
+from plasmacloud.vmc.service.vms import PREFIXES, read_inventory
+
+LEASE_S = 2
+
+
+class ScriptedPlane:
+    """``async with``: a pool and some hosts serve what the controller decides. `power_off` takes a host away."""
+
+    def __init__(self, client: Client, hosts: int = 3, *, alike: bool = False, lease_s: int = LEASE_S) -> None:
+        self.client = client
+        self.lease_s = lease_s
+        self.alike = alike  # VMs can move between the hosts while they run
+        self.names = [f"h{number}" for number in range(1, hosts + 1)]
+        self.lives: dict[str, int] = {}
+        self.obstinate: set[str] = set()  # VMs whose guests take long to shut down
+        self._hosts: dict[str, asyncio.Task[None]] = {}
+        self._pool: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        record = PoolRecord(name="default", address="127.0.0.1:10809", images=("ticker",))
+        await self.client.put(records.POOLS + "default", encode_record(record))
+        for name in self.names:
+            await self.power_on(name)
+        self._pool = asyncio.create_task(self._follow(self._serve))
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        tasks = [*self._hosts.values(), *([self._pool] if self._pool else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self.client.delete(records.PREFIX, prefix=True)
+
+    async def power_on(self, name: str) -> None:
+        """Returns when the host is ready."""
+        self.lives[name] = self.lives.get(name, 0) + 1
+        ready = asyncio.Event()
+        self._hosts[name] = asyncio.create_task(self._host(name, str(self.lives[name]), ready))
+        async with asyncio.timeout(20):
+            await ready.wait()
+
+    async def power_off(self, name: str) -> None:
+        """It renews nothing and says nothing any more."""
+        task = self._hosts.pop(name)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    async def until(self, condition: Callable[[Inventory], bool], timeout_s: float = 30.0) -> Inventory:
+        """Wait for it."""
+        async with asyncio.timeout(timeout_s):
+            while not condition(inventory := await read_inventory(self.client)):
+                await asyncio.sleep(0.02)
+        return inventory
+
+    async def _follow(self, serve: Callable[[Vm, KeyValue], Txn | None]) -> None:
+        """Look at every VM after each change."""
+        reader = InventoryReader()
+        async with self.client.mirror(PREFIXES) as mirror:
+            while True:
+                revision, view = mirror.revision, mirror.view
+                for vm in reader.read(view).vms.values():
+                    if vm.owner is not None and (txn := serve(vm, view[records.OWNERS + vm.name])) is not None:
+                        await self.client.txn(txn)
+                await mirror.changed(revision)
+
+    def _serve(self, vm: Vm, key: KeyValue) -> Txn | None:
+        """The pool: one way to the disk, for the owner's generation."""
+        owner = vm.owner
+        assert owner is not None
+        gone = vm.spec is not None and vm.spec.deleted and owner.phase is Phase.STOPPED
+        done = vm.current_export is not None and vm.current_export.disk_removed == gone
+        if owner.generation == 0 or done:
+            return None
+        before = vm.export.name if vm.export is not None else ""
+        now = time.time_ns()
+        export = Export(
+            uuid=owner.uuid,
+            generation=owner.generation,
+            name="" if gone else records.export_name(vm.name, owner.uuid, owner.generation),
+            address="127.0.0.1:10809",
+            closed=(before,) if before else (),
+            closed_ns=now,
+            opened_ns=now,
+            disk_removed=gone,
+        )
+        return _if_same(key, records.EXPORTS + vm.name, encode_record(export))
+
+    async def _host(self, name: str, life: str, ready: asyncio.Event) -> None:
+        granted = await self.client.lease_grant(self.lease_s)
+        qemu = "7.2" if self.alike else f"7.{int(name[1:]) + 1}"
+        record = HostRecord(
+            name=name, incarnation=life, boot_id="b", accelerator="tcg", qemu=qemu, cpus=4, memory_mib=1024
+        )
+        await self.client.put(records.HOSTS + name, encode_record(record))
+        lease = encode_record(HostLease(incarnation=life, since_ns=time.time_ns()))
+        await self.client.put(records.ALIVE + name, lease, lease=granted.id)
+        ready.set()
+
+        async def renew() -> None:
+            while True:
+                await asyncio.sleep(self.lease_s / 6)
+                await self.client.lease_keep_alive(granted.id)
+
+        def serve(vm: Vm, key: KeyValue) -> Txn | None:
+            if (departure := _departure(vm, name, life)) is not None:
+                return _if_same(key, records.DEPARTURES + vm.name, encode_record(departure))
+            report = None if _stopping(vm) and vm.name in self.obstinate else _report(vm, name, life)
+            return None if report is None else _if_same(key, records.REPORTS + vm.name, encode_record(report))
+
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.gather(renew(), self._follow(serve))
+
+
+def _stopping(vm: Vm) -> bool:
+    return vm.owner is not None and vm.owner.phase is Phase.STOPPING
+
+
+def _departure(vm: Vm, host: str, life: str) -> Departure | None:
+    """Its memory is on the next host at once."""
+    owner = vm.owner
+    if owner is None or owner.phase is not Phase.MIGRATING or (owner.host, owner.incarnation) != (host, life):
+        return None
+    said = vm.departure
+    if said is not None and (said.uuid, said.generation) == (owner.uuid, owner.next_generation):
+        return None
+    now = time.time_ns()
+    return Departure(uuid=owner.uuid, generation=owner.next_generation, host=host, complete=True, stopped_ns=now)
+
+
+def _report(vm: Vm, host: str, life: str) -> Report | None:
+    """What the host does about a VM, and then says; None: nothing."""
+    owner: Owner | None = vm.owner
+    if owner is None or (owner.host, owner.incarnation) != (host, life):
+        return None
+    told = vm.current_report
+    now = time.time_ns()
+    if owner.phase is Phase.STARTING and told is None:
+        state, status = RunState.RUNNING, ""
+    elif owner.phase is Phase.RUNNING and told is not None and (state := _as_wanted(vm)) is not told.state:
+        return msgspec.structs.replace(told, state=state)
+    elif owner.phase is Phase.STOPPING and (told is None or told.state is not RunState.ENDED):
+        state, status = RunState.ENDED, "powered off"
+    else:
+        return None
+    return Report(
+        uuid=owner.uuid,
+        generation=owner.generation,
+        host=host,
+        state=state,
+        pid=1,
+        started_ns=now,
+        running_ns=now,
+        status=status,
+        clean=bool(status),
+    )
+
+
+def _as_wanted(vm: Vm) -> RunState:
+    return RunState.PAUSED if vm.spec is not None and vm.spec.paused else RunState.RUNNING
+
+
+def _if_same(owner: KeyValue, key: str, value: bytes) -> Txn:
+    """Only while the owner is as it was."""
+    return Txn().when(mod_revision(owner.key) == owner.mod_revision).then(put(key, value))

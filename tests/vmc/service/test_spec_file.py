@@ -1,0 +1,91 @@
+"""VMs described in a file, and what is wrong with it, by line."""
+
+import pytest
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.service.apply import Action, plan
+from plasmacloud.vmc.service.spec_file import read_descriptions
+from plasmacloud.vmc.service.vms import VmError
+
+SHOP = """\
+[vm.web1]
+image = "debian"
+after = ["db1"]
+spread = "web"
+
+[vm.db1]
+image = "debian"
+memory = "1.5GiB"
+disk = "20GiB"
+"""
+
+
+def inventory(*specs: VmSpec) -> Inventory:
+    return Inventory(hosts={}, pools={}, vms={spec.name: Vm(name=spec.name, spec=spec) for spec in specs})
+
+
+def test_toml_and_yaml_say_the_same_and_the_first_come_first() -> None:
+    toml = read_descriptions(SHOP, "shop.toml")
+    yaml = """
+vm:
+  web1: {image: debian, after: [db1], spread: web}
+  db1:
+    image: debian
+    memory: 1.5GiB
+    disk: 20GiB
+"""
+    assert list(toml.items()) == list(read_descriptions(yaml, "shop.yaml").items())
+    assert list(toml) == ["db1", "web1"]
+    assert (toml["db1"].memory_mib, toml["db1"].disk_bytes, toml["web1"].memory_mib) == (1536, 20 << 30, 64)
+
+
+@pytest.mark.parametrize(
+    ("text", "said", "hint"),
+    [
+        ('[vm.a]\nimage = "x"\nmemroy = "1GiB"\n', "f.toml:3: a: there is no 'memroy'", "did you mean 'memory'?"),
+        ('[vm.a]\nimage = "x"\n\ncpus = "2"\n', "f.toml:4: a: cpus: expected `int`, got `str`", None),
+        ("[vm.a]\ncpus = 2\n", "f.toml:1: a: 'image' is missing", None),
+        ('[vm.a]\nimage = "x"\nmemory = "much"\n', "f.toml:3: a: 'much' is not a size", "write a number"),
+        ('[vm.a]\nimage = "x"\nmemory = "3kB"\n', "f.toml:3: a: memory is at least 1MiB", None),
+        ('[vm.A]\nimage = "x"\n', "f.toml:1: 'A' cannot be the name of a VM", "use up to 40 small letters"),
+        ("[vms.a]\n", "f.toml:1: there is no 'vms'", "a VM is a table with its name, such as [vm.web1]"),
+        ("", "f.toml: it describes no VMs", "a VM is a table"),
+        ('[vm.a]\nimage = "x"\nafter = ["a"]\n', "f.toml:3: a cannot be started after itself", None),
+        (
+            '[vm.a]\nimage = "x"\nafter = ["b"]\n[vm.b]\nimage = "x"\nafter = ["a"]\n',
+            "f.toml:3: a after b after a: none of them can be the first",
+            None,
+        ),
+        ("[vm.a\n", "f.toml: Expected ']'", None),
+    ],
+)
+def test_a_mistake_names_its_line(text: str, said: str, hint: str | None) -> None:
+    with pytest.raises(ConfigError) as caught:
+        read_descriptions(text, "f.toml")
+    assert str(caught.value).startswith(said)
+    assert (caught.value.hint or "").startswith(hint or "")
+    assert bool(caught.value.hint) == bool(hint)
+
+
+def test_what_is_there_is_changed_and_what_is_not_described_is_left_alone() -> None:
+    described = read_descriptions(SHOP, "shop.toml")
+    there = VmSpec(name="db1", uuid="u", image="debian", memory_mib=1024, disk_bytes=20 << 30)
+    other = VmSpec(name="other", uuid="v", image="debian")
+    db1, web1 = plan(described, inventory(there, other))
+    assert (db1.vm, db1.action, db1.changes, db1.restart) == ("db1", Action.CHANGE, {"memory_mib": (1024, 1536)}, True)
+    assert (web1.vm, web1.action) == ("web1", Action.LAUNCH)
+
+
+def test_a_disk_cannot_be_exchanged() -> None:
+    described = read_descriptions('[vm.db1]\nimage = "other"\n', "f.toml")
+    with pytest.raises(VmError, match="db1: its image is 'debian' and cannot become 'other'"):
+        list(plan(described, inventory(VmSpec(name="db1", uuid="u", image="debian"))))
+
+
+def test_a_vm_cannot_wait_for_one_that_nobody_knows() -> None:
+    described = read_descriptions('[vm.web]\nimage = "x"\nafter = ["db2"]\n', "f.toml")
+    with pytest.raises(VmError, match="there is no VM 'db2'") as caught:
+        list(plan(described, inventory(VmSpec(name="db1", uuid="u", image="x"))))
+    assert caught.value.hint == "did you mean 'db1'?"

@@ -1,0 +1,44 @@
+"""Long work: it is there while it lasts, and can be given up."""
+
+import json
+
+from click.testing import CliRunner
+from vm_cluster import Cluster
+
+from plasmacloud.base.errors import ExitCode
+from plasmacloud.cli.main import cli
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.replica_status import DiskPlaces
+from plasmacloud.vmc.service.tasks import find_tasks
+
+
+def tasks(cluster):
+    found = find_tasks(InventoryReader().read(cluster.store.view), DiskPlaces({}, {}))
+    return {task.id: task.cancellable for task in found}
+
+
+def test_a_migration_is_one_task_to_its_end_and_cannot_be_cancelled_once_it_is_committed() -> None:
+    cluster = Cluster(alike=True)
+    cluster.launch("a")
+    assert tasks(cluster) == {"start/a": True}
+    cluster.settle()
+    cluster.drain("h1")
+    seen = [tasks(cluster)]
+    for _ in range(10):
+        cluster.decide()
+        seen += [now] if (now := tasks(cluster)) != seen[-1] else []
+        cluster.work()
+    assert seen == [{"drain/h1": True}, {"drain/h1": True, "migrate/a": True}, {"migrate/a": False}, {}]
+
+
+def test_a_start_that_finds_no_room_is_listed_watched_and_cancelled(plane, vm_store) -> None:
+    def plasma(*words):
+        return CliRunner().invoke(cli, ["--endpoints", ",".join(vm_store.endpoints), *words])
+
+    plasma("vm", "launch", "ticker", "huge", "--memory", "100GiB", "--no-wait")
+    assert [task["id"] for task in json.loads(plasma("task", "list", "-o", "json").stdout)] == ["start/huge"]
+    assert "is not over after" in plasma("task", "watch", "start/huge", "--wait", "300ms").stderr
+    assert plasma("task", "cancel", "start/huge").stdout == "start/huge is cancelled\n"
+    plasma("task", "watch", "start/huge", "--wait", "60s")
+    assert plasma("task", "list").stdout == "nothing is under way\n"
+    assert plasma("task", "cancel", "start/huge").exit_code == ExitCode.FAILED

@@ -1,0 +1,306 @@
+"""`plasma vm` and `plasma host list`, as people use them, on a real store."""
+
+import json
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from running_plane import Plasma, RunningPlane
+
+from plasmacloud.base.errors import ExitCode
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.service.vm_state import state_of
+
+
+def vm(plasma: Plasma, name: str) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(plasma("vm", "show", name, "-o", "json").stdout)
+    return found
+
+
+def test_from_launch_to_delete(plane: RunningPlane, plasma: Plasma) -> None:
+    launched = plasma("vm", "launch", "ticker", "web1", "--memory", "128MiB")
+    assert launched.exit_code == ExitCode.OK
+    assert launched.stdout.startswith("web1 is running on h1 after ")
+    assert "runs on h1" in launched.stderr
+    (listed,) = json.loads(plasma("vm", "list", "-o", "json").stdout)
+    assert (listed["name"], listed["state"], listed["host"], listed["memory_mib"]) == ("web1", "running", "h1", 128)
+
+    stopped = plasma("vm", "stop", "web1", "-o", "json")
+    assert json.loads(stopped.stdout)["state"] == "stopped"
+    assert plasma("vm", "start", "web1").stdout.startswith("web1 is running on ")
+    assert vm(plasma, "web1")["generation"] == 2
+
+    refused = plasma("vm", "delete", "web1")
+    assert refused.exit_code == ExitCode.NOT_EXECUTED
+    assert "web1 is running, and its disk would be deleted with it" in refused.stderr
+    assert plasma("vm", "delete", "web1", "--force").stdout.startswith("web1 is deleted after ")
+    assert json.loads(plasma("vm", "list", "-o", "json").stdout) == []
+
+
+def test_a_vm_shows_where_it_is_and_why_and_how_long_each_step_of_its_move_took(
+    plane: RunningPlane, plasma: Plasma
+) -> None:
+    plasma("vm", "launch", "ticker", "web1")
+    plane.do(lambda plane: plane.power_off("h1"))
+    plane.do(lambda plane: plane.until(lambda now: now.vms["web1"].owner is not None and _on(now, "web1") == "h2"))
+    moved = vm(plasma, "web1")
+    assert (moved["state"], moved["host"], moved["generation"]) == ("running", "h2", 2)
+    assert moved["why"].startswith("host lost; h2 would be ")
+    move = moved["moves"][-1]
+    assert (move["cause"], move["from"], move["to"], move["proof"]) == ("host lost", "h1", "h2", "export")
+    assert move["closed"] == [records.export_name("web1", moved["uuid"], 1)]
+    assert set(move["seconds"]) == {"place", "fence", "start", "boot", "still", "whole"}
+    assert all(seconds >= 0 for seconds in move["seconds"].values() if seconds is not None)
+
+    lines = [line.split() for line in plasma("vm", "show", "web1").stdout.splitlines()]
+    assert ["why", "there", "host", "lost;", "h2", "would", "be", "6%", "full;"] in [line[:9] for line in lines]
+    assert [line[3:-6] for line in lines[-2:]] == [
+        ["host", "lost", "h1", "h2", "export"],
+        ["launched", "-", "h1", "export"],
+    ]
+
+
+def test_a_vm_that_cannot_move_while_it_runs_stays_and_says_why(plane: RunningPlane, plasma: Plasma) -> None:
+    plasma("vm", "launch", "ticker", "web1")
+    refused = plasma("vm", "migrate", "web1", "--to", "h2")
+    assert refused.exit_code == ExitCode.FAILED
+    assert "web1 stays on h1: h2 emulates with QEMU 7.3, h1 with 7.2" in refused.stderr
+    shown = vm(plasma, "web1")
+    assert (shown["state"], shown["generation"]) == ("running", 1)
+    assert "did you mean 'h3'?" in plasma("vm", "migrate", "web1", "--to", "h33").stderr
+    assert "web1 is not on its way" in plasma("vm", "migrate", "web1", "--cancel").stderr
+    plasma("vm", "stop", "web1")
+    assert "only a VM that runs can move" in plasma("vm", "migrate", "web1").stderr
+
+
+def test_who_is_not_protected_is_named_as_soon_as_it_is_so(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+    for name in ("a", "b"):
+        assert "must not die" not in plasma("vm", "launch", "ticker", name, "--memory", "600MiB").stderr
+    assert vm(plasma, "a")["protected"] is True
+    assert "protected   yes" in plasma("vm", "show", "a").stdout
+
+    said = (
+        "h1 must not die now: a would have no room elsewhere. The same holds for h2 and h3 (see `plasma host what-if`)"
+    )
+    for arguments in (("--no-wait",), ()):
+        launched = plasma("vm", "launch", "ticker", "c", "--memory", "600MiB", *arguments)
+        assert (launched.exit_code, launched.stderr.splitlines()[-1]) == (ExitCode.OK, said)
+        assert plasma("vm", "delete", "c", "--force").exit_code == ExitCode.OK
+    file = tmp_path / "vms.toml"
+    file.write_text('[vm.c]\nimage = "ticker"\nmemory = "300MiB"\n')
+    assert plasma("vm", "apply", str(file)).stderr == ""
+    assert plasma("vm", "set", "c", "--memory", "600MiB").stderr == f"{said}\n"
+
+    why = "h2 has 424 of 1024 MiB free, 600 are needed; h3 has 424 of 1024 MiB free, 600 are needed"
+    assert f"protected   no: {why}" in plasma("vm", "show", "a").stdout
+    assert [(each["protected"], each["unprotected_why"]) for each in [vm(plasma, "a")]] == [(False, why)]
+    header, *rows = (line.split() for line in plasma("vm", "list").stdout.splitlines())
+    assert {row[0]: row[header.index("PROTECTED")] for row in rows} == {"a": "no", "b": "no", "c": "no"}
+
+
+def test_hosts_with_what_vms_take_of_them(plane: RunningPlane, plasma: Plasma) -> None:
+    plasma("vm", "launch", "ticker", "web1", "--cpus", "2")
+    plane.do(lambda plane: plane.power_off("h3"))
+    plane.do(lambda plane: plane.until(lambda now: now.hosts["h3"].lease is None))
+
+    hosts = json.loads(plasma("host", "list", "-o", "json").stdout)
+    assert [(host["name"], host["state"], host["vms"]) for host in hosts] == [
+        ("h1", "ready", ["web1"]),
+        ("h2", "ready", []),
+        ("h3", "lost", []),
+    ]
+    assert plasma("host", "list").stdout.splitlines()[1].split("  ") == [
+        "h1", "", "ready", "", "1", "2 of 4", "64.0 MiB of 1.0 GiB", "tcg", "", "", "", "", "7.2"
+    ]  # fmt: skip
+
+
+def test_one_host_with_what_it_can_do_and_where_its_vms_would_go(plane: RunningPlane, plasma: Plasma) -> None:
+    plasma("vm", "launch", "ticker", "web1", "--cpus", "2")
+    shown = json.loads(plasma("host", "show", "h1", "-o", "json").stdout)
+    assert (shown["state"], shown["accelerator"], shown["vms"]) == ("ready", "tcg", ["web1"])
+    assert [(each["name"], each["to"]) for each in shown["if_it_died"]] == [("web1", "h2")]
+    lines = plasma("host", "show", "h1").stdout.splitlines()
+    assert {"CPUs        2 of 4", "memory      64.0 MiB of 1.0 GiB", "VMs         web1"} <= set(lines)
+    assert lines[-1].split()[:2] == ["web1", "h2"]
+    assert "did you mean 'h3'?" in plasma("host", "show", "h33").stderr
+
+
+def test_vms_come_back_as_they_were_described(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+    written = (
+        '[vm.db]\nimage = "ticker"\nmemory = "1GiB"\ndisk = "2GB"\nrunning = false\npriority = 50\nhardware = 2\n\n'
+        '[vm.web]\nimage = "ticker"\ncpus = 2\nmemory = "100MiB"\nafter = ["db"]\nspread = "front"\nhardware = 1\n'
+    )
+    assert plasma("vm", "export").stdout == "[vm]\n"
+    (tmp_path / "vms.toml").write_text(written)
+    assert plasma("vm", "apply", str(tmp_path / "vms.toml")).exit_code == ExitCode.OK
+    assert plasma("vm", "export").stdout == written
+    (tmp_path / "vms.yaml").write_text(plasma("vm", "export", "web", "-o", "yaml").stdout)
+    assert plasma("vm", "apply", str(tmp_path / "vms.yaml")).stdout == "web: is as described\n"
+    assert "did you mean 'web'?" in plasma("vm", "export", "wep").stderr
+
+
+def _on(inventory: Any, name: str) -> str:
+    owner = inventory.vms[name].owner
+    return str(owner.host) if owner.phase is records.Phase.RUNNING else ""
+
+
+def test_a_vm_that_fits_nowhere_says_what_each_host_lacks_and_runs_when_there_is_room(
+    plane: RunningPlane, plasma: Plasma
+) -> None:
+    late = plasma("vm", "launch", "ticker", "big", "--memory", "5GiB", "--within", "300ms")
+    assert late.exit_code == ExitCode.FAILED
+    assert "error: big is still waiting (no host has room for 1 CPU and 5120 MiB) after 300.0ms" in late.stderr
+    assert "why nowhere h1 has 1024 of 1024 MiB free, 5120 are needed; h2 has" in plasma("vm", "show", "big").stdout
+    assert plasma("vm", "delete", "big").exit_code == ExitCode.OK
+
+
+def test_who_interrupts_a_command_hears_that_the_order_stands(
+    plane: RunningPlane, plasma: Plasma, tmp_path: Path
+) -> None:
+    said = tmp_path / "said"
+    argv = [sys.executable, "-m", "plasmacloud", "vm", "launch", "ticker", "big", "--memory", "5GiB"]
+    with said.open("wb") as file, subprocess.Popen(argv, stderr=file, start_new_session=True) as launching:
+        try:
+            _until(said, "waits: no host has room")
+        finally:
+            launching.send_signal(signal.SIGINT)
+            launching.wait(10)
+    assert launching.returncode == ExitCode.INTERRUPTED
+    assert "what you have ordered for big goes on; see `plasma vm show big`" in said.read_text()
+
+
+def test_vms_of_one_host(plane: RunningPlane, plasma: Plasma) -> None:
+    plasma("vm", "launch", "ticker", "web1")
+    assert [vm["name"] for vm in json.loads(plasma("vm", "list", "--host", "h1", "-o", "json").stdout)] == ["web1"]
+    assert json.loads(plasma("vm", "list", "--host", "h2", "-o", "json").stdout) == []
+    assert "there is no host 'h33'" in plasma("vm", "list", "--host", "h33").stderr
+
+
+def test_a_vm_can_be_launched_for_later(plane: RunningPlane, plasma: Plasma) -> None:
+    assert plasma("vm", "launch", "ticker", "later", "--stopped").stdout == "later: ordered\n"
+    assert vm(plasma, "later")["state"] == "stopped"
+    assert plasma("vm", "start", "later", "--no-wait").stdout == "later: ordered\n"
+    assert plasma("vm", "start", "later").stdout.startswith("later is running on h1 after ")
+
+
+def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane, plasma: Plasma) -> None:
+    plasma("vm", "launch", "ticker", "web1")
+    assert plasma("vm", "pause", "web1").stdout.startswith("web1 is paused on h1 after ")
+    shown = vm(plasma, "web1")
+    assert (shown["state"], shown["wanted"], shown["reason"]) == ("paused", "paused", "its user has paused it")
+
+    assert plasma("host", "drain", "h1").exit_code == ExitCode.OK, "it leaves its host, as any other"
+    plane.do(lambda plane: plane.until(lambda now: state_of(now.vms["web1"], now) == "paused"))
+    assert vm(plasma, "web1")["host"] == "h2"
+    assert plasma("vm", "resume", "web1").stdout.startswith("web1 is running on h2 after ")
+
+    assert plasma("vm", "suspend", "web1").stdout.startswith("web1 is paused on h2 after ")
+    assert plasma("vm", "restart", "web1").stdout.startswith("web1 is running on h2 after ")
+    plasma("vm", "pause", "web1")
+    assert plasma("vm", "stop", "web1").stdout.startswith("web1 is stopped after ")
+    refused = plasma("vm", "pause", "web1")
+    assert (refused.exit_code, "error: web1 is stopped" in refused.stderr) == (ExitCode.NOT_EXECUTED, True)
+    assert plasma("vm", "start", "web1").stdout.startswith("web1 is running on ")
+    plasma("vm", "pause", "web1")
+    assert plasma("vm", "delete", "web1", "--force").stdout.startswith("web1 is deleted after ")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "says"),
+    [
+        (("launch", "tiker", "new"), ExitCode.NOT_EXECUTED, "the pool 'default' has no image 'tiker'\nhint: it has: t"),
+        (("launch", "ticker", "new", "--pool", "x"), ExitCode.NOT_EXECUTED, "'x' is not there\nhint: there are: def"),
+        (("launch", "ticker", "web1"), ExitCode.NOT_EXECUTED, "there is a VM 'web1' already"),
+        (("launch", "ticker", "We b"), ExitCode.USAGE, "'We b' cannot be the name of a VM"),
+        (("launch", "ticker", "../x"), ExitCode.USAGE, "'../x' cannot be the name of a VM"),
+        (("launch", "ticker", "x", "--memory", "7"), ExitCode.USAGE, "'7' is not a size"),
+        (("stop", "web"), ExitCode.FAILED, "there is no VM 'web'\nhint: did you mean 'web1'?"),
+        (("show", "else"), ExitCode.FAILED, "there is no VM 'else'\nhint: see `plasma vm list`"),
+        (("destroy", "--now", "web1"), ExitCode.USAGE, "hint: `plasma vm stop --force NAME` cuts the power"),
+    ],
+)
+def test_what_cannot_be_done_is_explained(
+    plane: RunningPlane, plasma: Plasma, arguments: tuple[str, ...], code: ExitCode, says: str
+) -> None:
+    plasma("vm", "launch", "ticker", "web1", "--stopped")
+    result = plasma("vm", *arguments)
+    assert says in result.stderr
+    assert (result.exit_code, result.stdout) == (code, "")
+
+
+def test_words_of_others_do_not_reach_the_terminal_as_they_are(plane: RunningPlane, plasma: Plasma) -> None:
+    evil = "\x1b]0;owned\x07\x9b2J"
+    spec = records.VmSpec(name=f"x{evil}", uuid="u", image=evil, running=False)
+    plane.do(lambda plane: plane.client.put(records.VMS + spec.name, records.encode_record(spec)))
+    for arguments in (("vm", "list"), ("vm", "show", spec.name)):
+        shown = plasma(*arguments).stdout
+        assert "\\x1b]0;owned\\x07" in shown
+        assert not any(char in shown for char in "\x1b\x07\x9b")
+
+
+def test_watching_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+    plasma("vm", "launch", "ticker", "web1")
+    said = tmp_path / "said"
+    argv = [sys.executable, "-m", "plasmacloud", "vm", "list", "--watch"]
+    with said.open("wb") as file, subprocess.Popen(argv, stdout=file, start_new_session=True) as watching:
+        try:
+            _until(said, "web1  running")
+            plane.do(lambda plane: plane.power_off("h1"))
+            _until(said, "runs on h2")
+        finally:
+            watching.send_signal(signal.SIGINT)
+            watching.wait(10)
+    lines = [line.split(maxsplit=1)[1] for line in said.read_text().splitlines()[2:]]
+    assert lines[0] == "host  h1            has lost its lease"
+    assert lines[1] == "vm    web1          host lost: generation 2 goes to h2"
+    assert lines[-1] == "vm    web1          runs on h2"
+    assert watching.returncode == ExitCode.INTERRUPTED
+
+
+def _until(file: Path, text: str, timeout_s: float = 30.0) -> None:
+    deadline_s = time.monotonic() + timeout_s
+    while text not in file.read_text():
+        assert time.monotonic() < deadline_s, f"{text!r} does not come: {file.read_text()}"
+        time.sleep(0.02)
+
+
+def test_vms_from_a_file(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+    file = tmp_path / "shop.toml"
+    text = '[vm.web1]\nimage = "ticker"\nafter = ["db1"]\n[vm.db1]\nimage = "ticker"\npriority = 5\n'
+    file.write_bytes(text.encode("utf-16"))
+    assert plasma("vm", "apply", str(file), "--dry-run").stdout == "db1: would be launched\nweb1: would be launched\n"
+    assert json.loads(plasma("vm", "list", "-o", "json").stdout) == []
+    assert plasma("vm", "apply", str(file)).stdout == "db1: launched\nweb1: launched\n"
+    assert plasma("vm", "apply", str(file)).stdout == "db1: is as described\nweb1: is as described\n"
+    assert plasma("vm", "start", "web1").stdout.startswith("web1 is running on ")
+
+    file.write_text(text + 'memory = "128MiB"\n')
+    changed = plasma("vm", "apply", str(file)).stdout.splitlines()
+    assert changed[0] == "db1: changed (memory_mib 64 -> 128); in effect after `plasma vm restart db1`"
+    before = vm(plasma, "db1")
+    assert plasma("vm", "restart", "db1").stdout.startswith(f"db1 is running on {before['host']} after ")
+    after = vm(plasma, "db1")
+    assert (after["generation"], after["moves"][-1]["cause"]) == (before["generation"] + 1, "restarted")
+
+
+def test_changing_a_vm(plane: RunningPlane, plasma: Plasma) -> None:
+    plasma("vm", "launch", "ticker", "web1", "--stopped")
+    plasma("vm", "launch", "ticker", "db1", "--stopped")
+    assert (
+        plasma("vm", "set", "web1", "--memory", "1GiB", "--after", "db1", "--spread", "web").stdout == "web1: changed\n"
+    )
+    now = vm(plasma, "web1")
+    assert (now["memory_mib"], now["after"], now["spread"], now["priority"]) == (1024, ["db1"], "web", 0)
+    assert "order       after db1; not where others of 'web' are" in plasma("vm", "show", "web1").stdout
+    assert vm(plasma, "db1")["after"] == []
+    said = json.loads(plasma("vm", "set", "web1", "--no-after", "--priority", "7", "-o", "json").stdout)
+    assert (said["after"], said["priority"], said["spread"]) == ([], 7, "web")
+
+    assert plasma("vm", "set", "web1").exit_code == ExitCode.USAGE
+    refused = plasma("vm", "set", "web1", "--after", "db2")
+    assert (refused.exit_code, "did you mean 'db1'?" in refused.stderr) == (ExitCode.FAILED, True)
+    assert "web1 is stopped" in plasma("vm", "restart", "web1").stderr

@@ -1,0 +1,231 @@
+"""Orders about VMs when answers are lost and others change the same VM. What users see of them: `test_vm_commands`."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, cast
+
+import msgspec
+import pytest
+from running_plane import Store
+
+from plasmacloud.client import Client, OutcomeUnknown, Txn, TxnResult, Unavailable
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.records import Owner, Phase, PoolRecord, VmSpec, encode_record
+from plasmacloud.vmc.service import vms
+
+
+class Unlucky:
+    """A client between whose reading and writing something happens, and who does not hear some answers to writes."""
+
+    def __init__(self, client: Client, *, lost_answers: int = 0, then_away: bool = False) -> None:
+        self._client = client
+        self._lost_answers = lost_answers
+        self._then_away = then_away
+        self.away = False
+        self.before_write: Callable[[], Awaitable[Any]] | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    async def txn(self, txn: Txn) -> TxnResult:
+        if self.away:
+            raise Unavailable("there is no leader")
+        if txn.read_only:
+            return await self._client.txn(txn)
+        if self.before_write is not None:
+            happens, self.before_write = self.before_write, None
+            await happens()
+        result = await self._client.txn(txn)
+        if self._lost_answers:
+            self._lost_answers -= 1
+            self.away = self._then_away
+            raise OutcomeUnknown("the connection broke before the answer came")
+        return result
+
+
+def on(store: Store, work: Callable[[Client], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with Client(store.endpoints) as client:
+            await client.put(records.POOLS + "default", encode_record(PoolRecord(name="default", address="a:1")))
+            await work(client)
+
+    asyncio.run(main())
+
+
+@pytest.fixture(autouse=True)
+def empty(vm_store: Store) -> Iterator[None]:
+    yield
+
+    async def clean(client: Client) -> None:
+        await client.delete(records.PREFIX, prefix=True)
+
+    on(vm_store, clean)
+
+
+async def spec_of(client: Client, name: str) -> VmSpec:
+    spec = (await vms.read_inventory(client)).vms[name].spec
+    assert spec is not None
+    return spec
+
+
+@pytest.mark.parametrize("lost_answers", [0, 1])
+def test_each_order_succeeds_although_an_answer_is_lost(vm_store: Store, lost_answers: int) -> None:
+    async def work(client: Client) -> None:
+        def unlucky() -> Client:
+            return cast(Client, Unlucky(client, lost_answers=lost_answers))
+
+        launched = await vms.launch(unlucky(), "ticker", "web")
+        assert await spec_of(client, "web") == launched
+        assert not (await vms.stop(unlucky(), "web", force=True)).running
+        started = await vms.start(unlucky(), "web")
+        assert (started.running, started.force, started.starts) == (True, False, 1)
+        assert (await vms.delete(unlucky(), "web")).deleted
+        assert (await spec_of(client, "web")).deleted
+
+    on(vm_store, work)
+
+
+def test_an_order_whose_outcome_stays_unknown_says_so(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        with pytest.raises(OutcomeUnknown):
+            await vms.launch(cast(Client, Unlucky(client, lost_answers=9)), "ticker", "web")
+
+    on(vm_store, work)
+
+
+def test_nobody_is_told_that_an_order_was_not_executed_because_the_second_attempt_was_not(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        def unlucky() -> Client:
+            return cast(Client, Unlucky(client, lost_answers=1, then_away=True))
+
+        with pytest.raises(OutcomeUnknown):
+            await vms.launch(unlucky(), "ticker", "web")
+        with pytest.raises(OutcomeUnknown):
+            await vms.stop(unlucky(), "web")
+
+    on(vm_store, work)
+
+
+def test_two_who_change_a_vm_at_once_do_not_lose_each_others_words(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        spec = await vms.launch(client, "ticker", "web")
+        unlucky = Unlucky(client)
+        larger = msgspec.structs.replace(spec, memory_mib=512)
+        unlucky.before_write = lambda: client.put(records.VMS + "web", encode_record(larger))
+        await vms.stop(cast(Client, unlucky), "web")
+        now = await spec_of(client, "web")
+        assert (now.memory_mib, now.running) == (512, False)
+
+    on(vm_store, work)
+
+
+def test_a_vm_that_is_started_while_it_is_being_deleted_is_not_deleted(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        spec = await vms.launch(client, "ticker", "web", running=False)
+        runs = Owner(uuid=spec.uuid, generation=1, phase=Phase.RUNNING, host="h1", incarnation="1")
+
+        async def somebody_starts_it() -> None:
+            await vms.start(client, "web")
+            await client.put(records.OWNERS + "web", encode_record(runs))
+
+        unlucky = Unlucky(client)
+        unlucky.before_write = somebody_starts_it
+        with pytest.raises(vms.VmRuns):
+            await vms.delete(cast(Client, unlucky), "web")
+        assert not (await spec_of(client, "web")).deleted
+
+    on(vm_store, work)
+
+
+@pytest.mark.parametrize("phase", [Phase.STARTING, Phase.RUNNING, Phase.MIGRATING, Phase.FENCING, Phase.STOPPING])
+def test_the_disk_of_a_vm_that_runs_is_deleted_only_by_force_also_while_it_moves(vm_store: Store, phase: Phase) -> None:
+    async def work(client: Client) -> None:
+        spec = await vms.launch(client, "ticker", "web")
+        owner = Owner(uuid=spec.uuid, generation=2, phase=phase, host="h1", incarnation="1")
+        await client.put(records.OWNERS + "web", encode_record(owner))
+        with pytest.raises(vms.VmRuns, match=phase.value):
+            await vms.delete(client, "web")
+        assert (await vms.delete(client, "web", force=True)).deleted
+
+    on(vm_store, work)
+
+
+def test_a_name_is_free_again_when_all_records_of_the_old_vm_are_gone(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        spec = await vms.launch(client, "ticker", "web")
+        await client.put(
+            records.OWNERS + "web", encode_record(Owner(uuid=spec.uuid, generation=1, phase=Phase.STOPPED))
+        )
+        await vms.delete(client, "web")
+        with pytest.raises(vms.NameTaken, match="still being deleted"):
+            await vms.launch(client, "ticker", "web")
+        with pytest.raises(vms.NoSuchVm, match="is being deleted"):
+            await vms.start(client, "web")
+        await client.delete(records.VMS + "web")
+        with pytest.raises(vms.NameTaken, match="still being deleted"):
+            await vms.launch(client, "ticker", "web")
+        await client.delete(records.OWNERS + "web")
+        await vms.launch(client, "ticker", "web")
+
+    on(vm_store, work)
+
+
+@pytest.mark.parametrize("name", ["", "-a", "a-", "A", "a b", "a/b", "a.b", "ü", "a" * 41, "a\n"])
+def test_names_that_no_file_or_machine_should_have_are_refused(name: str) -> None:
+    with pytest.raises(vms.BadName):
+        vms.check_name(name)
+
+
+@pytest.mark.parametrize("name", ["a", "7", "web-1", "a" * 40])
+def test_names(name: str) -> None:
+    assert vms.check_name(name) == name
+
+
+def test_a_new_vm_gets_the_newest_hardware_that_all_live_hosts_support_and_keeps_it(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        for name, version in (("old", 1), ("new", 2)):
+            host = records.HostRecord(
+                name=name,
+                incarnation="i",
+                boot_id="b",
+                accelerator="tcg",
+                qemu="7.2",
+                cpus=1,
+                memory_mib=1,
+                hardware=version,
+            )
+            await client.put(records.HOSTS + name, encode_record(host))
+            await client.put(records.ALIVE + name, encode_record(records.HostLease(incarnation="i")))
+        assert (await vms.launch(client, "ticker", "during-upgrade")).hardware == 1
+        await client.delete(records.ALIVE + "old")
+        assert (await vms.launch(client, "ticker", "afterwards")).hardware == 2
+        assert (await vms.change(client, "afterwards", cpus=2)).hardware == 2
+        assert (await vms.change(client, "during-upgrade", cpus=2)).hardware == 1
+        assert (await vms.change(client, "during-upgrade", hardware=2)).hardware == 2
+        with pytest.raises(vms.VmError, match="there is no hardware version 99"):
+            await vms.launch(client, "ticker", "future", hardware=99)
+
+    on(vm_store, work)
+
+
+def test_a_launch_heeds_what_the_pool_knows_about_the_image(vm_store: Store) -> None:
+    async def work(client: Client) -> None:
+        pool = PoolRecord(
+            name="default",
+            address="a:1",
+            min_memory_mib={"linux": 128},
+            default_memory_mib={"debian": 1024},
+            unbootable={"uefi": "needs UEFI; use another"},
+        )
+        await client.put(records.POOLS + "default", encode_record(pool))
+        with pytest.raises(vms.UnbootableImage, match="needs UEFI") as raised:
+            await vms.launch(client, "uefi", "a")
+        assert raised.value.hint == "use another"
+        with pytest.raises(vms.VmError, match="does not boot with 64MiB"):
+            await vms.launch(client, "linux", "a", memory_mib=64)
+        assert (await vms.launch(client, "linux", "a")).memory_mib == 128
+        assert (await vms.launch(client, "ticker", "b")).memory_mib == 64
+        assert (await vms.launch(client, "debian", "c")).memory_mib == 1024
+        assert (await vms.launch(client, "debian", "d", memory_mib=256)).memory_mib == 256
+
+    on(vm_store, work)

@@ -1,0 +1,53 @@
+"""Whether the store could lose one more member: without its majority no VM moves."""
+
+import asyncio
+
+import pytest
+
+from plasmacloud.client import ClientError
+from plasmacloud.client.types import ClusterView, MemberProgress
+from plasmacloud.vmc.service.what_if import missing_members
+
+
+def member(number: int, *, active: bool, role: str = "voter") -> MemberProgress:
+    state = "leader" if number == 1 else "replicate"
+    return MemberProgress(number, f"n{number}", (), (), role, True, False, 0, state, active, 9, 0, 0, None, None)
+
+
+class Store:
+    """Answers with what it was made with."""
+
+    def __init__(self, *members: MemberProgress, from_leader: bool = True) -> None:
+        self.view = ClusterView(1, 1, 1, 5, 9, 9, from_leader, False, members, b"")
+
+    async def cluster_view(self) -> ClusterView:
+        return self.view
+
+
+class Etcd:
+    """Has no such call."""
+
+    async def cluster_view(self) -> ClusterView:
+        raise ClientError("unknown service")
+
+
+ALL = [member(number, active=True) for number in (1, 2, 3, 4, 5)]
+LOST = [member(number, active=False) for number in (1, 2, 3, 4, 5)]
+
+
+@pytest.mark.parametrize(
+    ("store", "missing"),
+    [
+        (Store(*ALL[:3]), []),
+        (Store(*ALL[:2], LOST[2]), ["n3"]),
+        (Store(*ALL[:4], LOST[4]), []),
+        (Store(*ALL[:3], *LOST[3:]), ["n4", "n5"]),
+        (Store(ALL[0]), []),
+        (Store(*ALL[:2]), ["a third member"]),
+        (Store(*ALL[:3], member(4, active=False, role="learner")), []),
+        (Store(*ALL[:2], LOST[2], from_leader=False), []),
+        (Etcd(), []),
+    ],
+)
+def test_members_are_missing_when_the_store_could_lose_no_other(store: Store | Etcd, missing: list[str]) -> None:
+    assert asyncio.run(missing_members(store)) == missing

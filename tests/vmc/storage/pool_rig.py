@@ -1,0 +1,169 @@
+"""Servers of a pool, and their store as the controller and the hosts use it."""
+
+import asyncio
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Self, TypeVar
+
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.client import Client
+from plasmacloud.vmc.model.records import (
+    COPIES,
+    EXPORTS,
+    OWNERS,
+    VMS,
+    Copies,
+    Export,
+    Owner,
+    Phase,
+    VmSpec,
+    decode_record,
+    disk_name,
+    encode_record,
+)
+
+WITHIN_S = 30.0
+UUID = "0123456789abcdef"
+
+
+class Pool:
+    """A server process, and the store as the controller uses it."""
+
+    def __init__(self, client: Client, directory: Path) -> None:
+        self.client = client
+        self.directory = directory
+        self.address = f"127.0.0.1:{free_ports(1)[0]}"
+        self.process = self.server()
+
+    def second(self, advertise: str = "") -> "Pool":
+        """Another server of the same pool, with its own directory and address."""
+        directory = self.directory / "second"
+        directory.mkdir(exist_ok=True)
+        pool = Pool(self.client, directory)
+        if advertise:
+            pool.process = pool.server("--advertise", advertise)
+        return pool
+
+    def server_name(self) -> str:
+        """As the store has it."""
+        return (self.directory / "pool" / "server").read_text().strip()
+
+    async def copies(self, name: str, suits: Callable[[Copies], object]) -> Copies:
+        """The record of the disk's copies, once it is as it should be."""
+        seen: list[Copies] = []
+
+        async def look() -> Copies | None:
+            found = (await self.client.get(COPIES + disk_name(name, UUID))).first
+            seen[:] = [] if found is None else [decode_record(found.value, Copies)]
+            return seen[0] if seen and suits(seen[0]) else None
+
+        return await wait_for(look, lambda: f"{self.log()}\nlast seen: {seen}")
+
+    def server(self, *more: str) -> ManagedProcess:
+        argv = [sys.executable, "-m", "plasmacloud", "pool", "serve", "--endpoints", self.client.endpoints[0]]
+        argv += ["--data-dir", str(self.directory / "pool"), "--listen", self.address, *more]
+        return ManagedProcess("pool", argv, log_path=self.directory / "pool.log")
+
+    def log(self) -> str:
+        return (self.directory / "pool.log").read_text()
+
+    async def spec(self, name: str, **fields: object) -> None:
+        spec = VmSpec(**{"name": name, "uuid": UUID, "image": "ticker", **fields})  # type: ignore[arg-type]
+        await self.client.put(VMS + name, encode_record(spec))
+
+    async def owner(self, name: str, generation: int, host: str = "h1", phase: Phase = Phase.FENCING) -> None:
+        owner = Owner(uuid=UUID, generation=generation, phase=phase, host=host)
+        await self.client.put(OWNERS + name, encode_record(owner))
+
+    async def export(self, name: str, suits: Callable[[Export], object]) -> Export:
+        """The pool's record, once it is as it should be."""
+
+        async def look() -> Export | None:
+            found = (await self.client.get(EXPORTS + name)).first
+            export = None if found is None else decode_record(found.value, Export)
+            return export if export is not None and suits(export) else None
+
+        return await wait_for(look, lambda: f"{self.log()}\nno such record")
+
+    async def proof(self, name: str, generation: int) -> Export:
+        return await self.export(name, lambda export: export.generation == generation)
+
+    def disk(self, name: str) -> Path:
+        return self.directory / "pool" / "disks" / f"{name}-{UUID[:8]}.raw"
+
+
+T = TypeVar("T")
+
+
+async def wait_for(look: Callable[[], Awaitable[T | None]], why: Callable[[], str]) -> T:
+    deadline = time.monotonic() + WITHIN_S
+    while not (found := await look()):
+        assert time.monotonic() < deadline, why()
+        await asyncio.sleep(0.01)
+    return found
+
+
+@asynccontextmanager
+async def serving(store: str, directory: Path) -> AsyncIterator[Pool]:
+    """A pool that serves, on an empty store."""
+    async with Client([store]) as client:
+        await client.delete("/", prefix=True)
+        pool = Pool(client, directory)
+        pool.process.start()
+        try:
+            yield pool
+        finally:
+            pool.process.stop()
+
+
+def child_of(pid: int) -> int:
+    """The storage daemon of a server."""
+    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
+
+
+class Wire:
+    """Passes on what comes to ``address``, until it is cut: then it keeps all that is under way, for later."""
+
+    def __init__(self) -> None:
+        self.address = f"127.0.0.1:{free_ports(1)[0]}"
+        self.target = ""
+        self.whole = asyncio.Event()
+        self.whole.set()
+        self._passing: set[asyncio.Task[None]] = set()
+
+    async def __aenter__(self) -> Self:
+        self._server = await asyncio.start_server(self._accept, *self.address.split(":"))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._server.close()
+        for task in self._passing:
+            task.cancel()
+        await asyncio.gather(*self._passing, return_exceptions=True)
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await self.whole.wait()
+        try:
+            far_reader, far_writer = await asyncio.open_connection(*self.target.split(":"))
+        except OSError:
+            writer.close()
+            return
+        for one, other in ((reader, far_writer), (far_reader, writer)):
+            task = asyncio.create_task(self._pass_on(one, other))
+            self._passing.add(task)
+            task.add_done_callback(self._passing.discard)
+
+    async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            while data := await reader.read(1 << 16):
+                await self.whole.wait()
+                writer.write(data)
+                await writer.drain()
+        except ConnectionError:
+            pass
+        finally:
+            await self.whole.wait()  # nor is it heard that the other end hangs up
+            writer.close()

@@ -1,0 +1,223 @@
+"""`plasma image`, from files and URLs into the directories of a pool's servers."""
+
+import asyncio
+import hashlib
+import http.server
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+
+import pytest
+from pool_rig import Pool, serving, wait_for
+
+from plasmacloud.base.address import Address
+from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.guests import ticker
+from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, PoolRecord, decode_record
+from plasmacloud.vmc.storage.images.server import receiving_images
+
+DISK = ticker.IMAGE.ljust(5 << 20, b"\7")
+
+
+async def plasma(pool: Pool, *arguments: str | Path, data: bytes | None = None) -> subprocess.CompletedProcess[str]:
+    """A command line, while the pool serves."""
+    argv = [sys.executable, "-m", "plasmacloud", "image", *map(str, arguments)]
+    env = {**os.environ, "PLASMA_ENDPOINTS": pool.client.endpoints[0]}
+    process = await asyncio.create_subprocess_exec(
+        *argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    )
+    async with asyncio.timeout(60):
+        out, said = await process.communicate(data)
+    assert process.returncode is not None
+    return subprocess.CompletedProcess(argv, process.returncode, out.decode(), said.decode())
+
+
+def with_pool(store: str, directory: Path, work: Callable[[Pool], Awaitable[None]]) -> None:
+    """Do something with a pool whose image server the store knows."""
+
+    async def main() -> None:
+        async with serving(store, directory) as pool:
+            await servers(pool, 1)
+            await work(pool)
+
+    asyncio.run(main())
+
+
+async def servers(pool: Pool, number: int) -> None:
+    async def look() -> bool:
+        return (await pool.client.get(IMAGE_SERVERS, prefix=True)).count == number
+
+    await wait_for(look, pool.log)
+
+
+def images(directory: Path) -> dict[str, int]:
+    return {path.name: path.stat().st_size for path in (directory / "pool" / "images").iterdir()}
+
+
+def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
+    source = tmp_path / "debian.img"
+    source.write_bytes(DISK)
+
+    async def work(pool: Pool) -> None:
+        checksum = hashlib.sha256(DISK).hexdigest()
+        done = await plasma(pool, "import", source, "--as", "debian", "--sha256", checksum)
+        assert (done.returncode, done.stdout.partition(" after ")[0]) == (0, "debian: raw, 5.0 MiB, in pool default")
+        assert images(tmp_path) == {"debian.raw": len(DISK)}
+        known = (await pool.client.get(POOLS + "default")).first
+        assert known is not None
+        assert "debian" in decode_record(known.value, PoolRecord).images, "a VM can be launched at once"
+        listed = json.loads((await plasma(pool, "list", "-o", "json")).stdout)
+        assert [(row["name"], row["format"], row["file_bytes"]) for row in listed] == [
+            ("caller", "built in", 0),
+            ("debian", "raw", len(DISK)),
+            ("linux", "built in", 0),
+            ("ticker", "built in", 0),
+        ]
+        await pool.spec("web", image="debian")
+        refused = await plasma(pool, "delete", "debian")
+        assert "the disk of web is still to be made of debian" in refused.stderr
+        await pool.owner("web", 1)
+        await pool.proof("web", 1)
+        assert pool.disk("web").read_bytes() == DISK
+
+        taken = await plasma(pool, "import", source, "--as", "debian")
+        assert (taken.returncode, "there is an image 'debian' already" in taken.stderr) == (ExitCode.NOT_EXECUTED, True)
+        assert (await plasma(pool, "import", "-", "--as", "debian", "--replace", data=DISK[:1024])).returncode == 0
+        assert images(tmp_path) == {"debian.raw": 1024}
+        assert (await plasma(pool, "delete", "debian")).stdout == "debian: deleted\n"
+        assert images(tmp_path) == {}
+        assert "there is no image 'debian'" in (await plasma(pool, "delete", "debian")).stderr
+
+    with_pool(store, tmp_path, work)
+
+
+def test_what_is_no_image_is_refused_and_leaves_nothing(store, tmp_path):
+    async def work(pool: Pool) -> None:
+        for data, options, said in [
+            (b"<html>not found</html>", (), "this image has no boot sector\nhint: use an image of a whole disk"),
+            (b"\x1f\x8b" + bytes(600), (), "this image is packed with gzip\nhint: `gunzip` it first"),
+            (b"vhdxfile" + bytes(4096), (), "this image cannot be read: "),
+            (DISK, ("--sha256", "0" * 64), f"its SHA-256 is {hashlib.sha256(DISK).hexdigest()}, not 0000"),
+            (DISK, ("--max-size", "4MiB"), "it has 5.0 MiB or more; 4.0 MiB are allowed"),
+            (b"", (), "this image has no boot sector"),
+            (bytes(450) + b"\xef".ljust(60, b"\0") + b"\x55\xaa", (), "this image needs UEFI"),
+        ]:
+            refused = await plasma(pool, "import", "-", "--as", "x", *options, data=data)
+            assert (refused.returncode, said in refused.stderr) == (ExitCode.NOT_EXECUTED, True), refused.stderr
+            assert images(tmp_path) == {}
+        for name in ("ticker", "../x", ".x", "x.qcow2"):
+            refused = await plasma(pool, "import", "-", "--as", name, data=DISK)
+            assert (refused.returncode, refused.stdout) == (ExitCode.NOT_EXECUTED, "")
+        missing = await plasma(pool, "import", tmp_path / "nothing", "--as", "x")
+        assert "nothing cannot be read: No such file or directory" in missing.stderr
+        assert "no server of the pool 'fast' is there" in (await plasma(pool, "list", "--pool", "fast")).stderr
+
+    with_pool(store, tmp_path, work)
+
+
+def test_after_an_interrupt_nothing_is_left(store, tmp_path):
+    async def work(pool: Pool) -> None:
+        argv = [sys.executable, "-m", "plasmacloud", "image", "import", "-", "--as", "x"]
+        env = {**os.environ, "PLASMA_ENDPOINTS": pool.client.endpoints[0]}
+        process = await asyncio.create_subprocess_exec(*argv, env=env, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
+        assert process.stdin is not None
+        process.stdin.write(DISK)
+
+        async def look() -> bool:
+            return any(size >= 4 << 20 for size in images(tmp_path).values())
+
+        await wait_for(look, pool.log)
+        process.send_signal(signal.SIGINT)
+        process.stdin.close()
+        async with asyncio.timeout(30):
+            assert await process.wait() == ExitCode.INTERRUPTED
+
+        async def look_again() -> bool:
+            return not images(tmp_path)
+
+        await wait_for(look_again, pool.log)
+
+    with_pool(store, tmp_path, work)
+
+
+def test_all_servers_of_a_pool_get_the_image(store, tmp_path):
+    async def work(pool: Pool) -> None:
+        second = pool.second()
+        second.process.start()
+        try:
+            await servers(pool, 2)
+            assert (await plasma(pool, "import", "-", "--as", "debian", data=DISK)).returncode == 0
+            assert images(tmp_path) == images(second.directory) == {"debian.raw": len(DISK)}
+            (tmp_path / "pool" / "images" / "debian.raw").unlink()
+            rows = [line.split() for line in (await plasma(pool, "list")).stdout.splitlines()]
+            assert ["debian", "default", "raw", "5.0", "MiB", "not"] in [row[:6] for row in rows]
+            assert (await plasma(pool, "delete", "debian")).returncode == 0
+            assert images(second.directory) == {}
+        finally:
+            second.process.stop()
+
+    with_pool(store, tmp_path, work)
+
+
+class Web(http.server.BaseHTTPRequestHandler):
+    """Has an image behind a redirect, and one that ends too early."""
+
+    def do_GET(self) -> None:
+        if self.path == "/latest":
+            self.send_response(302)
+            self.send_header("Location", "/debian.img")
+            self.end_headers()
+            return
+        if self.path == "/nothing":
+            self.send_error(404)
+            return
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(DISK)))
+        self.end_headers()
+        self.wfile.write(DISK if self.path == "/debian.img" else DISK[:-1])
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Nothing."""
+
+
+@pytest.fixture
+def web() -> Iterator[str]:
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Web)
+    thread = threading.Thread(target=server.serve_forever)
+    thread.start()
+    try:
+        yield f"http://127.0.0.1:{server.server_port}"
+    finally:
+        server.shutdown()
+        thread.join()
+        server.server_close()
+
+
+def test_an_image_from_the_web(store, tmp_path, web):
+    async def work(pool: Pool) -> None:
+        assert (await plasma(pool, "import", f"{web}/latest", "--as", "debian")).returncode == 0
+        assert images(tmp_path) == {"debian.raw": len(DISK)}
+        missing = await plasma(pool, "import", f"{web}/nothing", "--as", "x")
+        assert "answers 404 for /nothing" in missing.stderr
+        short = await plasma(pool, "import", f"{web}/short", "--as", "x")
+        assert "ends too early" in short.stderr
+        assert images(tmp_path) == {"debian.raw": len(DISK)}
+
+    with_pool(store, tmp_path, work)
+
+
+def test_an_image_port_that_is_taken_is_named(tmp_path):
+    async def serve(listen: Address) -> None:
+        async with receiving_images(None, "default", tmp_path, None, listen=listen, advertise=listen):
+            pass
+
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        with pytest.raises(ConfigError, match=f"cannot take images at 127.0.0.1, port {port}: Address already in use"):
+            asyncio.run(serve(Address("127.0.0.1", port)))

@@ -1,0 +1,226 @@
+"""`plasma pool serve` as hosts and the controller see it: records in, exports and records out."""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+from nbd_client import Gone, NbdClient, is_open
+from pool_rig import UUID, WITHIN_S, child_of, serving, wait_for
+
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.guests import ticker
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, POOLS, Phase, PoolRecord, decode_record
+
+
+def test_from_the_first_start_to_the_deletion(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+            await pool.spec("web", disk_bytes=1 << 20)
+            await pool.owner("web", 1)
+            first = await pool.proof("web", 1)
+            assert (first.name, first.address, first.closed) == ("web-01234567.g1", pool.address, ())
+            assert pool.disk("web").read_bytes() == ticker.IMAGE.ljust(1 << 20, b"\0")
+            assert pool.disk("web").stat().st_mode & 0o077 == 0
+
+            async with NbdClient(pool.address, first.name) as old:
+                await old.write(20, b"written by the old host")
+                await pool.owner("web", 2, "h2")
+                second = await pool.proof("web", 2)
+                assert (second.name, second.closed) == ("web-01234567.g2", ("web-01234567.g1",))
+                assert 0 < second.closed_ns < second.opened_ns
+                with pytest.raises(Gone):
+                    await old.write(20, b"late")
+            async with NbdClient(pool.address, second.name) as new:
+                assert (await new.read(20)).startswith(b"written by the old host")
+
+            await pool.owner("web", 2, "", Phase.STOPPED)
+            await pool.export("web", lambda export: not export.name)
+            assert not await is_open(pool.address, second.name)
+            assert str(pool.disk("web")) not in open_files(child_of(pool.process.pid)), "others may use it now"
+            await pool.spec("web", deleted=True)
+            await pool.export("web", lambda export: export.disk_removed)
+            assert list((tmp_path / "pool" / "disks").iterdir()) == []
+
+    asyncio.run(main())
+
+
+def test_a_store_that_was_restored_from_an_old_snapshot_hears_of_the_highest_generation(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+            await pool.spec("web")
+            await pool.owner("web", 3)
+            newest = await pool.proof("web", 3)
+            async with NbdClient(pool.address, newest.name) as guest:
+                await pool.client.delete(EXPORTS + "web")
+                await pool.owner("web", 1, "h2")
+                assert (await pool.proof("web", 3)).name == newest.name
+                await guest.write(20, b"the guest goes on")
+                await pool.owner("web", 4, "h2")
+                assert (await pool.proof("web", 4)).closed == (newest.name,)
+                with pytest.raises(Gone):
+                    await guest.write(20, b"late")
+
+    asyncio.run(main())
+
+
+def test_a_restart_opens_the_same_generation_also_without_the_store(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+            await pool.spec("web")
+            await pool.owner("web", 3)
+            export = await pool.proof("web", 3)
+
+            pool.process.kill()
+            alone = pool.server("--endpoints", f"127.0.0.1:{free_ports(1)[0]}")
+            alone.start()
+            await wait_for(lambda: is_open(pool.address, export.name), pool.log)
+            alone.kill()
+
+            pool.process.start()
+            await wait_for(lambda: is_open(pool.address, export.name), pool.log)
+            await pool.owner("web", 4, "h2")
+            assert (await pool.proof("web", 4)).closed == (export.name,)
+            assert not await is_open(pool.address, export.name)
+
+    asyncio.run(main())
+
+
+def test_a_directory_of_an_older_release_is_served_as_it_was(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+            await pool.spec("web")
+            await pool.owner("web", 3)
+            export = await pool.proof("web", 3)
+            async with NbdClient(pool.address, export.name) as guest:
+                await guest.write(9, b"kept")
+            pool.process.kill()
+            await pool.client.delete(COPIES, prefix=True)
+            (tmp_path / "pool" / "server").unlink()
+            notes = {"vm": "web", "uuid": UUID, "generation": 3}
+            pool.disk("web").with_suffix(".json").write_text(json.dumps(notes).ljust(512))
+            pool.process.start()
+            await wait_for(lambda: is_open(pool.address, export.name), pool.log)
+            await pool.owner("web", 4, "h2")
+            newer = await pool.proof("web", 4)
+            assert newer.closed == (export.name,)
+            async with NbdClient(pool.address, newer.name) as guest:
+                assert (await guest.read(9)).startswith(b"kept")
+
+    asyncio.run(main())
+
+
+def test_a_storage_daemon_that_is_killed_comes_back_with_its_exports(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+            await pool.spec("web")
+            await pool.owner("web", 1)
+            export = await pool.proof("web", 1)
+            async with NbdClient(pool.address, export.name) as guest:
+                await guest.write(9, b"kept")
+                os.kill(child_of(pool.process.pid), signal.SIGKILL)
+                with pytest.raises(Gone):
+                    await guest.read(9)
+            await wait_for(lambda: is_open(pool.address, export.name), pool.log)
+            async with NbdClient(pool.address, export.name) as guest:
+                assert (await guest.read(9)).startswith(b"kept")
+
+    asyncio.run(main())
+
+
+def test_a_storage_daemon_that_hangs_does_not_hold_up_a_failover(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+            await pool.spec("web")
+            await pool.owner("web", 1)
+            await pool.proof("web", 1)
+            os.kill(child_of(pool.process.pid), signal.SIGSTOP)
+            await pool.owner("web", 2, "h2")
+            assert (await pool.proof("web", 2)).closed == ("web-01234567.g1",)
+
+    asyncio.run(main())
+
+
+def open_files(pid: int) -> set[str]:
+    return {os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()}
+
+
+def test_what_is_missing_is_said_and_tried_again(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+            await pool.spec("web", image="debian")
+            await pool.owner("web", 1)
+            problem = await pool.export("web", lambda export: export.problem)
+            assert (problem.generation, problem.name) == (1, "")
+            assert "there is no image 'debian'; the pool has ticker" in problem.problem
+
+            (tmp_path / "pool" / "images" / "debian.raw").write_bytes(
+                (ticker.IMAGE + b"made by hand").ljust(1 << 20, b"\0")
+            )
+            await pool.export("web", lambda export: export.name)
+            assert pool.disk("web").read_bytes().startswith(ticker.IMAGE + b"made by hand")
+
+    asyncio.run(main())
+
+
+def test_one_server_of_a_pool_makes_its_disks(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+
+            async def registered() -> PoolRecord | None:
+                found = (await pool.client.get(POOLS + "default")).first
+                return None if found is None else decode_record(found.value, PoolRecord)
+
+            record = await wait_for(registered, pool.log)
+            assert (record.address, record.images) == (pool.address, ("ticker", "caller", "linux"))
+            second = pool.server("--data-dir", str(tmp_path / "other"), "--listen", f"127.0.0.1:{free_ports(1)[0]}")
+            second.start()
+
+            async def told() -> bool:
+                return "another server makes the disks" in pool.log()
+
+            await wait_for(told, pool.log)
+            pool.process.stop()
+            await wait_for(lambda: after(registered, pool.address), pool.log)
+            second.stop()
+
+    async def after(registered: Callable[[], Awaitable[PoolRecord | None]], address: str) -> bool:
+        record = await registered()
+        return record is not None and record.address != address
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        (("--listen", "0.0.0.0:10809"), "disks would cross the network in plain text"),
+        (("--listen", "0.0.0.0:10809", "--insecure"), "hosts cannot reach 0.0.0.0:10809"),
+        (("--name", "../x"), "cannot be the name of a pool"),
+    ],
+)
+def test_flags_that_cannot_be_meant_are_refused(tmp_path, flags, said):
+    argv = [sys.executable, "-m", "plasmacloud", "pool", "serve", "--data-dir", str(tmp_path / "pool"), *flags]
+    server = ManagedProcess("pool", argv, log_path=tmp_path / "log")
+    server.start()
+    assert server.wait(WITHIN_S) == 6
+    assert said in (tmp_path / "log").read_text()
+    assert not (tmp_path / "pool").exists()
+
+
+def test_a_host_with_many_vms_is_fenced_at_once(store, tmp_path):
+    async def main() -> None:
+        async with serving(store, tmp_path) as pool:
+            names = [f"vm{number}" for number in range(40)]
+            for generation, host in ((1, "h1"), (2, "h2")):
+                await asyncio.gather(*(pool.spec(name) for name in names))
+                await asyncio.gather(*(pool.owner(name, generation, host) for name in names))
+                proofs = await asyncio.gather(*(pool.proof(name, generation) for name in names))
+                assert all(proof.name for proof in proofs)
+            assert [proof.closed for proof in proofs] == [(f"{name}-01234567.g1",) for name in names]
+
+    asyncio.run(main())

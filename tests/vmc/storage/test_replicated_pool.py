@@ -1,0 +1,355 @@
+"""Two servers of one pool: what a host has been told is written is there when one of them dies."""
+
+import asyncio
+import contextlib
+import filecmp
+import functools
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from nbd_client import Failed, Gone, Guest, NbdClient
+from pool_rig import WITHIN_S, Pool, Wire, child_of, serving, wait_for
+
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.model.records import COPIES, DRAINS, EXPORTS, OWNERS, VMS, Phase
+from plasmacloud.vmc.model.replica_status import read_places
+
+
+@asynccontextmanager
+async def two_servers(
+    store: str, directory: Path, wire: Wire | None = None, **wishes: object
+) -> AsyncIterator[tuple[Pool, Pool]]:
+    """With the disk of the VM ``web`` in sync on both, served by the first. ``wire``: between them."""
+    async with serving(store, directory) as first:
+        await first.spec("web", **wishes)
+        await first.owner("web", 1)
+        await first.proof("web", 1)
+        second = first.second("" if wire is None else wire.address)
+        if wire is not None:
+            wire.target = second.address
+        second.process.start()
+        try:
+            await first.copies("web", lambda copies: copies.in_sync)
+            yield first, second
+        finally:
+            second.process.stop()
+            print(first.log(), second.log(), sep="\n---\n")  # shown when the test fails
+
+
+def plasma(pool: Pool, *arguments: str) -> str:
+    argv = [sys.executable, "-m", "plasmacloud", *arguments, "--endpoints", pool.client.endpoints[0]]
+    return subprocess.run(argv, capture_output=True, text=True, timeout=WITHIN_S, check=True).stdout
+
+
+def test_it_is_said_whether_there_is_a_second_copy(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path) as (first, second):
+            names = first.server_name(), second.server_name()
+            shown = await asyncio.to_thread(plasma, first, "vm", "show", "web")
+            assert f"in sync on {names[0]} and {names[1]}" in shown
+            assert "1, 1 in sync" in await asyncio.to_thread(plasma, first, "pool", "list")
+            second.process.stop()
+            await first.copies("web", lambda copies: not copies.in_sync)
+            alone = await asyncio.to_thread(plasma, first, "vm", "show", "web")
+            assert f"one copy, on {names[0]}: the pool has no other server now" in alone
+
+    asyncio.run(main())
+
+
+def test_a_server_that_is_killed_is_replaced_by_its_replica(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path) as (first, second):
+            async with NbdClient(first.address, "web-01234567.g1") as guest:
+                await guest.write(20, b"on both")
+                first.process.kill()
+                with pytest.raises(Gone):
+                    await guest.write(20, b"never acknowledged")
+            moved = await first.export("web", lambda export: export.address == second.address)
+            assert (moved.generation, moved.name) == (1, "web-01234567.g1"), "the guest goes on, it is not started anew"
+            assert moved.closed == ()
+            async with NbdClient(second.address, moved.name) as guest:
+                assert (await guest.read(20)).startswith(b"on both")
+
+    asyncio.run(main())
+
+
+def test_a_replica_that_dies_holds_the_guest_up_for_a_moment(store, tmp_path):
+    async def main() -> None:
+        async with (
+            two_servers(store, tmp_path) as (first, second),
+            Guest(first.address, "web-01234567.g1") as guest,
+        ):
+            second.process.kill()
+            await guest.write(20, b"alone")
+            alone = await first.copies("web", lambda copies: not copies.in_sync)
+            assert alone.server == first.server_name()
+            second.process.start()
+            await first.copies("web", lambda copies: copies.in_sync)
+            assert second.disk("web").read_bytes()[20 * 512 :].startswith(b"alone")
+
+    asyncio.run(main())
+
+
+def test_the_one_that_was_killed_gets_a_copy_and_takes_over_again(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path) as (first, second):
+            first.process.kill()
+            await first.export("web", lambda export: export.address == second.address)
+            async with NbdClient(second.address, "web-01234567.g1") as guest:
+                await guest.write(20, b"while the first one was away")
+            first.process.start()
+            await first.copies("web", lambda copies: copies.in_sync)
+            await first.owner("web", 2, "h2")
+            moved = await first.proof("web", 2)
+            assert (moved.address, moved.closed) == (second.address, ("web-01234567.g1",))
+            async with NbdClient(moved.address, moved.name) as guest:
+                await guest.write(21, b"by the next generation")
+                second.process.kill()
+            await first.export("web", lambda export: export.address == first.address)
+            async with NbdClient(first.address, moved.name) as guest:
+                assert (await guest.read(20)).startswith(b"while the first one was away")
+                assert (await guest.read(21)).startswith(b"by the next generation")
+
+    asyncio.run(main())
+
+
+def test_many_disks_are_taken_over_at_once(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path) as (first, second):
+            names = [f"vm{number}" for number in range(20)]
+            await asyncio.gather(*(first.spec(name) for name in names))
+            await asyncio.gather(*(first.owner(name, 1) for name in names))
+            await asyncio.gather(*(first.copies(name, lambda copies: copies.in_sync) for name in names))
+            first.process.kill()
+            moved = [first.export(name, lambda export: export.address == second.address) for name in names]
+            assert {export.generation for export in await asyncio.gather(*moved)} == {1}
+
+    asyncio.run(main())
+
+
+def test_a_replica_that_hangs_is_left_behind(store, tmp_path):
+    async def main() -> None:
+        async with (
+            two_servers(store, tmp_path) as (first, second),
+            Guest(first.address, "web-01234567.g1") as guest,
+        ):
+            processes = (second.process.pid, child_of(second.process.pid))
+            for pid in processes:
+                os.kill(pid, signal.SIGSTOP)
+            try:
+                await guest.write(20, b"alone")
+                await first.copies("web", lambda copies: not copies.in_sync)
+            finally:
+                for pid in processes:
+                    os.kill(pid, signal.SIGCONT)
+            await first.copies("web", lambda copies: copies.in_sync)
+            assert second.disk("web").read_bytes()[20 * 512 :].startswith(b"alone")
+
+    asyncio.run(main())
+
+
+def test_what_was_under_way_between_them_cannot_come_into_a_later_copy(store, tmp_path):
+    async def main() -> None:
+        async with (
+            Wire() as wire,
+            two_servers(store, tmp_path, wire) as (first, second),
+            Guest(first.address, "web-01234567.g1") as guest,
+        ):
+            await guest.write(20, b"on both")
+            wire.whole.clear()
+            await guest.write(20, b"kept by the wire")
+            alone = await first.copies("web", lambda copies: not copies.in_sync)
+            await guest.write(20, b"alone")
+            wire.whole.set()
+            await first.copies("web", lambda copies: copies.in_sync and copies.epoch > alone.epoch)
+            assert second.disk("web").read_bytes()[20 * 512 :].startswith(b"alone")
+            await guest.write(21, b"on both again")
+            assert second.disk("web").read_bytes()[21 * 512 :].startswith(b"on both again")
+
+    asyncio.run(main())
+
+
+def test_a_copy_that_was_complete_gets_only_what_has_changed(store, tmp_path):
+    async def main() -> None:
+        async with (
+            two_servers(store, tmp_path) as (first, second),
+            Guest(first.address, "web-01234567.g1") as guest,
+        ):
+            await guest.write(20, b"on both")
+            for life in range(2, 5):
+                second.process.kill()
+                await guest.write(20 + 128 * life, f"alone {life}".encode())
+                await first.copies("web", lambda copies: not copies.in_sync)
+                second.process.start()
+                writing = asyncio.create_task(write_on(guest, 500))
+                await first.copies("web", lambda copies: copies.in_sync)
+                await writing
+                assert first.log().count("what=changes") >= life - 1
+                assert first.disk("web").read_bytes() == second.disk("web").read_bytes()
+
+    async def write_on(guest: Guest, sector: int) -> None:
+        for number in range(300):
+            await guest.write(sector + number, b"while it is copied %d" % number)
+            await asyncio.sleep(0.005)
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_replica_that_dies_while_it_catches_up_does_so_the_next_time(store, tmp_path):
+    """Whatever moment that is: the guest goes on, and in the end the disks are the same."""
+
+    async def main() -> None:
+        async with two_servers(store, tmp_path, disk_bytes=256 << 20) as (first, second):
+            guest = Guest(first.address, "web-01234567.g1")
+            for life, delay_s in enumerate((0.0, 0.02, 0.05, 0.1, 0.2)):
+                second.process.kill()
+                for block in range(800):  # as many times 64 KiB are to be copied
+                    await guest.write(4000 + 500 * block + life, b"alone %d" % life)
+                second.process.start()
+                await wait_for(functools.partial(copies_again, first, first.log().count("copying")), first.log)
+                writing = asyncio.create_task(write_on(guest, 1000))
+                await asyncio.sleep(delay_s)
+                second.process.kill()
+                await writing
+                await guest.write(2999, b"alone again")
+                second.process.start()
+                await first.copies("web", lambda copies: copies.in_sync)
+                await guest.write(3000, b"on both")
+                assert same(first.disk("web"), second.disk("web"))
+            await guest.leave()
+
+    async def copies_again(pool: Pool, times: int) -> bool:
+        return pool.log().count("copying") > times
+
+    async def write_on(guest: Guest, sector: int) -> None:
+        for number in range(500):
+            await guest.write(sector + number, b"while it is copied %d" % number)
+
+    asyncio.run(main())
+
+
+def same(one: Path, other: Path) -> bool:
+    return filecmp.cmp(one, other, shallow=False)
+
+
+def test_a_disk_is_deleted_on_both_also_when_one_comes_later(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path) as (first, second):
+            second.process.kill()
+            await first.copies("web", lambda copies: not copies.in_sync)
+            await first.owner("web", 1, "", Phase.STOPPED)
+            await first.spec("web", deleted=True)
+            await first.export("web", lambda export: export.disk_removed)
+            for prefix in (VMS, OWNERS, EXPORTS):  # as the controller does then
+                await first.client.delete(prefix + "web")
+            assert second.disk("web").exists()
+            second.process.start()
+
+            async def gone() -> bool:
+                return not (await first.client.get(COPIES, prefix=True)).kvs
+
+            await wait_for(gone, second.log)
+            assert not list((tmp_path / "pool" / "disks").iterdir())
+            assert not list((tmp_path / "second" / "pool" / "disks").iterdir())
+
+    asyncio.run(main())
+
+
+def test_a_vm_can_be_deleted_when_the_server_of_its_disk_is_gone(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path) as (first, second):
+            second.process.kill()
+            await first.copies("web", lambda copies: not copies.in_sync)
+            first.process.kill()
+            second.process.start()
+            await first.owner("web", 1, "", Phase.STOPPED)
+            await first.spec("web", deleted=True)
+            await first.export("web", lambda export: export.disk_removed)
+
+    asyncio.run(main())
+
+
+def test_after_the_store_was_set_back_the_newest_copy_is_served(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path) as (first, second):
+            before = [(await first.client.get(key, prefix=True)).kvs[0] for key in (COPIES, EXPORTS)]
+            first.process.kill()
+            moved = await first.export("web", lambda export: export.address == second.address)
+            async with NbdClient(second.address, moved.name) as guest:
+                await guest.write(20, b"after the take-over")
+                for kv in before:
+                    await first.client.put(kv.key, kv.value)
+                await first.export("web", lambda export: export.address == second.address)
+                await guest.write(20, b"goes on")
+
+    asyncio.run(main())
+
+
+def test_a_disk_leaves_drained_hosts_under_a_guest_that_does_not_pause(store, tmp_path):
+    async def main() -> None:
+        async with two_servers(store, tmp_path, disk_bytes=64 << 20) as (first, second):
+            await first.owner("web", 1, phase=Phase.RUNNING)
+            second.process.stop()
+            first.process.stop()
+            for pool, host in ((first, "a"), (second, "b")):
+                pool.process = pool.server("--host", host)
+                pool.process.start()
+            written = 0
+            for drained, other, to in (("a", "b", second), ("b", "a", first)) * 2:
+                await first.client.delete(DRAINS + other)
+                await first.client.put(DRAINS + drained, '{"disks": true}')
+                async with asyncio.timeout(WITHIN_S):
+                    while (export := await first.proof("web", 1)).address != to.address:
+                        with contextlib.suppress(Gone, Failed, ConnectionError):
+                            async with NbdClient(export.address, export.name) as guest:
+                                while written < 100_000:
+                                    await guest.write(2000 + written, b"write %d." % written)
+                                    written += 1
+                await first.copies("web", lambda copies: copies.in_sync)
+            data = first.disk("web").read_bytes()
+            assert written
+            assert [n for n in range(written) if not data.startswith(b"write %d." % n, (2000 + n) * 512)] == []
+
+    asyncio.run(main())
+
+
+def test_a_second_copy_leaves_drained_hosts_and_every_write_completes(store, tmp_path):
+    """Neighbouring sectors at once: QEMU aborts if such writes wait for each other when a mirror ends."""
+
+    async def write_on(first: Pool, sector: int) -> None:
+        async with Guest(first.address, "web-01234567.g1") as guest:
+            for number in range(1_000_000):
+                await guest.write(sector, b"write %d" % number)
+
+    async def main() -> None:
+        async with two_servers(store, tmp_path, disk_bytes=8 << 20) as (first, second):
+            await first.owner("web", 1, phase=Phase.RUNNING)
+            second.process.stop()
+            pools = {"a": second, "b": second.second()}
+            for host, pool in pools.items():
+                pool.process = pool.server("--host", host)
+                pool.process.start()
+            writers = [asyncio.create_task(write_on(first, sector)) for sector in range(2000, 2008)]
+            try:
+                for drained, other in (("a", "b"), ("b", "a")) * 3:
+                    await first.client.delete(DRAINS + other)
+                    await first.client.put(DRAINS + drained, '{"disks": true}')
+                    await wait_for(functools.partial(has_copy, first, other), first.log)
+                assert "daemon has ended" not in first.log()
+                assert [each for each in writers if each.done()] == []
+            finally:
+                await cancel_all(*writers)
+                pools["b"].process.stop()
+
+    async def has_copy(first: Pool, host: str) -> bool:
+        places = await read_places(first.client)
+        return any(places.is_safe(it) and places.servers[it.replica].host == host for it in places.copies.values())
+
+    asyncio.run(main())

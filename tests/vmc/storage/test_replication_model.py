@@ -1,0 +1,59 @@
+"""Every order of events in a small world of copies: no acknowledged write is lost, and each rule is needed."""
+
+from collections import deque
+
+import pytest
+
+from plasmacloud.sim.vms.pool_mutants import MUTANTS, relies_on_a_copy_after_a_power_cut, takes_over_with_an_old_owner
+from plasmacloud.sim.vms.replication import Decide, World, first_world, missing_at_rest, successors, wrong
+from plasmacloud.vmc.storage.replication.steps import next_step
+
+
+def search(world: World, decide: Decide = next_step) -> tuple[int, str, list[str]]:
+    """How many worlds there are; what went wrong, and the way there."""
+    came_from: dict[World, tuple[World, str] | None] = {world: None}
+    waiting = deque([world])
+    while waiting:
+        world = waiting.popleft()
+        problem = missing_at_rest(world, decide)
+        if problem:
+            return len(came_from), problem, way_to(world, came_from)
+        for name, after in successors(world, decide):
+            problem = wrong(world, name, after)
+            if problem:
+                return len(came_from), problem, [*way_to(world, came_from), name]
+            if after not in came_from:
+                came_from[after] = (world, name)
+                waiting.append(after)
+    return len(came_from), "", []
+
+
+def way_to(world: World, came_from: dict[World, tuple[World, str] | None]) -> list[str]:
+    names = []
+    while (before := came_from[world]) is not None:
+        world, name = before
+        names.append(name)
+    return names[::-1]
+
+
+@pytest.mark.parametrize(("faults", "moves", "drains"), [(2, 0, 0), (1, 1, 0), (1, 0, 1)])
+def test_no_acknowledged_write_is_lost_and_all_is_well_in_the_end(faults, moves, drains):
+    worlds, problem, way = search(first_world(faults=faults, moves=moves, drains=drains))
+    assert not problem, f"{problem}: {' > '.join(way)}"
+    assert worlds > 1000
+
+
+@pytest.mark.parametrize(("mutant", "problem"), MUTANTS, ids=lambda value: getattr(value, "__name__", ""))
+def test_each_rule_is_needed(mutant, problem):
+    moves = int(mutant is takes_over_with_an_old_owner)
+    forwards = mutant is not relies_on_a_copy_after_a_power_cut  # a mistake only behind a primary of release 0.2.0
+    assert problem in search(first_world(faults=2 - moves, moves=moves, forwards_flushes=forwards), mutant)[1]
+
+
+def test_no_acknowledged_write_is_lost_behind_a_primary_that_forwards_no_flush():
+    _, problem, way = search(first_world(faults=2, moves=0, forwards_flushes=False))
+    assert not problem, f"{problem}: {' > '.join(way)}"
+
+
+def test_a_primary_must_forward_flushes_before_it_calls_the_secondary_durable():
+    assert "without the write" in search(first_world(faults=2, moves=0)._replace(forwards_flushes=False))[1]

@@ -1,0 +1,89 @@
+"""What a server does about a disk that others may have: the cases that the search through all orders leaves out."""
+
+import msgspec
+
+from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
+from plasmacloud.vmc.storage.replication.steps import Adopt, Commit, CopyState, GiveUp, PoolView, Step, next_step
+from plasmacloud.vmc.storage.steps import DiskState, Vm
+
+SPEC = VmSpec(name="web", uuid="u", image="ticker")
+OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1")
+COPIES = Copies(
+    vm="web", uuid="u", pool="default", epoch=5, server="s1", replica="s2", in_sync=True, holders=("s1", "s2")
+)
+DISK = DiskState(exists=True, generation=3)
+ME, OTHER = "s2", "s1"
+
+
+def step(
+    copies: Copies | None, copy: CopyState, *, vm: Vm | None = None, disk: DiskState = DISK, **view: object
+) -> Step:
+    server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
+    found = next_step(
+        msgspec.structs.replace(vm or Vm(name="web", spec=SPEC, owner=OWNER), copies=copies), disk, copy, server
+    )
+    assert found is not None
+    return found
+
+
+def nothing(copies: Copies | None, copy: CopyState, *, disk: DiskState = DISK, **view: object) -> bool:
+    server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
+    vm = Vm(name="web", spec=SPEC, owner=OWNER, copies=copies)
+    return next_step(vm, disk, copy, server) is None
+
+
+def test_servers_that_start_together_wait_for_each_other():
+    complete = CopyState(epoch=5, copied=True)
+    assert nothing(COPIES, complete, settled=False)
+    assert nothing(COPIES, complete, alive={OTHER: "a:1"})
+    taken = step(COPIES, complete)
+    assert isinstance(taken, Commit)
+    assert (taken.copies.server, taken.copies.epoch, taken.copies.before, taken.takes_over) == (ME, 6, OTHER, True)
+
+
+def test_a_secondary_that_lost_power_takes_over_if_flushes_reached_it_and_has_the_guest_restarted():
+    rebooted = CopyState(epoch=5, copied=True, intact=False)
+    assert nothing(COPIES, rebooted), "its primary was of release 0.2.0"
+    taken = step(msgspec.structs.replace(COPIES, durable=True), rebooted)
+    assert (taken.copies.server, taken.takes_over) == (ME, True)
+    assert step(taken.copies, rebooted) == Adopt(frozenset(), 6, lost_generation=3)
+    assert step(taken.copies, CopyState(epoch=5, copied=True)) == Adopt(frozenset(), 6)
+    not_started = Vm(name="web", spec=SPEC, owner=msgspec.structs.replace(OWNER, phase=Phase.FENCING))
+    assert step(taken.copies, rebooted, vm=not_started) == Adopt(frozenset(), 6)
+
+
+def test_a_store_that_was_set_back_hears_who_had_the_disk_last():
+    again = step(COPIES, CopyState(epoch=8))
+    assert isinstance(again, Commit)
+    assert (again.copies.server, again.copies.epoch) == (ME, 9)
+    assert nothing(msgspec.structs.replace(COPIES, server=ME, epoch=4), CopyState(epoch=8, copied=True)), "it had not"
+
+
+def test_a_server_that_has_lost_its_file_gives_way_to_the_copy():
+    gone = step(msgspec.structs.replace(COPIES, server=ME, replica=OTHER), CopyState(), disk=DiskState())
+    assert isinstance(gone, Commit)
+    assert (gone.copies.server, gone.copies.in_sync) == (OTHER, False)
+
+
+def test_a_server_that_was_replaced_cuts_its_hosts_off():
+    assert step(COPIES, CopyState(), disk=DiskState(exists=True, generation=3, open=frozenset({3}))) == GiveUp(
+        frozenset({3})
+    )
+
+
+def test_a_disk_that_another_server_has_is_not_made_anew():
+    """Also when that one is of a release that keeps no record of it."""
+    told = Export(uuid="u", generation=3, name="web-u.g3", address="a:1")
+    vm = Vm(name="web", spec=SPEC, owner=OWNER, export=told)
+    assert next_step(vm, DiskState(), CopyState(), PoolView(name=ME, pool="default", address="b:1")) is None
+    first = step(None, CopyState(), vm=vm, address="a:1")
+    assert isinstance(first, Commit)
+
+
+def test_a_vm_whose_server_is_gone_can_be_deleted():
+    stopped = msgspec.structs.replace(OWNER, host="", phase=Phase.STOPPED)
+    vm = Vm(name="web", spec=msgspec.structs.replace(SPEC, deleted=True), owner=stopped)
+    alone = msgspec.structs.replace(COPIES, in_sync=False, replica="", holders=(OTHER,))
+    deleted = step(alone, CopyState(), vm=vm, disk=DiskState())
+    assert isinstance(deleted, Commit)
+    assert (deleted.copies.server, deleted.copies.deleted, deleted.copies.holders) == (ME, True, (OTHER,))
