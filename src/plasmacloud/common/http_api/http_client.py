@@ -1,7 +1,6 @@
-"""One HTTP request with one deadline over everything: connecting, TLS, sending, and reading the whole answer.
+"""Single HTTP requests with one deadline for connecting, TLS, sending and reading the whole response.
 
-Servers ask each other who leads, hooks call URLs, and `plasma ha` talks to several servers at once. None of them may
-ever hang, and all of them can be cancelled. One connection a request: these are rare.
+Each request has its own connection, because these requests are rare: hooks, health checks and commands.
 """
 
 import asyncio
@@ -10,35 +9,25 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-import h11
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.common.http_api.http_session import Attempt, open_session
+from plasmacloud.common.http_api.http_session import HttpFailed as HttpFailed
 
 MAX_ANSWER_BYTES = 64 << 20
-_CHUNK_BYTES = 65_536
 _EXAMPLE = "for example http://127.0.0.1:8997"
 
 
-class HttpFailed(PlasmaError):
-    """There is no answer. ``sent``: the request may have reached the server, and may have been executed."""
-
-    exit_code = ExitCode.UNAVAILABLE
-
-    def __init__(self, message: str, *, sent: bool, hint: str | None = None) -> None:
-        super().__init__(message, hint=hint)
-        self.sent = sent
-
-
 class Answer(NamedTuple):
-    """Status code, header names in lower case, body."""
+    """An HTTP response. Header names are in lower case."""
 
     status: int
     headers: dict[str, str]
     body: bytes
 
     def json(self) -> Any:
-        """The decoded body. Raises `HttpFailed` when it is not JSON."""
+        """Return the decoded body, or raise `HttpFailed` if it is not JSON."""
         try:
             return msgspec.json.decode(self.body)
         except msgspec.DecodeError as error:
@@ -46,7 +35,7 @@ class Answer(NamedTuple):
 
 
 class Url(NamedTuple):
-    """An absolute http or https URL, taken apart."""
+    """The parts of an absolute http or https URL."""
 
     text: str
     secure: bool
@@ -56,7 +45,7 @@ class Url(NamedTuple):
     netloc: str
 
     def below(self, path: str) -> "Url":
-        """That of a path on the server which this one names."""
+        """Return the URL of a path below this one."""
         return self._replace(text=self.text.rstrip("/") + path, target=self.target.rstrip("/") + path)
 
 
@@ -67,20 +56,18 @@ def parse_url(text: str, *, what: str = "URL") -> Url:
         parts = urlsplit(full)
         port = parts.port
     except ValueError as error:
-        raise ConfigError(
-            f"{what} {text!r} cannot be read: {error}", hint="for example http://127.0.0.1:8997"
-        ) from None
+        raise ConfigError(f"{what} {text!r} is not a valid URL: {error}", hint=_EXAMPLE) from None
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ConfigError(f"{what} {text!r} is not an http or https URL", hint=_EXAMPLE)
     if parts.username is not None or parts.password is not None:
-        raise ConfigError(f"{what} has a user name in it", hint="servers take a bearer token: --token-file")
+        raise ConfigError(f"{what} contains a user name", hint="authenticate with --token-file instead")
     secure = parts.scheme == "https"
     target = parts.path + (f"?{parts.query}" if parts.query else "")
     return Url(full, secure, parts.hostname, port or (443 if secure else 80), target or "/", parts.netloc)
 
 
 def client_tls(*, ca: Path | None = None, cert: Path | None = None, key: Path | None = None) -> ssl.SSLContext:
-    """Whom to trust, and who we are. Raises `ConfigError` for files that cannot be used."""
+    """Return a client context with this CA and certificate. Raises `ConfigError` if a file is unusable."""
     try:
         context = ssl.create_default_context(cafile=str(ca) if ca else None)
         if cert is not None:
@@ -100,80 +87,21 @@ async def fetch(
     tls: ssl.SSLContext | None = None,
     max_answer_bytes: int = MAX_ANSWER_BYTES,
 ) -> Answer:
-    """Send one request and return the answer, whatever its status. Redirects are not followed. Raises `HttpFailed`."""
-    progress = _Progress()
-    try:
-        async with asyncio.timeout(timeout_s):
-            return await _exchange(progress, method, url, body, headers or {}, tls, max_answer_bytes)
-    except TimeoutError:
-        what = "no answer" if progress.sent else "no connection"
-        raise HttpFailed(f"{url.netloc}: {what} within {timeout_s:g} s", sent=progress.sent) from None
-    except ssl.SSLCertVerificationError as error:
-        raise HttpFailed(
-            f"{url.netloc}: its certificate is not trusted: {error.verify_message}", sent=False, hint="--ca FILE"
-        ) from None
-    except OSError as error:
-        raise HttpFailed(f"{url.netloc}: {_reason(error)}", sent=progress.sent) from None
-    except h11.RemoteProtocolError as error:
-        raise HttpFailed(f"{url.netloc}: does not speak HTTP: {error}", sent=progress.sent) from None
-    except asyncio.IncompleteReadError:
-        raise HttpFailed(f"{url.netloc}: the connection ended before the answer", sent=progress.sent) from None
+    """Send one request and return the response, whatever its status, or raise `HttpFailed`.
 
-
-class _Progress:
-    sent = False
-
-
-def _reason(error: OSError) -> str:
-    if isinstance(error, ConnectionRefusedError):
-        return "connection refused"
-    return error.strerror or str(error) or type(error).__name__
-
-
-async def _exchange(
-    progress: _Progress,
-    method: str,
-    url: Url,
-    body: bytes | None,
-    headers: dict[str, str],
-    tls: ssl.SSLContext | None,
-    max_answer_bytes: int,
-) -> Answer:
+    Redirects are not followed.
+    """
+    attempt = Attempt(url.netloc)
+    fields = {"accept": "application/json"} | ({} if body is None else {"content-type": "application/json"})
+    fields |= {name.lower(): value for name, value in (headers or {}).items()}
     context = (tls or client_tls()) if url.secure else None
-    reader, writer = await asyncio.open_connection(url.host, url.port, ssl=context)
     try:
-        connection = h11.Connection(h11.CLIENT)
-        fields = {"host": url.netloc, "accept": "application/json", "connection": "close", **headers}
-        if body is not None:
-            fields = {"content-type": "application/json", "content-length": str(len(body)), **fields}
-        request = connection.send(h11.Request(method=method, target=url.target, headers=list(fields.items())))
-        assert request is not None
-        payload = (connection.send(h11.Data(data=body)) or b"") if body else b""
-        ending = connection.send(h11.EndOfMessage()) or b""
-        progress.sent = True
-        writer.write(request + payload + ending)
-        await writer.drain()
-        return await _read(connection, reader, url.netloc, max_answer_bytes)
-    finally:
-        writer.transport.abort()
-
-
-async def _read(connection: h11.Connection, reader: asyncio.StreamReader, where: str, max_bytes: int) -> Answer:
-    status, headers, chunks, size_bytes = 0, {}, [], 0
-    while True:
-        event = connection.next_event()
-        if event is h11.NEED_DATA:
-            data = await reader.read(_CHUNK_BYTES)
-            if not data and connection.their_state is h11.SEND_RESPONSE:
-                raise asyncio.IncompleteReadError(b"", None)
-            connection.receive_data(data)
-        elif isinstance(event, h11.Response):
-            status = event.status_code
-            headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in event.headers}
-        elif isinstance(event, h11.Data):
-            size_bytes += len(event.data)
-            if size_bytes > max_bytes:
-                raise HttpFailed(f"{where}: the answer has more than {max_bytes} bytes", sent=True)
-            chunks.append(bytes(event.data))
-        elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
-            return Answer(status, headers, b"".join(chunks))
+        async with (
+            asyncio.timeout(timeout_s),
+            open_session() as session,
+            attempt.send(session, method, url.target, fields, body, context) as response,
+        ):
+            content = await attempt.read(response, max_answer_bytes)
+    except TimeoutError:
+        raise attempt.timed_out(timeout_s) from None
+    return Answer(response.status, {name.lower(): value for name, value in response.headers.items()}, content)

@@ -1,97 +1,66 @@
-"""Large files over HTTP, part by part, so that they fit in no memory and can be given up at any time."""
+"""Downloads a large file over HTTP as a stream, in bounded memory."""
 
 import asyncio
 import contextlib
-import ssl
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Final
 from urllib.parse import urljoin
 
-import h11
+import aiohttp
 
-from plasmacloud.common.http_api.http_client import HttpFailed, Url, client_tls, parse_url
+from plasmacloud.common.http_api.http_client import client_tls, parse_url
+from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
 
 _REDIRECTS: Final = 5
-_READ_BYTES: Final = 1 << 18
 _IDLE_S: Final = 30.0
+_HEADERS: Final = {"accept": "*/*", "user-agent": "plasma"}
 
 
 class Download:
-    """The body of an answer. ``size_bytes`` 0: the server does not say."""
+    """The body of a response. ``size_bytes`` is 0 if the server did not send the length."""
 
-    def __init__(self, url: Url, reader: asyncio.StreamReader, connection: h11.Connection, size_bytes: int) -> None:
-        self.size_bytes = size_bytes
-        self._url = url
-        self._reader = reader
-        self._connection = connection
+    def __init__(self, attempt: Attempt, response: aiohttp.ClientResponse) -> None:
+        self.size_bytes = response.content_length or 0
+        self._attempt = attempt
+        self._response = response
 
     async def parts(self) -> AsyncIterator[bytes]:
-        """Until the end. Raises `HttpFailed` if there is none."""
-        with _named(self._url):
-            while True:
-                event = await _next(self._connection, self._reader)
-                if isinstance(event, h11.Data):
-                    yield bytes(event.data)
-                else:
-                    return
+        """Yield the body in parts. Raises `HttpFailed` if the transfer stalls or ends early."""
+        while True:
+            async with _unless_idle(self._attempt):
+                with self._attempt.translate_errors():
+                    part = await self._response.content.readany()
+            if not part:
+                return
+            yield part
 
 
 @contextlib.asynccontextmanager
 async def download(text: str) -> AsyncIterator[Download]:
-    """Ask for a URL, and follow where it leads. Raises `ConfigError` and `HttpFailed`."""
+    """Request a URL and follow its redirects, but never from HTTPS to HTTP. Raises `ConfigError` and `HttpFailed`."""
     url = parse_url(text)
     for _ in range(_REDIRECTS):
-        async with contextlib.AsyncExitStack() as stack:
-            with _named(url):
-                reader, connection, answer = await _ask(url, stack)
-            headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in answer.headers}
-            if answer.status_code in (301, 302, 303, 307, 308) and "location" in headers:
-                secure, url = url.secure, parse_url(urljoin(url.text, headers["location"]))
-                if secure and not url.secure:
-                    raise HttpFailed(f"{text} leads to {url.text}, which is not secure", sent=True)
-                continue
-            if answer.status_code != 200:
-                raise HttpFailed(f"{url.netloc} answers {answer.status_code} for {url.target}", sent=True)
-            yield Download(url, reader, connection, int(headers.get("content-length", 0)))
-            return
-    raise HttpFailed(f"{text} leads from one place to the next, and nowhere", sent=True)
-
-
-async def _ask(url: Url, stack: contextlib.AsyncExitStack) -> tuple[asyncio.StreamReader, h11.Connection, h11.Response]:
-    """One connection, which ends with ``stack``."""
-    async with asyncio.timeout(_IDLE_S):
+        attempt = Attempt(url.netloc)
         tls = client_tls() if url.secure else None
-        reader, writer = await asyncio.open_connection(url.host, url.port, ssl=tls, limit=_READ_BYTES)
-    stack.callback(lambda: writer.transport.abort())  # holds the writer: one that is collected closes its connection
-    connection = h11.Connection(h11.CLIENT)
-    headers = [("host", url.netloc), ("accept", "*/*"), ("connection", "close"), ("user-agent", "plasma")]
-    writer.write(connection.send(h11.Request(method="GET", target=url.target, headers=headers)) or b"")
-    writer.write(connection.send(h11.EndOfMessage()) or b"")
-    while not isinstance(event := await _next(connection, reader), h11.Response):
-        pass
-    return reader, connection, event
+        async with open_session() as session, contextlib.AsyncExitStack() as stack:
+            async with _unless_idle(attempt):
+                response = await stack.enter_async_context(attempt.send(session, "GET", url.target, _HEADERS, tls=tls))
+            if response.status in (301, 302, 303, 307, 308) and "location" in response.headers:
+                secure, url = url.secure, parse_url(urljoin(url.text, response.headers["location"]))
+                if secure and not url.secure:
+                    raise HttpFailed(f"{text} redirects to {url.text}, which does not use TLS", sent=True)
+                continue
+            if response.status != 200:
+                raise HttpFailed(f"{url.netloc} answers {response.status} for {url.target}", sent=True)
+            yield Download(attempt, response)
+            return
+    raise HttpFailed(f"{text} has too many redirects", sent=True)
 
 
-async def _next(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Event:
-    while True:
-        event = connection.next_event()
-        if event is not h11.NEED_DATA:
-            assert isinstance(event, h11.Event)
-            return event
-        async with asyncio.timeout(_IDLE_S):
-            connection.receive_data(await reader.read(_READ_BYTES))
-
-
-@contextlib.contextmanager
-def _named(url: Url) -> Iterator[None]:
-    """What goes wrong there, as `HttpFailed`."""
+@contextlib.asynccontextmanager
+async def _unless_idle(attempt: Attempt) -> AsyncIterator[None]:
     try:
-        yield
-    except TimeoutError as error:
-        raise HttpFailed(f"{url.netloc}: nothing has come for {_IDLE_S:.0f} s", sent=True) from error
-    except ssl.SSLCertVerificationError as error:
-        raise HttpFailed(f"{url.netloc}: its certificate is not trusted: {error.verify_message}", sent=False) from error
-    except OSError as error:
-        raise HttpFailed(f"{url.netloc}: {error.strerror or error}", sent=False) from error
-    except h11.RemoteProtocolError as error:
-        raise HttpFailed(f"{url.netloc}: the answer is no HTTP, or ends too early: {error}", sent=True) from error
+        async with asyncio.timeout(_IDLE_S):
+            yield
+    except TimeoutError:
+        raise attempt.failed(f"no data has arrived for {_IDLE_S:.0f} s") from None
