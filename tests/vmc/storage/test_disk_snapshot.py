@@ -45,7 +45,7 @@ def test_from_the_second_copy_and_from_the_only_one(store, tmp_path):
     async def main():
         async with two_servers(store, tmp_path, disk_bytes=SIZE) as (first, second):
             await check_one_moment(first, tmp_path)
-            assert "a disk is sent" in second.log()
+            assert "sent a copy of a disk" in second.log()
             second.process.stop()
             await first.copies("web", lambda copies: not copies.in_sync)
             await check_one_moment(first, tmp_path)

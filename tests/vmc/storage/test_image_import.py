@@ -87,7 +87,7 @@ def test_an_image_from_its_file_to_a_vm_and_its_end(store, tmp_path):
         assert pool.disk("web").read_bytes() == DISK
 
         taken = await plasma(pool, "import", source, "--as", "debian")
-        assert (taken.returncode, "there is an image 'debian' already" in taken.stderr) == (ExitCode.NOT_EXECUTED, True)
+        assert (taken.returncode, "the image 'debian' already exists" in taken.stderr) == (ExitCode.NOT_EXECUTED, True)
         assert (await plasma(pool, "import", "-", "--as", "debian", "--replace", data=DISK[:1024])).returncode == 0
         assert images(tmp_path) == {"debian.raw": 1024}
         assert (await plasma(pool, "delete", "debian")).stdout == "debian: deleted\n"
@@ -103,7 +103,7 @@ def test_what_is_no_image_is_refused_and_leaves_nothing(store, tmp_path):
             (b"<html>not found</html>", (), "this image has no boot sector\nhint: use an image of a whole disk"),
             (b"\x1f\x8b" + bytes(600), (), "this image is packed with gzip\nhint: `gunzip` it first"),
             (b"vhdxfile" + bytes(4096), (), "this image cannot be read: "),
-            (DISK, ("--sha256", "0" * 64), f"its SHA-256 is {hashlib.sha256(DISK).hexdigest()}, not 0000"),
+            (DISK, ("--sha256", "0" * 64), f"the image's SHA-256 is {hashlib.sha256(DISK).hexdigest()}, not 0000"),
             (DISK, ("--max-size", "4MiB"), "it has 5.0 MiB or more; 4.0 MiB are allowed"),
             (b"", (), "this image has no boot sector"),
             (bytes(450) + b"\xef".ljust(60, b"\0") + b"\x55\xaa", (), "this image needs UEFI"),
@@ -206,7 +206,7 @@ def test_an_image_from_the_web(store, tmp_path, web):
         missing = await plasma(pool, "import", f"{web}/nothing", "--as", "x")
         assert "answers 404 for /nothing" in missing.stderr
         short = await plasma(pool, "import", f"{web}/short", "--as", "x")
-        assert "ends too early" in short.stderr
+        assert "closed before the response was complete" in short.stderr
         assert images(tmp_path) == {"debian.raw": len(DISK)}
 
     with_pool(store, tmp_path, work)
@@ -219,5 +219,7 @@ def test_an_image_port_that_is_taken_is_named(tmp_path):
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(ConfigError, match=f"cannot take images at 127.0.0.1, port {port}: Address already in use"):
+        with pytest.raises(
+            ConfigError, match=f"cannot listen for image imports on 127.0.0.1, port {port}: Address already in use"
+        ):
             asyncio.run(serve(Address("127.0.0.1", port)))

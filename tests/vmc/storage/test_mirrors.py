@@ -12,7 +12,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.daemon import StorageDaemon
-from plasmacloud.vmc.storage.directory import Disks
+from plasmacloud.vmc.storage.directory import PoolDirectory
 from plasmacloud.vmc.storage.replication.mirrors import Mirrors
 from plasmacloud.vmc.storage.replication.steps import MirrorState
 
@@ -23,7 +23,7 @@ def daemons(tmp_path: Path) -> Iterator[list[StorageDaemon]]:
         qemu = find_qemu()
     except ConfigError as error:
         pytest.skip(str(error))
-    files = [Disks(tmp_path / name) for name in ("one", "other")]
+    files = [PoolDirectory(tmp_path / name) for name in ("one", "other")]
     ports = free_ports(2)
     yield [
         StorageDaemon(qemu, Address("127.0.0.1", port), disks.directory / "log", disks.lock)

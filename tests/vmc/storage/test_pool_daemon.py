@@ -13,7 +13,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.daemon import DaemonError, StorageDaemon
-from plasmacloud.vmc.storage.directory import Disks
+from plasmacloud.vmc.storage.directory import PoolDirectory
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def daemon(request, tmp_path, address):
         qemu = msgspec.structs.replace(qemu, storage=None)
     elif qemu.storage is None:
         pytest.skip("there is no qemu-storage-daemon")
-    files = Disks(tmp_path)
+    files = PoolDirectory(tmp_path)
     host, port = address.split(":")
     yield StorageDaemon(qemu, Address(host, int(port)), tmp_path / "log", files.lock)
     files.close()
@@ -73,7 +73,7 @@ def test_a_daemon_that_is_killed_has_no_exports_and_can_be_started_again(daemon,
         os.kill(daemon.pid, signal.SIGKILL)
         await asyncio.wait_for(daemon.ended.wait(), 10)
         assert daemon.exports == {}
-        with pytest.raises(DaemonError, match="does not run"):
+        with pytest.raises(DaemonError, match="is not running"):
             await daemon.open("d", 1, "d.g1", disk)
         daemon.exports.clear()
         await daemon.start()

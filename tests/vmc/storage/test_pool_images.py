@@ -12,7 +12,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.guests import linux, ticker
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
-from plasmacloud.vmc.storage.directory import Disks, Notes
+from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.images import linux_image
 from plasmacloud.vmc.storage.images.provisioning import (
     ImageError,
@@ -36,13 +36,13 @@ def qemu() -> Qemu:
 
 @pytest.fixture
 def files(tmp_path):
-    files = Disks(tmp_path / "pool")
+    files = PoolDirectory(tmp_path / "pool")
     yield files
     files.close()
 
 
 def make(
-    qemu: Qemu, files: Disks, image: str, size_bytes: int = 0, *, must_boot: bool = True
+    qemu: Qemu, files: PoolDirectory, image: str, size_bytes: int = 0, *, must_boot: bool = True
 ) -> tuple[Path, list[str]]:
     said: list[str] = []
     target = files.path("vm-1")
@@ -91,7 +91,7 @@ def test_an_image_becomes_a_raw_disk_as_large_as_wanted(qemu, files, tmp_path, k
     assert list_images(files.images) == ("ticker", "caller", "linux", "debian")
     disk, said = make(qemu, files, "debian", 1 << 20)
     assert disk.read_bytes() == source.read_bytes().ljust(1 << 20, b"\0")
-    assert said[0] == f"the disk is being made from the image debian.{kind}: 0 %"
+    assert said[0] == f"creating the disk from the image debian.{kind}: 0 %"
     assert [file.name for file in disk.parent.iterdir()] == ["vm-1.raw"]
 
 
@@ -193,8 +193,8 @@ def test_a_damaged_image_leaves_nothing_behind(qemu, files):
 
 def test_notes_are_replaced_in_place(files):
     for generation in (9, 10, 12345678):
-        files.write_notes("vm-1", Notes(vm="vm", uuid="1", generation=generation))
-        assert files.notes() == {"vm-1": Notes(vm="vm", uuid="1", generation=generation)}
+        files.write_notes("vm-1", DiskMetadata(vm="vm", uuid="1", generation=generation))
+        assert files.notes() == {"vm-1": DiskMetadata(vm="vm", uuid="1", generation=generation)}
         assert files.path("vm-1").with_suffix(".json").stat().st_size == 512
 
 
@@ -206,7 +206,7 @@ def test_notes_that_do_not_fit_leave_nothing_behind(files, monkeypatch):
 
     monkeypatch.setattr("os.fsync", full)
     with pytest.raises(OSError, match="No space left"):
-        files.write_notes("vm-1", Notes(vm="vm", uuid="1", generation=1))
+        files.write_notes("vm-1", DiskMetadata(vm="vm", uuid="1", generation=1))
     assert files.notes() == {}
     assert list(files.path("vm-1").parent.iterdir()) == []
 
@@ -219,8 +219,8 @@ def test_notes_that_cannot_be_read_stop_the_server(files):
 
 def test_a_directory_has_one_server(files, monkeypatch):
     monkeypatch.setattr("plasmacloud.vmc.storage.directory._ENDING_S", 0.1)
-    with pytest.raises(ConfigError, match="another server of disks uses"):
-        Disks(files.directory)
+    with pytest.raises(ConfigError, match="another storage server is using"):
+        PoolDirectory(files.directory)
 
 
 @pytest.mark.parametrize("name", ["../x", "a/b", "", ".x", "x" * 200])

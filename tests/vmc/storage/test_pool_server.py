@@ -181,7 +181,7 @@ def test_one_server_of_a_pool_makes_its_disks(store, tmp_path):
             second.start()
 
             async def told() -> bool:
-                return "another server makes the disks" in pool.log()
+                return "another server creates new disks" in pool.log()
 
             await wait_for(told, pool.log)
             pool.process.stop()
@@ -200,7 +200,7 @@ def test_one_server_of_a_pool_makes_its_disks(store, tmp_path):
     [
         (("--listen", "0.0.0.0:10809"), "disks would cross the network in plain text"),
         (("--listen", "0.0.0.0:10809", "--insecure"), "hosts cannot reach 0.0.0.0:10809"),
-        (("--name", "../x"), "cannot be the name of a pool"),
+        (("--name", "../x"), "is not a valid pool name"),
     ],
 )
 def test_flags_that_cannot_be_meant_are_refused(tmp_path, flags, said):

@@ -98,7 +98,7 @@ def test_a_secondary_whose_sync_fails_is_dropped_and_gets_a_full_resync(store, t
             await guest.flush()
             assert "what=changes" not in primary.log()
             assert filecmp.cmp(primary.disk("web"), secondary.disk("web"), shallow=False)
-            assert "daemon has ended" not in primary.log() + secondary.log()
+            assert "daemon exited" not in primary.log() + secondary.log()
 
     asyncio.run(main())
 
@@ -116,9 +116,9 @@ def test_a_primary_whose_sync_fails_hands_over_and_gets_a_full_resync(store, tmp
                 await primary.copies("web", lambda copies: copies.in_sync)
                 await guest.write(6000, b"on both again")
                 await guest.flush()
-            assert 'what="all of it"' in secondary.log()
+            assert 'what="whole disk"' in secondary.log()
             assert filecmp.cmp(primary.disk("web"), secondary.disk("web"), shallow=False)
-            assert "daemon has ended" not in primary.log() + secondary.log()
+            assert "daemon exited" not in primary.log() + secondary.log()
 
     asyncio.run(main())
 
@@ -166,12 +166,12 @@ def test_losing_the_secondary_at_any_step_of_a_full_resync_does_not_end_the_prim
         async with replicated(store, tmp_path, start, start) as (primary, secondary):
 
             async def resyncs_exceed(count: int) -> bool:
-                return primary.log().count("copying a disk") > count
+                return primary.log().count("starting a replica resync") > count
 
             writers = [asyncio.create_task(write_on(primary, sector)) for sector in range(4096, 4100)]
             try:
                 for delay_s in (0.0, 0.01, 0.03, 0.1, 0.0):
-                    resyncs = primary.log().count("copying a disk")
+                    resyncs = primary.log().count("starting a replica resync")
                     secondary.process.kill()
                     secondary.disk("web").unlink()
                     secondary.process.start()
@@ -183,6 +183,6 @@ def test_losing_the_secondary_at_any_step_of_a_full_resync_does_not_end_the_prim
                 await cancel_all(*writers)
             async with NbdClient(primary.address, EXPORT) as guest:
                 await guest.flush()
-            assert "daemon has ended" not in primary.log()
+            assert "daemon exited" not in primary.log()
 
     asyncio.run(main())

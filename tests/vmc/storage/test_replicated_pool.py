@@ -342,7 +342,7 @@ def test_a_second_copy_leaves_drained_hosts_and_every_write_completes(store, tmp
                     await first.client.delete(DRAINS + other)
                     await first.client.put(DRAINS + drained, '{"disks": true}')
                     await wait_for(functools.partial(has_copy, first, other), first.log)
-                assert "daemon has ended" not in first.log()
+                assert "daemon exited" not in first.log()
                 assert [each for each in writers if each.done()] == []
             finally:
                 await cancel_all(*writers)

@@ -3,7 +3,7 @@
 import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
-from plasmacloud.vmc.storage.replication.steps import Adopt, Commit, CopyState, GiveUp, PoolView, Step, next_step
+from plasmacloud.vmc.storage.replication.steps import Adopt, Commit, PoolView, ReplicaState, Step, StepDown, next_step
 from plasmacloud.vmc.storage.steps import DiskState, Vm
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
@@ -16,7 +16,7 @@ ME, OTHER = "s2", "s1"
 
 
 def step(
-    copies: Copies | None, copy: CopyState, *, vm: Vm | None = None, disk: DiskState = DISK, **view: object
+    copies: Copies | None, copy: ReplicaState, *, vm: Vm | None = None, disk: DiskState = DISK, **view: object
 ) -> Step:
     server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
     found = next_step(
@@ -26,14 +26,14 @@ def step(
     return found
 
 
-def nothing(copies: Copies | None, copy: CopyState, *, disk: DiskState = DISK, **view: object) -> bool:
+def nothing(copies: Copies | None, copy: ReplicaState, *, disk: DiskState = DISK, **view: object) -> bool:
     server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
     vm = Vm(name="web", spec=SPEC, owner=OWNER, copies=copies)
     return next_step(vm, disk, copy, server) is None
 
 
 def test_servers_that_start_together_wait_for_each_other():
-    complete = CopyState(epoch=5, copied=True)
+    complete = ReplicaState(epoch=5, copied=True)
     assert nothing(COPIES, complete, settled=False)
     assert nothing(COPIES, complete, alive={OTHER: "a:1"})
     taken = step(COPIES, complete)
@@ -42,31 +42,33 @@ def test_servers_that_start_together_wait_for_each_other():
 
 
 def test_a_secondary_that_lost_power_takes_over_if_flushes_reached_it_and_has_the_guest_restarted():
-    rebooted = CopyState(epoch=5, copied=True, intact=False)
+    rebooted = ReplicaState(epoch=5, copied=True, intact=False)
     assert nothing(COPIES, rebooted), "its primary was of release 0.2.0"
     taken = step(msgspec.structs.replace(COPIES, durable=True), rebooted)
     assert (taken.copies.server, taken.takes_over) == (ME, True)
     assert step(taken.copies, rebooted) == Adopt(frozenset(), 6, lost_generation=3)
-    assert step(taken.copies, CopyState(epoch=5, copied=True)) == Adopt(frozenset(), 6)
+    assert step(taken.copies, ReplicaState(epoch=5, copied=True)) == Adopt(frozenset(), 6)
     not_started = Vm(name="web", spec=SPEC, owner=msgspec.structs.replace(OWNER, phase=Phase.FENCING))
     assert step(taken.copies, rebooted, vm=not_started) == Adopt(frozenset(), 6)
 
 
 def test_a_store_that_was_set_back_hears_who_had_the_disk_last():
-    again = step(COPIES, CopyState(epoch=8))
+    again = step(COPIES, ReplicaState(epoch=8))
     assert isinstance(again, Commit)
     assert (again.copies.server, again.copies.epoch) == (ME, 9)
-    assert nothing(msgspec.structs.replace(COPIES, server=ME, epoch=4), CopyState(epoch=8, copied=True)), "it had not"
+    assert nothing(msgspec.structs.replace(COPIES, server=ME, epoch=4), ReplicaState(epoch=8, copied=True)), (
+        "it had not"
+    )
 
 
 def test_a_server_that_has_lost_its_file_gives_way_to_the_copy():
-    gone = step(msgspec.structs.replace(COPIES, server=ME, replica=OTHER), CopyState(), disk=DiskState())
+    gone = step(msgspec.structs.replace(COPIES, server=ME, replica=OTHER), ReplicaState(), disk=DiskState())
     assert isinstance(gone, Commit)
     assert (gone.copies.server, gone.copies.in_sync) == (OTHER, False)
 
 
 def test_a_server_that_was_replaced_cuts_its_hosts_off():
-    assert step(COPIES, CopyState(), disk=DiskState(exists=True, generation=3, open=frozenset({3}))) == GiveUp(
+    assert step(COPIES, ReplicaState(), disk=DiskState(exists=True, generation=3, open=frozenset({3}))) == StepDown(
         frozenset({3})
     )
 
@@ -75,8 +77,8 @@ def test_a_disk_that_another_server_has_is_not_made_anew():
     """Also when that one is of a release that keeps no record of it."""
     told = Export(uuid="u", generation=3, name="web-u.g3", address="a:1")
     vm = Vm(name="web", spec=SPEC, owner=OWNER, export=told)
-    assert next_step(vm, DiskState(), CopyState(), PoolView(name=ME, pool="default", address="b:1")) is None
-    first = step(None, CopyState(), vm=vm, address="a:1")
+    assert next_step(vm, DiskState(), ReplicaState(), PoolView(name=ME, pool="default", address="b:1")) is None
+    first = step(None, ReplicaState(), vm=vm, address="a:1")
     assert isinstance(first, Commit)
 
 
@@ -84,6 +86,6 @@ def test_a_vm_whose_server_is_gone_can_be_deleted():
     stopped = msgspec.structs.replace(OWNER, host="", phase=Phase.STOPPED)
     vm = Vm(name="web", spec=msgspec.structs.replace(SPEC, deleted=True), owner=stopped)
     alone = msgspec.structs.replace(COPIES, in_sync=False, replica="", holders=(OTHER,))
-    deleted = step(alone, CopyState(), vm=vm, disk=DiskState())
+    deleted = step(alone, ReplicaState(), vm=vm, disk=DiskState())
     assert isinstance(deleted, Commit)
     assert (deleted.copies.server, deleted.copies.deleted, deleted.copies.holders) == (ME, True, (OTHER,))

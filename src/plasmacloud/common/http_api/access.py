@@ -1,7 +1,6 @@
-"""Where an HTTP server listens, and what callers have to show there.
+"""The listen address of an HTTP server and the credentials that it requires.
 
-Whoever can reach an address that other machines reach has to meet TLS and to prove who he is, unless an operator has
-said that the network itself is safe.
+A server that other machines can reach must use TLS and authenticate its callers, unless the operator passes --insecure.
 """
 
 from pathlib import Path
@@ -15,7 +14,10 @@ from plasmacloud.common.http_api.token_file import read_token
 
 
 class Access(msgspec.Struct, frozen=True):
-    """Made by `make_access`. ``token`` empty: none is asked for; ``tls`` None: plaintext."""
+    """Validated access settings, created by `make_access`.
+
+    An empty ``token`` means that no token is required, and ``tls=None`` means plaintext.
+    """
 
     listen: Address
     token: str = ""
@@ -26,12 +28,12 @@ class Access(msgspec.Struct, frozen=True):
 
     @property
     def url(self) -> str:
-        """For its clients."""
+        """The URL that clients use."""
         return self.listen.url_with("http" if self.tls is None else "https")
 
     @property
     def certificates(self) -> bool:
-        """Whether a client's certificate proves who calls."""
+        """Whether callers can authenticate with a client certificate."""
         return self.tls is not None and self.tls.authority is not None
 
 
@@ -45,30 +47,33 @@ def make_access(
     insecure: bool = False,
     identified: bool = False,
 ) -> Access:
-    """From flags of these names. ``identified``: callers need a token of the identity service. Raises `ConfigError`."""
+    """Validate the command-line flags of the same names, and raise `ConfigError` if they are unsafe or inconsistent.
+
+    ``identified`` means that callers must present an IAM token.
+    """
     address = parse_address(listen, what="--listen")
     if (tls_cert is None) != (tls_key is None):
-        raise ConfigError("--tls-cert and --tls-key belong together")
+        raise ConfigError("--tls-cert and --tls-key must be given together")
     if client_ca is not None and tls_cert is None:
-        raise ConfigError("--client-ca asks clients for certificates, and so needs --tls-cert and --tls-key")
+        raise ConfigError("--client-ca requires --tls-cert and --tls-key")
     token = read_token(token_file) if token_file else ""
     if not insecure and not is_loopback(address.host):
-        _refuse_open(address, tls=tls_cert is not None, proof=identified or bool(token) or client_ca is not None)
+        _refuse_unprotected(address, tls=tls_cert is not None, proof=identified or bool(token) or client_ca is not None)
     if tls_cert is None:
         return Access(address, token)
     files = TlsFiles(tls_cert, tls_key, client_ca)
-    ServerTls(files)  # for a message that names the files: later they would fail behind the event loop
+    ServerTls(files)  # Load the files now, so that an error can name them.
     return Access(address, token, files)
 
 
-def _refuse_open(address: Address, *, tls: bool, proof: bool) -> None:
+def _refuse_unprotected(address: Address, *, tls: bool, proof: bool) -> None:
     missing = []
     if not tls:
         missing.append("TLS (--tls-cert, --tls-key)")
     if not proof:
-        missing.append("proof of who calls (--token-file, or --client-ca)")
+        missing.append("authentication (--token-file or --client-ca)")
     if missing:
         raise ConfigError(
             f"--listen {address} can be reached from other machines, without {' and without '.join(missing)}",
-            hint="give these, listen on 127.0.0.1, or say --insecure",
+            hint="add these options, listen on 127.0.0.1, or pass --insecure",
         )

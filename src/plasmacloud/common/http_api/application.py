@@ -1,4 +1,4 @@
-"""The one way in which a control API is put together from its routes: problem documents, description, limits."""
+"""Builds a control API from its routes, with problem documents, an OpenAPI document and a limit on body size."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -27,10 +27,11 @@ def make_application(
     refusals: Mapping[int | type[Exception], Callable[..., Any]] | None = None,
     operation_id: Callable[[HTTPRouteHandler, Method, list[Any]], str] | None = None,
 ) -> Litestar:
-    """The OpenAPI document is at ``/schema/openapi.json``; no page of it loads anything from elsewhere.
+    """Build the application. It serves its OpenAPI document at ``/schema/openapi.json``.
 
-    ``values``: what routes get by the names of their parameters; ``providers`` find it out for each request.
-    ``refusals``: how errors of the service are answered. ``operation_id``: else made of the path.
+    Route handlers receive ``values`` by parameter name, and ``providers`` compute such a value for each request.
+    ``refusals`` maps the service's errors to exception handlers. Without ``operation_id``, operations are named after
+    their paths.
     """
     document = OpenAPIConfig(
         title=title,
@@ -63,7 +64,7 @@ def make_application(
 
 
 def name_of_handler(handler: HTTPRouteHandler, _method: Method, _path: list[Any]) -> str:
-    """For ``operation_id``: what generated clients call the operation."""
+    """Name an OpenAPI operation after its handler function. Pass this as ``operation_id``."""
     return handler.handler_name
 
 

@@ -1,8 +1,8 @@
-"""Who may change something: a bearer token from a file, or a client certificate; and who says that he did it.
+"""Authenticates requests that change state, by a shared bearer token or a client certificate.
 
-Reading is free; what is read here holds no secret. Every call that changes something needs the name of its operator,
-and proof where the server was configured to ask for it. With both a token and a client authority configured, either
-will do. The token is compared in constant time, and stands in no log, no process title and no error.
+Reads need no credentials, because they return no secrets. A change must name its operator, and must carry credentials
+if the server is configured to require them. If both a token and a client CA are configured, either is enough. The token
+is compared in constant time, and never appears in a log, a process title or an error.
 """
 
 import hmac
@@ -18,14 +18,14 @@ CLIENT_CERTIFICATE_SCOPE_KEY = "plasma.client-certificate"
 
 
 def client_certificate(scope: Mapping[str, Any]) -> bytes | None:
-    """Of this connection's client, in DER. Empty: it has shown none; None: it was not asked for one."""
+    """Return the client's certificate in DER: empty if it presented none, or None if the server did not ask."""
     certificate = (scope.get("extensions") or {}).get(CLIENT_CERTIFICATE_SCOPE_KEY)
     assert certificate is None or isinstance(certificate, bytes)
     return certificate
 
 
 def subject_of(peer_certificate: dict[str, Any] | None) -> str:
-    """The name in a verified client certificate: its common name, or else its first alternative name; or nothing."""
+    """Return a verified certificate's common name, or else its first alternative name, or else an empty string."""
     if not peer_certificate:
         return ""
     for part in peer_certificate.get("subject", ()):
@@ -38,9 +38,9 @@ def subject_of(peer_certificate: dict[str, Any] | None) -> str:
 
 
 class Authenticator:
-    """Judges the calls that change something. ``token`` empty and ``certificates`` False: everybody may.
+    """Checks the credentials of requests that change state. Without a token or certificates, it admits every request.
 
-    ``command``: the one that calls this server, for hints; it has the flags --token-file, --cert and --key.
+    Hints name ``command`` as the client, which must have the flags --token-file, --cert and --key.
     """
 
     def __init__(self, *, token: str, certificates: bool, command: str = "plasma ha") -> None:
@@ -49,7 +49,7 @@ class Authenticator:
         self._certificates = certificates
 
     def admit(self, *, authorization: str, subject: str, origin: str, host: str) -> None:
-        """Raises `Problem` when this caller may not change anything."""
+        """Raise `Problem` unless this caller may make changes."""
         if origin and origin.partition("://")[2] != host:
             raise Problem(FORBIDDEN, "calls from web pages of another origin are refused")
         if not self._token and not self._certificates:
@@ -63,7 +63,7 @@ class Authenticator:
             ways.append("the header 'Authorization: Bearer TOKEN'" + self._flags("--token-file"))
         if self._certificates:
             ways.append("a client certificate" + self._flags("--cert, --key"))
-        wrong = "the token is wrong" if authorization and self._token else "nothing proves who calls"
+        wrong = "the token is wrong" if authorization and self._token else "the request has no credentials"
         raise Problem(UNAUTHENTICATED, wrong, hint=f"send {' or '.join(ways)}")
 
     def _flags(self, flags: str) -> str:
@@ -76,14 +76,17 @@ def _same_token(authorization: str, token: str) -> bool:
 
 
 def check_operator(operator: str, subject: str, reason: str | None = None) -> str:
-    """The name to write into the audit: the one given, or else the certificate's. Raises `Problem`."""
+    """Validate the operator and the reason, and return the name for the audit log.
+
+    Without an operator, the name is the certificate's subject. Raises `Problem`.
+    """
     name = operator.strip() or subject
     if not name:
-        raise Problem(INVALID, "operator is missing: whose decision is this?")
+        raise Problem(INVALID, "operator is missing: name the person who requests this change")
     if len(name) > MAX_NAME_CHARS or not name.isprintable():
         raise Problem(INVALID, f"operator is not a name of at most {MAX_NAME_CHARS} printable characters")
     if reason is not None and not reason.strip():
-        raise Problem(INVALID, "reason is missing: it is what others will read in the audit")
+        raise Problem(INVALID, "reason is missing: it is recorded in the audit log")
     if reason is not None and len(reason) > MAX_REASON_CHARS:
         raise Problem(INVALID, f"reason has more than {MAX_REASON_CHARS} characters")
     return name

@@ -1,4 +1,4 @@
-"""What web pages may not do: call a server behind the back of whoever looks at them."""
+"""Protects an API against requests that a web page makes from a visitor's browser."""
 
 import ipaddress
 from typing import Any
@@ -12,21 +12,21 @@ Connection = ASGIConnection[Any, Any, Any, Any]
 
 
 def refuse_web_pages(connection: Connection, *, only_here: bool) -> None:
-    """Raises `Problem` for pages of another origin. ``only_here``: the server listens on loopback.
+    """Raise `Problem` for a cross-origin request. ``only_here`` means that the server listens on loopback.
 
-    A page can have its own name lead to 127.0.0.1, and is then of the same origin. So on loopback a server answers to
-    addresses and to `localhost` only.
+    With DNS rebinding, a page's own host name resolves to 127.0.0.1, which makes the request same-origin. So a server
+    on loopback accepts only IP addresses and `localhost` in the Host header.
     """
     host, origin = connection.headers.get("host", ""), connection.headers.get("origin", "")
     if origin and origin.partition("://")[2] != host:
         raise Problem(FORBIDDEN, "calls from web pages of another origin are refused")
     if only_here and not _is_address(host):
-        hint = "ask for 127.0.0.1 or localhost"
-        raise Problem(FORBIDDEN, f"this server is on loopback, and {host!r} is not", hint=hint)
+        hint = "use 127.0.0.1 or localhost in the URL"
+        raise Problem(FORBIDDEN, f"this server listens on loopback only, and refuses the host {host!r}", hint=hint)
 
 
 def _is_address(host: str) -> bool:
-    """``host``: as in the header."""
+    """Return whether a Host header names an IP address or localhost."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
         return name == "localhost" or bool(ipaddress.ip_address(name))

@@ -1,4 +1,4 @@
-"""HTTP for data, not for control: raw paths and streamed bodies, with nothing between aiohttp and the handler."""
+"""A plain aiohttp server for bulk data: the handler gets raw paths and streamed bodies."""
 
 import contextlib
 import logging
@@ -11,7 +11,7 @@ from aiohttp import web
 from plasmacloud.base.tls import ServerTls, TlsFiles
 
 _IDLE_S: Final = 75.0
-"""Also for the head of a request."""
+"""The timeout for an idle connection, and for reading the headers of a request."""
 _DRAIN_S: Final = 2.0
 
 
@@ -19,9 +19,12 @@ _DRAIN_S: Final = 2.0
 async def serve_data(
     sock: socket.socket, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], files: TlsFiles | None
 ) -> AsyncIterator[None]:
-    """While the block lasts. A request has up to 128 headers of 8 KiB. With an authority, clients may show a
-    certificate of it."""
-    logging.getLogger("aiohttp.server").disabled = True  # a traceback for every malformed request
+    """Serve requests until the block ends.
+
+    A request may have up to 128 headers of 8 KiB. If ``files`` includes a CA, clients may present a certificate from
+    it.
+    """
+    logging.getLogger("aiohttp.server").disabled = True  # It would log a traceback for every malformed request.
     tls = None if files is None else ServerTls(files, ask_client=files.authority is not None, protocols=("http/1.1",))
     server = web.Server(
         handler,

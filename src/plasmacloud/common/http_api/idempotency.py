@@ -1,8 +1,8 @@
-"""The same call twice is done once: answers by ``Idempotency-Key``, in this server's memory.
+"""Executes a repeated request only once, by remembering responses under their ``Idempotency-Key``.
 
-A caller that lost the answer sends the request again with the same key, to the same server, and gets the answer of the
-first. A refusal that changed nothing is forgotten, so that the call can be tried again. The memory ends with the
-process: what must hold beyond that is the audit and the epochs.
+A caller that lost a response sends the request again, with the same key and to the same server, and gets the first
+response. A refusal that changed nothing is forgotten, so that the request can be retried. Responses are kept in memory
+only; the audit log and the epochs are the durable record.
 """
 
 import asyncio
@@ -22,16 +22,16 @@ T = TypeVar("T")
 
 
 class Replies:
-    """The last few hundred answers."""
+    """The results of the most recent few hundred requests, by key."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[str, tuple[bytes, asyncio.Task[Any]]] = OrderedDict()
 
     async def once(self, key: str, request: object, work: Callable[[], Awaitable[T]]) -> T:
-        """Do the work, unless the key was seen: then wait for, and give, what came of it.
+        """Run ``work`` and return its result. If the key is known, wait for the earlier result instead.
 
-        Work that began goes on when its caller goes away. Raises `Problem` when the key came with another request, and
-        what the work raised.
+        Work that has started keeps running if its caller disconnects. Raises what the work raised, or `Problem` if the
+        key was used for a different request.
         """
         if not key:
             return await work()
@@ -46,7 +46,7 @@ class Replies:
             if len(self._known) > _KEPT:
                 self._known.popitem(last=False)
         elif known[0] != digest:
-            raise Problem(KEY_REUSED, f"the key {key!r} belongs to another request")
+            raise Problem(KEY_REUSED, f"the key {key!r} was already used for a different request")
         else:
             task = known[1]
         return await asyncio.shield(task)

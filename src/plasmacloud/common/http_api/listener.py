@@ -1,4 +1,4 @@
-"""The socket of a server, or why it cannot be had."""
+"""Opens the listening socket of a server."""
 
 import errno
 import os
@@ -11,7 +11,7 @@ _BACKLOG = 256
 
 
 def bind(address: Address) -> socket.socket:
-    """A listening socket. Raises `ConfigError` when the address cannot be had."""
+    """Return a listening socket, or raise `ConfigError` if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:

@@ -1,4 +1,4 @@
-"""Where the servers of one service reach each other, and what protects that."""
+"""The address and TLS settings with which the servers of one service connect to each other."""
 
 from typing import NamedTuple
 
@@ -8,7 +8,7 @@ from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
 
 
 class PeerAccess(NamedTuple):
-    """Made by `make_peer_access`. None: plaintext."""
+    """Validated peer settings, created by `make_peer_access`. Without TLS contexts, peers use plaintext."""
 
     listen: Address
     server_tls: ServerTls | None = None
@@ -16,13 +16,16 @@ class PeerAccess(NamedTuple):
 
 
 def make_peer_access(listen: str, files: TlsFiles | None, *, insecure: bool) -> PeerAccess:
-    """``files``: by which the store knows this machine; its peers know it by the same. Raises `ConfigError`."""
+    """Validate --listen-peer. Peers authenticate with ``files``, the certificate used for the store.
+
+    Raises `ConfigError`.
+    """
     address = parse_address(listen, what="--listen-peer")
     if address.host in ("0.0.0.0", "::"):
         raise ConfigError(f"--listen-peer {listen}: name the address at which the other servers reach this one")
     if files is not None and files.certificate is not None and files.authority is not None:
         return PeerAccess(address, ServerTls(files, require_client=True), ClientTls(files))
     if not insecure and not is_loopback(address.host):
-        hint = "give --cacert, --cert and --key, listen on 127.0.0.1, or say --insecure"
+        hint = "pass --cacert, --cert and --key, listen on 127.0.0.1, or pass --insecure"
         raise ConfigError(f"--listen-peer {address} can be reached from other machines, without TLS", hint=hint)
     return PeerAccess(address)

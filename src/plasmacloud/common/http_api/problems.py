@@ -1,7 +1,7 @@
-"""Every refusal of the HTTP API as a problem document (RFC 9457).
+"""Reports every error of an HTTP API as a problem document (RFC 9457).
 
-``type`` is stable and what programs should look at. ``outcome`` says what is known of the request: ``not-executed``, or
-``unknown`` when it may have been. ``request_id`` finds the request in the log and in the audit table.
+``type`` is stable, so programs should match on it. ``outcome`` is ``not-executed``, or ``unknown`` if the request may
+have been executed. ``request_id`` identifies the request in the log and in the audit table.
 """
 
 from collections.abc import Callable, Mapping
@@ -25,14 +25,14 @@ log = get_logger("api")
 
 
 class ProblemOutcome(StrEnum):
-    """What is known of a request that did not succeed."""
+    """Whether a failed request may have been executed."""
 
     NOT_EXECUTED = "not-executed"
     UNKNOWN = "unknown"
 
 
 class ProblemKind(msgspec.Struct, frozen=True):
-    """One ``type`` of problem: its name, its status code, its title."""
+    """A problem type with its status code and title."""
 
     name: str
     status: int
@@ -40,27 +40,27 @@ class ProblemKind(msgspec.Struct, frozen=True):
 
     @property
     def type(self) -> str:
-        """The URI in the document."""
+        """The URI that identifies this type in a document."""
         return TYPE_PREFIX + self.name
 
 
-INVALID = ProblemKind("invalid-request", 400, "The request cannot be understood")
+INVALID = ProblemKind("invalid-request", 400, "The request is invalid")
 UNAUTHENTICATED = ProblemKind("unauthenticated", 401, "This call needs a token or a client certificate")
-FORBIDDEN = ProblemKind("forbidden", 403, "This call is not allowed from there")
-NOT_FOUND = ProblemKind("not-found", 404, "There is no such thing")
-METHOD = ProblemKind("method-not-allowed", 405, "There is no such method here")
-CONFLICT = ProblemKind("conflict", 409, "As things are, this cannot be done")
-KEY_REUSED = ProblemKind("idempotency-key-reused", 422, "The same Idempotency-Key came with another request")
-NOT_SUPPORTED = ProblemKind("not-supported", 501, "The backend cannot do this")
+FORBIDDEN = ProblemKind("forbidden", 403, "This call is not allowed")
+NOT_FOUND = ProblemKind("not-found", 404, "The resource does not exist")
+METHOD = ProblemKind("method-not-allowed", 405, "The resource does not support this method")
+CONFLICT = ProblemKind("conflict", 409, "The request conflicts with the current state")
+KEY_REUSED = ProblemKind("idempotency-key-reused", 422, "The Idempotency-Key was used for a different request")
+NOT_SUPPORTED = ProblemKind("not-supported", 501, "The backend does not support this operation")
 OUTCOME_UNKNOWN = ProblemKind("outcome-unknown", 503, "The write may or may not have been committed")
 STORE = ProblemKind("store-unavailable", 503, "The store does not answer")
-INTERNAL = ProblemKind("internal", 500, "A defect in the server")
+INTERNAL = ProblemKind("internal", 500, "Internal server error")
 
 _BY_STATUS = {kind.status: kind for kind in (INVALID, UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, METHOD)}
 
 
 class ProblemDocument(msgspec.Struct, frozen=True):
-    """A refusal. Some types carry more members, such as ``leader_url``."""
+    """An error response. Some types have additional members, such as ``leader_url``."""
 
     type: str
     title: str
@@ -72,7 +72,7 @@ class ProblemDocument(msgspec.Struct, frozen=True):
 
 
 def refusals(*kinds: ProblemKind) -> dict[int, ResponseSpec]:
-    """What a call may answer besides its answer, for the OpenAPI document. Any call may be misunderstood."""
+    """Describe a route's error responses for the OpenAPI document. Every route can report an invalid request."""
     by_status: dict[int, list[str]] = {}
     for kind in (INVALID, *kinds):
         by_status.setdefault(kind.status, []).append(f"{kind.title} ({kind.name})")
@@ -85,7 +85,7 @@ def refusals(*kinds: ProblemKind) -> dict[int, ResponseSpec]:
 
 
 class Problem(PlasmaError):
-    """Raised anywhere behind the API. ``more``: members of the document beside the usual ones."""
+    """An error that a handler raises to respond with a problem document. ``more`` adds members to the document."""
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ class Problem(PlasmaError):
         self.more = more
 
     def document(self, request_id: str) -> dict[str, Any]:
-        """The body."""
+        """Return the body of the response."""
         body: dict[str, Any] = {
             "type": self.kind.type,
             "title": self.kind.title,
@@ -117,19 +117,19 @@ class Problem(PlasmaError):
 
 
 def request_id_of(request: "Request[Any, Any, Any]") -> str:
-    """The ID that the outermost layer gave this request."""
+    """Return the ID that `request_ids.IdentifiedRequests` assigned to this request."""
     return str(request.scope["state"].get("request_id", ""))
 
 
 def problem_of(scope: Scope) -> "Problem | None":
-    """What the request was answered with; None: it went well."""
+    """Return the problem that this request was answered with, or None if it succeeded."""
     problem = scope["state"].get(_PROBLEM)
     assert problem is None or isinstance(problem, Problem)
     return problem
 
 
 def answer_problem(request: "Request[Any, Any, Any]", error: Problem) -> "Response[dict[str, Any]]":
-    """The exception handler for our own refusals."""
+    """Turn a `Problem` into its response."""
     request.scope["state"][_PROBLEM] = error
     headers = {"WWW-Authenticate": "Bearer"} if error.kind is UNAUTHENTICATED else {}
     body = error.document(request_id_of(request))
@@ -139,7 +139,7 @@ def answer_problem(request: "Request[Any, Any, Any]", error: Problem) -> "Respon
 def answer_refusals(
     kinds: Mapping[type[PlasmaError], ProblemKind],
 ) -> "Callable[[Request[Any, Any, Any], PlasmaError], Response[dict[str, Any]]]":
-    """An exception handler for what a service refuses, so nothing has changed. What ``kinds`` lacks is a conflict."""
+    """Return an exception handler for service errors that changed nothing. Errors not in ``kinds`` are conflicts."""
 
     def answer(request: "Request[Any, Any, Any]", error: PlasmaError) -> "Response[dict[str, Any]]":
         return answer_problem(request, Problem(kinds.get(type(error), CONFLICT), str(error), hint=error.hint))
@@ -148,15 +148,15 @@ def answer_refusals(
 
 
 def answer_store_problem(request: "Request[Any, Any, Any]", error: PlasmaError) -> "Response[dict[str, Any]]":
-    """The exception handler for the errors of the store's client."""
+    """Turn an error of the store's client into a response that says whether the write may have been executed."""
     if error.exit_code is ExitCode.OUTCOME_UNKNOWN:
-        hint = "read before you write again"
+        hint = "read the current state before you retry"
         return answer_problem(request, Problem(OUTCOME_UNKNOWN, str(error), hint=hint, outcome=ProblemOutcome.UNKNOWN))
     return answer_problem(request, Problem(STORE, str(error), hint=error.hint))
 
 
 def answer_http_exception(request: "Request[Any, Any, Any]", error: HTTPException) -> "Response[dict[str, Any]]":
-    """The exception handler for what the framework refuses: paths, methods, bodies that do not decode."""
+    """Turn a framework error, such as an unknown path or an undecodable body, into a problem document."""
     if error.status_code >= 500:
         return answer_defect(request, error)
     kind = _BY_STATUS.get(error.status_code) or ProblemKind("invalid-request", error.status_code, INVALID.title)
@@ -165,18 +165,18 @@ def answer_http_exception(request: "Request[Any, Any, Any]", error: HTTPExceptio
 
 def _explain(error: HTTPException, request: "Request[Any, Any, Any]") -> str:
     if error.status_code == 404:
-        return f"nothing at {request.url.path}"
+        return f"there is no resource at {request.url.path}"
     if error.status_code == 405:
-        return f"{request.method} is not possible at {request.url.path}"
+        return f"{request.method} is not allowed at {request.url.path}"
     if request.method in ("POST", "PUT") and request.headers.get("content-length", "0") == "0":
-        return "a JSON object is expected in the body, and there is none"
+        return "the request needs a JSON object as its body"
     extra = error.extra if isinstance(error.extra, list) else []
     said = [" ".join(str(part) for part in (item.get("key"), item.get("message")) if part) for item in extra]
     return "; ".join(said) or error.detail
 
 
 def answer_defect(request: "Request[Any, Any, Any]", error: Exception) -> "Response[dict[str, Any]]":
-    """The exception handler for everything else: a defect, with its traceback in the log."""
+    """Log an unexpected exception with its traceback, and respond with an internal server error."""
     log.error("defect", request_id=request_id_of(request), path=request.url.path, exc_info=error)
     problem = Problem(
         INTERNAL, type(error).__name__, outcome=ProblemOutcome.UNKNOWN, hint="the server's log has the traceback"

@@ -1,4 +1,4 @@
-"""Around an HTTP application: every request gets an ID, and is told about when it is answered."""
+"""ASGI middleware that gives every request an ID and reports its completion."""
 
 import re
 import secrets
@@ -12,23 +12,22 @@ from litestar.types import ASGIApp, Message, Receive, Scope, Send
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 
 Answered = Callable[[str, Scope, int, float], None]
-"""Method, scope, status code, and seconds that it took."""
+"""A callback that receives the method, the scope, the status code and the duration in seconds."""
 
 
 class IdentifiedRequests:
-    """The ID is the caller's ``x-request-id`` or a new one; it is in the answer, and in every problem document."""
+    """Assigns the caller's ``x-request-id`` or a new ID, which the response and any problem document carry."""
 
     def __init__(self, app: ASGIApp, answered: Answered) -> None:
         self._app = app
         self._answered = answered
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """As ASGI has it."""
         if scope["type"] != ScopeType.HTTP:
             await self._app(scope, receive, send)
             return
         asked = scope["method"]
-        if asked == "HEAD":  # wherever there is a GET; the server leaves the body out
+        if asked == "HEAD":  # HEAD works wherever GET does; the server omits the body.
             scope = {**scope, "method": "GET"}
         request_id = _request_id(scope)
         scope.setdefault("state", {})["request_id"] = request_id
@@ -49,7 +48,7 @@ class IdentifiedRequests:
 
 
 def _request_id(scope: Any) -> str:
-    """The caller's, if it is one; else a new one."""
+    """Return the caller's request ID if it is valid, or else a new one."""
     for name, value in scope["headers"]:
         if name == b"x-request-id":
             text = value.decode("latin-1")

@@ -1,4 +1,4 @@
-"""A bearer token is read from a file: never from a flag, where every user of the machine sees it."""
+"""Reads a bearer token from a file. A flag would show the token to every user of the machine."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ MIN_TOKEN_CHARS = 16
 
 
 def read_token(path: Path) -> str:
-    """The token in a file: its first line. Raises `ConfigError` when there is none, or one that can be guessed."""
+    """Return the token in a file, or raise `ConfigError` if it is missing, malformed or too short."""
     try:
         token = path.read_text().strip()
     except (OSError, UnicodeDecodeError) as error:
@@ -17,6 +17,6 @@ def read_token(path: Path) -> str:
     if len(token) < MIN_TOKEN_CHARS or not token.isascii() or any(c.isspace() or not c.isprintable() for c in token):
         raise ConfigError(
             f"{path} does not hold a token: one line of at least {MIN_TOKEN_CHARS} printable characters",
-            hint="make one with: openssl rand -hex 32",
+            hint="generate one with: openssl rand -hex 32",
         )
     return token

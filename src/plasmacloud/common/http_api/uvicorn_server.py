@@ -1,7 +1,7 @@
-"""uvicorn as a part of this server, not the master of the process: our sockets, our signals, our log, our TLS.
+"""Runs uvicorn inside a process that keeps control of its own sockets, signals, logging and TLS.
 
-uvicorn takes SIGTERM for itself and answers it by draining connections, which would leave a leader in office until the
-last client has gone. Here it serves until it is told to stop, and has no say in signals.
+By default uvicorn handles SIGTERM by draining connections, so a leader would not resign until its last client had left.
+Here it ignores signals and serves until `HttpServer.stop` is called.
 """
 
 import asyncio
@@ -26,10 +26,9 @@ _MAX_CONNECTIONS = 512
 
 
 class PeerCertificateProtocol(H11Protocol):
-    """HTTP/1.1 that tells the application whose certificate the client showed."""
+    """An HTTP/1.1 protocol that passes the client's certificate to the application."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """A connection, and with TLS its handshake, is there."""
         super().connection_made(transport)
         tls = transport.get_extra_info("ssl_object")
         if tls is None or tls.context.verify_mode == ssl.CERT_NONE:
@@ -48,10 +47,10 @@ class PeerCertificateProtocol(H11Protocol):
 
 
 class HttpServer(uvicorn.Server):
-    """Serves one application on one socket until `stop`.
+    """Serves one application on one socket until `stop` is called.
 
-    ``files``: for TLS; they are looked at again before each handshake; with an authority, clients are asked for a
-    certificate of it. Raises `ConfigError` when they cannot be used.
+    The TLS ``files`` are checked for renewal before each handshake. If they include a CA, clients are asked for a
+    certificate. Raises `ConfigError` if the files cannot be used.
     """
 
     def __init__(self, app: ASGIApp, files: TlsFiles | None) -> None:
@@ -79,9 +78,9 @@ class HttpServer(uvicorn.Server):
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Signals are not ours to take."""
+        """Leave signals to the process."""
         yield
 
     def stop(self) -> None:
-        """Take no more connections, finish the requests under way, end."""
+        """Stop accepting connections, finish the requests in progress, and exit."""
         self.should_exit = True

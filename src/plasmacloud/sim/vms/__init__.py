@@ -1,1 +1,1 @@
-"""The decisions of the VM plane in small worlds: who owns a VM, and who serves its disk. One generation, one writer."""
+"""Small models of VM ownership and disk replication, which check that a disk never has two writers."""

@@ -1,4 +1,4 @@
-"""The real controller with a clock that stands still and with one that races; and with mistakes that must be found."""
+"""The real controller with long and short timeouts, and mutants of it that the model must catch."""
 
 import msgspec
 
@@ -14,12 +14,12 @@ from plasmacloud.vmc.model.records import DRAINS, Export, Owner, Phase, decode_r
 
 
 def patient() -> Controller:
-    """Waits for a host that does not say whether it has started the VM."""
+    """Return a controller that waits for a host that has not yet reported whether it started the VM."""
     return _controller(start_within_s=60.0)
 
 
 def impatient() -> Controller:
-    """Gives the VM to another host at once."""
+    """Return a controller that gives up on such a host at once and chooses another."""
     return _controller(start_within_s=0.0)
 
 
@@ -29,28 +29,27 @@ def _controller(start_within_s: float) -> Controller:
 
 
 class Mutant:
-    """The controller with a mistake in what it reads or writes."""
+    """The controller with one deliberate bug in what it reads or writes."""
 
     def __init__(self) -> None:
         self._controller: Reconciler = patient()
 
     def decide(self, view: View, now_s: float) -> Decision:
-        """As the controller, but for the mistake."""
         decision = self._controller.decide(self.reads(view), now_s)
         writes = tuple(msgspec.structs.replace(write, txn=self.writes(write.txn, view)) for write in decision.writes)
         return msgspec.structs.replace(decision, writes=writes)
 
     def reads(self, view: View) -> View:
-        """What it believes to be in the store."""
+        """Return the records as the mutant believes them to be."""
         return view
 
     def writes(self, txn: Txn, view: View) -> Txn:
-        """What it sends."""
+        """Return the transaction that the mutant sends."""
         return txn
 
 
 class TakesAnyExportForProof(Mutant):
-    """It starts the VM although the pool has not heard of the new generation."""
+    """Starts the VM although the pool has not fenced the old generation."""
 
     def reads(self, view: View) -> View:
         if OWNER not in view or EXPORT not in view:
@@ -61,7 +60,7 @@ class TakesAnyExportForProof(Mutant):
 
 
 class UsesGenerationAgain(Mutant):
-    """Another host gets the VM in the generation of the one before."""
+    """Gives the VM to another host without raising the generation."""
 
     def writes(self, txn: Txn, view: View) -> Txn:
         ops = tuple(self._with_old_generation(op, view) if isinstance(op, Put) else op for op in txn.success)
@@ -78,14 +77,14 @@ class UsesGenerationAgain(Mutant):
 
 
 class ComparesNothing(Mutant):
-    """What it has decided long ago is written over what is true now."""
+    """Writes without compares, so a stale decision overwrites the current state."""
 
     def writes(self, txn: Txn, view: View) -> Txn:
         return msgspec.structs.replace(txn, compares=())
 
 
 class ForgetsDrains(Mutant):
-    """It has chosen a host before that was drained, and does not compare that it still is not."""
+    """Does not check that the chosen host is still undrained when it writes."""
 
     def writes(self, txn: Txn, view: View) -> Txn:
         compares = tuple(each for each in txn.compares if not each.key.decode().startswith(DRAINS))
@@ -93,7 +92,7 @@ class ForgetsDrains(Mutant):
 
 
 class UsesNumbersOfMigrationsAgain(Mutant):
-    """The second attempt has the number of the first."""
+    """Reuses the generation of a failed migration for the next attempt."""
 
     def writes(self, txn: Txn, view: View) -> Txn:
         ops = tuple(self._with_old_number(op) if isinstance(op, Put) else op for op in txn.success)

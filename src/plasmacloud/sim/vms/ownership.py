@@ -1,12 +1,11 @@
-"""A small world for the controller: one VM, two hosts, one pool, two controllers; and all that can happen next in it.
+"""A model of VM ownership with one VM, two hosts, one pool and two controllers.
 
-Everybody acts on what they have read earlier. The hosts and the pool do what `plasmacloud.vmc.model.records` asks of
-them and
-no more: a host that has lost its lease runs on, and writes. Controllers remember nothing between two looks, and hold no
-election: between what one has read and the moment when its transaction arrives, anything can have happened.
+Every actor acts on what it read earlier. The hosts and the pool do only what `plasmacloud.vmc.model.records` requires,
+so a host that has lost its lease keeps running and writing. Controllers keep no state and hold no election: anything
+can happen between a controller's read and the arrival of its transaction.
 
-A `World` is a value. `steps` gives its successors, `calm` lets everybody do their work without any more faults, `wrong`
-says which promise is broken.
+A `World` is an immutable state. `steps` yields its successors, `wrong` names a violated invariant, and `Calm` checks
+that the world converges once the faults end.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -44,57 +43,57 @@ HOSTS = ("h1", "h2")
 LEASES = tuple(records.ALIVE + host for host in HOSTS)
 DRAINS = tuple(records.DRAINS + host for host in HOSTS)
 KEYS = (SPEC, OWNER, EXPORT, REPORT, DEPARTURE, *LEASES, *DRAINS)
-"""All that changes and that a controller reads."""
+"""The keys that change and that a controller reads."""
 
 Values = tuple[bytes | None, ...]  # in the order of KEYS; None: the key does not exist
 
 
 class Host(NamedTuple):
-    """``life`` of its keeper; generations that run and have begun; the one that its agent is about to start."""
+    """A host: its keeper's incarnation (``life``), and the generations that run, were started or are about to start."""
 
     life: int = 1
     running: frozenset[int] = frozenset()
     begun: frozenset[int] = frozenset()
     starting: int = 0
-    copied: tuple[int, int] | None = None  # a generation that stands still, and the one that its memory went to
-    arrived: int = 0  # a generation whose memory is here, and that has not run
-    outdated: bool = False  # the guest that it was copied from has run on since
+    copied: tuple[int, int] | None = None  # a paused source generation, and the generation that received its memory
+    arrived: int = 0  # a generation whose memory has arrived here, but which has not run yet
+    outdated: bool = False  # the source guest has resumed since its memory was copied
 
 
 class Pool(NamedTuple):
-    """``open``: generations that can write. ``closed_below``: this life of the server has closed all lower ones."""
+    """The pool. Generations in ``open`` can write. Since its start, it has closed all below ``closed_below``."""
 
     open: frozenset[int] = frozenset()
     closed_below: int = 0
 
 
 class Faults(NamedTuple):
-    """How many may still happen."""
+    """How many faults and requests of each kind may still occur."""
 
     lost_leases: int = 0
     keepers: int = 0
     guests: int = 0
     pools: int = 0
-    orders: int = 0  # of the user: stop, or start
+    orders: int = 0  # the user stops or starts the VM
     deletions: int = 0
-    drains: int = 0  # of the operator: drain a host, or take it back
-    migrations: int = 0  # of the user
-    copies: int = 0  # that break off
-    pauses: int = 0  # of the user: pause, or resume
+    drains: int = 0  # the operator drains or undrains a host
+    migrations: int = 0
+    copies: int = 0  # the memory copy of a migration fails
+    pauses: int = 0  # the user pauses or resumes the VM
 
 
 class World(NamedTuple):
-    """All of it, as one value."""
+    """The whole state of the model."""
 
     store: Values
-    sent: tuple["Sent", ...]  # by each controller
+    sent: tuple["Sent", ...]  # one for each controller
     hosts: tuple[Host, ...]
     pool: Pool
     faults: Faults
 
 
 class Sent(NamedTuple):
-    """A transaction that is on its way. ``unchanged``: keys, by number, that it compares with what was read."""
+    """A transaction in flight. ``unchanged`` has the indexes of the keys that it compares with what was read."""
 
     unchanged: frozenset[int] = frozenset()
     missing: frozenset[int] = frozenset()
@@ -105,14 +104,14 @@ NOTHING = Sent()
 
 
 def new_world(faults: Faults, controllers: int = 2) -> World:
-    """A VM is wanted, and nobody has seen that yet."""
+    """Return the initial state, in which a VM has been requested and no controller has seen it."""
     spec = VmSpec(name=VM, uuid=UUID, image="ticker")
     store: Values = (encode_record(spec), None, None, None, None, *(_lease(1) for _ in HOSTS), *(None for _ in HOSTS))
     return World(store, (NOTHING,) * controllers, tuple(Host() for _ in HOSTS), Pool(), faults)
 
 
 def read(world: World, key: str, kind: type[records.Record]) -> records.Record | None:
-    """A record as it is in the store now."""
+    """Return a record as it is in the store now."""
     value = world.store[KEYS.index(key)]
     return None if value is None else _decode(value, kind)
 
@@ -128,12 +127,12 @@ def _lease(life: int) -> bytes:
 
 
 def write(world: World, values: Mapping[str, bytes | None]) -> World:
-    """Change keys of the store."""
+    """Return the world with these keys changed."""
     return _write(world, tuple((KEYS.index(key), value) for key, value in values.items()))
 
 
 def _write(world: World, values: tuple[tuple[int, bytes | None], ...]) -> World:
-    """A transaction that compares the old version of a changed key will fail, whenever it arrives: it is dropped."""
+    """Apply a write, and drop the transactions in flight that it dooms because they compare a changed key."""
     store = list(world.store)
     changed = set()
     for at, value in values:
@@ -148,23 +147,23 @@ def _write(world: World, values: tuple[tuple[int, bytes | None], ...]) -> World:
 
 
 class Controllers:
-    """What they decide, worked out once for each state of the store. ``make``: one for each; anew for each decision."""
+    """Caches the controllers' decisions by store state. ``make`` creates a fresh controller for each decision."""
 
     def __init__(self, *make: Callable[[], Reconciler]) -> None:
         self._make = make
         self._known: dict[tuple[int, Values], Sent] = {}
 
     def decide(self, which: int, store: Values) -> Sent:
-        """What controller ``which`` sends when it reads this."""
+        """Return the transaction that controller ``which`` sends after reading this state."""
         if (which, store) not in self._known:
             writes = self._make[which]().decide(_view(store), 1000.0).writes
-            assert len(writes) <= 1, "it is about one VM"
+            assert len(writes) <= 1, "the model has only one VM"
             self._known[which, store] = _sent(writes[0].txn) if writes else NOTHING
         return self._known[which, store]
 
 
 def _view(store: Values) -> dict[str, KeyValue]:
-    """As a controller reads it; everything has revision 2."""
+    """Return the store as a controller reads it, with every key at revision 2."""
     values = {key: value for key, value in zip(KEYS, store, strict=True) if value is not None}
     values[records.POOLS + "default"] = encode_record(PoolRecord(name="default", address="storage:10809"))
     for host, lease in zip(HOSTS, LEASES, strict=True):
@@ -181,7 +180,7 @@ def _host_record(host: str, incarnation: str) -> HostRecord:
 
 
 def _sent(txn: Txn) -> Sent:
-    """What the world needs to know of a transaction."""
+    """Reduce a transaction to what the model needs."""
     for compare in txn.compares:
         assert compare.relation is Relation.EQUAL
         assert compare.target in (CompareTarget.MOD, CompareTarget.CREATE)
@@ -214,7 +213,7 @@ def _controller_steps(world: World, controllers: Controllers) -> Iterator[tuple[
 
 
 def _host_steps(world: World, at: int) -> Iterator[tuple[str, World]]:
-    """What a healthy host does."""
+    """Yield the steps that a healthy host can take."""
     name, host = HOSTS[at], world.hosts[at]
     owner = read(world, OWNER, Owner)
     if world.store[KEYS.index(LEASES[at])] != _lease(host.life):
@@ -252,7 +251,7 @@ def _report(host: str, generation: int, state: RunState, clean: bool = False) ->
 
 
 def _migration_steps(world: World, at: int, owner: Owner | None, *, ours: bool) -> Iterator[tuple[str, World]]:
-    """What hosts do with a guest that moves while it runs. ``ours``: the VM belongs to this host."""
+    """Yield a host's steps in a live migration. ``ours`` means that this host owns the VM."""
     if owner is None:
         return
     name, host = HOSTS[at], world.hosts[at]
@@ -303,7 +302,7 @@ def _with_host(world: World, at: int, host: Host) -> World:
 
 
 def _pool_steps(world: World) -> Iterator[tuple[str, World]]:
-    """Close what is older, open, and only then say so."""
+    """Yield the pool's steps: close older exports, open the new one, and only then publish it."""
     owner, spec, pool = read(world, OWNER, Owner), read(world, SPEC, VmSpec), world.pool
     if owner is None or owner.generation == 0:
         return
@@ -383,7 +382,7 @@ def _fault_steps(world: World) -> Iterator[tuple[str, World]]:
 
 
 def steps(world: World, controllers: Controllers) -> Iterator[tuple[str, World]]:
-    """All that can happen next."""
+    """Yield every possible next step with the resulting world."""
     yield from _controller_steps(world, controllers)
     for at in range(len(HOSTS)):
         yield from _host_steps(world, at)
@@ -392,26 +391,25 @@ def steps(world: World, controllers: Controllers) -> Iterator[tuple[str, World]]
 
 
 def is_drained(world: World, host: str) -> bool:
-    """Whether it is to be empty."""
     return host in HOSTS and world.store[KEYS.index(records.DRAINS + host)] is not None
 
 
 def wrong_step(before: World, after: World) -> str:
-    """The promise that is broken by the step between two worlds; nothing: none is."""
+    """Describe the invariant that the step between two worlds violates, or return an empty string."""
     for name, old_host, new_host in zip(HOSTS, before.hosts, after.hosts, strict=True):
         if old_host.outdated and old_host.arrived in new_host.running:
-            return f"generation {old_host.arrived} goes on on {name} with memory that is older than its disk"
+            return f"generation {old_host.arrived} resumes on {name} with memory that is older than its disk"
     at = KEYS.index(OWNER)
     if before.store[at] == after.store[at]:
         return ""
     old, new = read(before, OWNER, Owner), read(after, OWNER, Owner)
     if new is None or new.generation <= (old.generation if old else 0) or not is_drained(after, new.host):
         return ""
-    return f"{new.host} is drained, and gets generation {new.generation}"
+    return f"{new.host} is drained but gets generation {new.generation}"
 
 
 def writers(world: World) -> list[tuple[str, int]]:
-    """The copies that can write: (host, generation)."""
+    """Return the host and generation of each guest that can write to the disk."""
     return [
         (name, generation)
         for name, host in zip(HOSTS, world.hosts, strict=True)
@@ -420,7 +418,7 @@ def writers(world: World) -> list[tuple[str, int]]:
 
 
 def wrong(world: World) -> str:
-    """The promise that is broken; nothing: none is."""
+    """Describe the invariant that this world violates, or return an empty string."""
     can_write = writers(world)
     if len(can_write) > 1:
         return f"two copies can write: {can_write}"
@@ -432,11 +430,11 @@ def wrong(world: World) -> str:
     return ""
 
 
-# When the faults are over
+# Convergence after the faults
 
 
 class Calm:
-    """Everybody who lives does his work, without any more faults. ``dead``: a host that never comes back."""
+    """Runs all live actors without further faults. The host ``dead`` never returns."""
 
     def __init__(self, controllers: Controllers, dead: str = "") -> None:
         self._controllers = controllers
@@ -445,7 +443,7 @@ class Calm:
         self._known: dict[World, str] = {}
 
     def ends_in(self, world: World) -> str:
-        """What is wrong when nobody has anything left to do; nothing: the VM is as its user wants it."""
+        """Run until nothing changes, and describe how the VM differs from its spec. Empty means that it matches."""
         world = world._replace(sent=(NOTHING,), faults=Faults())
         if self._dead:
             at = HOSTS.index(self._dead)
@@ -453,7 +451,7 @@ class Calm:
         way = []
         while world not in self._known:
             if world in way:
-                self._known[world] = "it never comes to an end"
+                self._known[world] = "the VM's state never converges"
                 break
             way.append(world)
             after = self._round(world)
@@ -464,7 +462,7 @@ class Calm:
         return self._known[world]
 
     def _round(self, world: World) -> World:
-        """One step of each."""
+        """Let each actor take one step."""
         for at in self._alive:
             world = _first_change(world, _host_steps(world, at))
         world = _first_change(world, _pool_steps(world))
@@ -474,18 +472,24 @@ class Calm:
         spec, owner, can_write = read(world, SPEC, VmSpec), read(world, OWNER, Owner), writers(world)
         if spec is None or spec.deleted:
             return (
-                f"it should be gone, and there are {spec}, {owner}, {can_write}" if spec or owner or can_write else ""
+                f"the VM should be deleted, but there are {spec}, {owner}, {can_write}"
+                if spec or owner or can_write
+                else ""
             )
-        if not spec.running or (owner is not None and owner.phase is Phase.FAILED):  # as a crash loop ends
-            return f"it should be stopped, and these run: {can_write}" if can_write else ""
+        if not spec.running or (owner is not None and owner.phase is Phase.FAILED):  # A crash loop ends in FAILED.
+            return f"the VM should be stopped, but these guests run: {can_write}" if can_write else ""
         takers = [name for name in HOSTS if name != self._dead and not is_drained(world, name)]
-        if not takers:  # it stays where it is, or waits
+        if not takers:  # The VM stays where it is, or waits.
             return ""
         if owner is not None and is_drained(world, owner.host):
-            return f"{owner.host} is drained, and still has it"
+            return f"{owner.host} is drained but still owns the VM"
         if owner is None or owner.phase is not Phase.RUNNING or owner.host == self._dead:
-            return f"it should run, and its owner is {owner}"
-        return "" if can_write == [(owner.host, owner.generation)] else f"{owner} has it, and these write: {can_write}"
+            return f"the VM should run, but its owner is {owner}"
+        return (
+            ""
+            if can_write == [(owner.host, owner.generation)]
+            else f"{owner} owns the VM, but the writers are: {can_write}"
+        )
 
 
 def _first_change(world: World, possible: Iterator[tuple[str, World]]) -> World:

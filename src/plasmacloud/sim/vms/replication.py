@@ -1,11 +1,11 @@
-"""A small world of copies: one disk, two servers, guests of two generations; and all that can happen next in it.
+"""A model of disk replication with one disk, two storage servers, and guests of two generations.
 
-The servers do what `copy_steps.next_step` says, on what they have read earlier. A guest writes wherever the export of
-its generation is open, and a host that should have ended it lets it run. A guest flushes after each write, and the
-write counts as acknowledged when that flush completes. A power cut takes what was never synced. The disk of one in-sync
-replica may fail, which in the worst case takes everything.
+The servers run `plasmacloud.vmc.storage.replication.steps.next_step` on what they read earlier. A guest writes wherever
+the export of its generation is open, and a host that should have stopped it lets it run. A guest flushes after each
+write, and the write counts as acknowledged when that flush completes. A power cut loses what was never synced. The disk
+of one in-sync replica may fail, which in the worst case loses everything on it.
 
-A `World` is a value. `successors` gives what can follow, `wrong` says which promise is broken.
+A `World` is an immutable state. `successors` yields the next states, and `wrong` names a violated invariant.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,14 +22,14 @@ from plasmacloud.vmc.storage.replication.steps import (
     Attach,
     CloseIncoming,
     Commit,
-    CopyState,
     Detach,
-    GiveUp,
     MirrorState,
     OpenIncoming,
     PoolView,
+    ReplicaState,
     Share,
     Step,
+    StepDown,
     next_step,
 )
 from plasmacloud.vmc.storage.steps import DiskState, Vm
@@ -40,21 +40,21 @@ NOTHING: frozenset[int] = frozenset()
 _MOST_WRITES = 2
 _NOWHERE = 2
 
-Decide = Callable[[Vm, DiskState, CopyState, PoolView], Step | None]
+Decide = Callable[[Vm, DiskState, ReplicaState, PoolView], Step | None]
 
 
 class Store(NamedTuple):
-    """``version`` counts the changes of the copies' record."""
+    """The records in the store. ``version`` counts the changes of the `Copies` record."""
 
     copies: Copies
     version: int
     generation: int
-    export: tuple[int, int]  # generation, and the server that has opened it
-    drained: str = ""  # the server that the disk is to leave
+    export: tuple[int, int]  # the generation, and the server that opened it
+    drained: str = ""  # the server that the disk must leave
 
 
 class Server(NamedTuple):
-    """``data``: writes that are on its disk; ``unflushed``: those of them that a power cut takes."""
+    """A storage server. ``data`` holds the writes on its disk, of which a power cut loses those in ``unflushed``."""
 
     seen: Store
     up: bool = True
@@ -62,7 +62,7 @@ class Server(NamedTuple):
     exists: bool = False
     data: frozenset[int] = NOTHING
     unflushed: frozenset[int] = NOTHING
-    generation: int = 0  # this and the next five are noted on the disk
+    generation: int = 0  # this field and the next five are stored on disk
     epoch: int = 0
     copied: bool = False
     intact: bool = True
@@ -77,7 +77,7 @@ class Server(NamedTuple):
 
 
 class World(NamedTuple):
-    """``writes``: by the guest of each generation: the one that it waits for, and where; 0: none."""
+    """The whole state. For each generation, ``pending`` has the write in flight (0 for none) and its server."""
 
     store: Store
     servers: tuple[Server, Server]
@@ -86,10 +86,10 @@ class World(NamedTuple):
     written: int = 0
     acknowledged: frozenset[int] = NOTHING
     faults: int = 0  # how many may still happen
-    moves: int = 0  # how often the VM may still get another host
-    drains: int = 0  # how often it may still have to leave its server
+    moves: int = 0  # how often the VM may still change hosts
+    drains: int = 0  # how often the primary may still be drained
     forwards_flushes: bool = True  # a primary of release 0.2.0 does not
-    claims_durable: bool = True  # and it does not say so in the record
+    claims_durable: bool = True  # nor does it set `durable` in the record
 
 
 def first_world(*, faults: int, moves: int, drains: int = 0, forwards_flushes: bool = True) -> World:
@@ -117,7 +117,7 @@ def first_world(*, faults: int, moves: int, drains: int = 0, forwards_flushes: b
 
 
 def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, World]]:
-    """What can follow, with its name."""
+    """Yield every possible next step with the resulting world."""
     for number in (0, 1):
         yield from _server_acts(world, number, decide)
         yield from _fate(world, number)
@@ -125,7 +125,7 @@ def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, 
     if world.faults and world.link:
         yield "the servers cannot reach each other", world._replace(link=False, faults=world.faults - 1)
     if not world.link:
-        yield "they can again", world._replace(link=True)
+        yield "the servers can reach each other again", world._replace(link=True)
     if world.drains:
         drained = world.store._replace(drained=world.store.copies.server)
         yield f"{drained.drained} is drained", world._replace(store=drained, drains=world.drains - 1)
@@ -152,14 +152,14 @@ def _server_acts(world: World, number: int, decide: Decide) -> Iterator[tuple[st
         )
         yield f"s{number + 1}'s copy is complete", _with(copied, number, mirror=MirrorState.READY)
     if server.mirror not in (MirrorState.NONE, MirrorState.BROKEN) and (world.faults or not _connected(world, number)):
-        faults = world.faults - _connected(world, number)  # it is slow, and taken for dead
+        faults = world.faults - _connected(world, number)  # A slow peer is mistaken for a dead one.
         yield f"s{number + 1} gives up waiting", _with(world._replace(faults=faults), number, mirror=MirrorState.BROKEN)
 
 
 def chosen(world: World, number: int, decide: Decide) -> Step | None:
-    """What a server does next, on what it has seen."""
+    """Return the step that a server takes next, given what it has read."""
     server, other = world.servers[number], world.servers[1 - number]
-    local = server._replace(data=NOTHING, unflushed=NOTHING)  # it cannot know
+    local = server._replace(data=NOTHING, unflushed=NOTHING)  # The server cannot know these.
     return _decided(decide, number, local, other.lease, other.up and world.link)
 
 
@@ -169,7 +169,7 @@ def _decided(decide: Decide, number: int, server: Server, alive: bool, linked: b
     generation, at = seen.export
     export = Export(uuid="u", generation=generation, name=export_name("web", "u", generation), address=NAMES[at])
     owner = Owner(uuid="u", generation=seen.generation, phase=Phase.RUNNING, host=f"h{seen.generation}")
-    copy = CopyState(
+    copy = ReplicaState(
         size_bytes=1,
         incoming=server.incoming,
         epoch=server.epoch,
@@ -199,7 +199,7 @@ def _decided(decide: Decide, number: int, server: Server, alive: bool, linked: b
 
 
 def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
-    """The step, as `plasmacloud.vmc.storage` does it."""
+    """Apply a step as `plasmacloud.vmc.storage` does."""
     server = world.servers[number]
     name = f"s{number + 1}: {type(step).__name__}"
     match step:
@@ -217,7 +217,7 @@ def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
         case steps.Close(generations):
             if not _stalled(world, number):
                 yield name, _with(_hung_up(world, number), number, open=server.open - generations)
-        case GiveUp(generations):
+        case StepDown(generations):
             left = server.open - generations
             yield name, _with(_hung_up(world, number), number, open=left, mirror=MirrorState.NONE)
         case Detach():
@@ -234,17 +234,17 @@ def _do(world: World, number: int, step: Step) -> Iterator[tuple[str, World]]:
             noted = _with(noted, number, shared=True, noted_shared=True)
             yield f"{name} {epoch}", _with(noted, number, incoming=server.incoming | {epoch})
         case Attach(epoch):
-            if world.link and epoch in world.servers[1 - number].incoming:  # what was there is written over
+            if world.link and epoch in world.servers[1 - number].incoming:  # The resync overwrites the old replica.
                 mirrored = _with(world, number, mirror=MirrorState.COPYING, mirror_epoch=epoch, fresh=0)
                 yield f"{name} {epoch}", _with(mirrored, 1 - number, data=NOTHING, unflushed=NOTHING)
-            elif world.link and epoch <= world.servers[1 - number].epoch:  # it was open, and never is again
+            elif world.link and epoch <= world.servers[1 - number].epoch:  # That export has been closed permanently.
                 yield f"{name} {epoch} in vain", _with(world, number, fresh=0)
         case _:
             raise AssertionError(f"unexpected here: {step}")
 
 
 def _commit(world: World, number: int, copies: Copies, takes_over: bool) -> Iterator[tuple[str, World]]:
-    """The record is written if it is the one that was seen. That it was may stay unknown."""
+    """Write the record if it is unchanged since it was read. The server may never learn that it succeeded."""
     server, store = world.servers[number], world.store
     name = f"s{number + 1} commits {copies.server}, epoch {copies.epoch}, in sync: {copies.in_sync}"
     if store.version != server.seen.version or (takes_over and store.generation != server.seen.generation):
@@ -261,7 +261,7 @@ def _commit(world: World, number: int, copies: Copies, takes_over: bool) -> Iter
 
 
 def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
-    """What happens to a server."""
+    """Yield the faults and recoveries of one server."""
     server, name = world.servers[number], f"s{number + 1}"
     if server.up and world.faults:
         dead = server._replace(
@@ -278,7 +278,7 @@ def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
     if server.lease and (world.faults or not server.up):
         faults = world.faults - server.up
         yield f"{name} loses its lease", _with(world._replace(faults=faults), number, lease=False)
-    if not server.up:  # what was open is opened again before the store is asked, where no other server can have it
+    if not server.up:  # A disk that no other server can have taken over is reopened without asking the store.
         alone = server.exists and server.generation and not server.noted_shared
         again = frozenset({server.generation} if alone else ())
         yield f"{name} starts", _with(world, number, up=True, lease=True, seen=world.store, open=again)
@@ -287,14 +287,14 @@ def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
 
 
 def _guest(world: World, number: int) -> Iterator[tuple[str, World]]:
-    """The guests that can reach the disk on this server."""
+    """Yield the steps of the guests that can reach the disk on this server."""
     server = world.servers[number]
     for generation in server.open:
         if generation > world.store.export[0]:
-            continue  # it starts when the record is there
+            continue  # The guest starts only after the export is published.
         write, at = world.pending[generation - 1]
         if (write == 0 and world.written < _MOST_WRITES) or (write and at != number):
-            new = write or world.written + 1  # a host that goes to another server repeats what it waits for
+            new = write or world.written + 1  # A host that reconnects to another server repeats its pending write.
             began = _pending(world, generation, (new, number))._replace(written=max(world.written, new))
             yield f"guest {generation} writes {new} on s{number + 1}", _with(began, number, data=server.data | {new})
         if write and at == number and not _stalled(world, number) and not _flush_fails(world, number):
@@ -314,7 +314,7 @@ def _pending(world: World, generation: int, write: tuple[int, int]) -> World:
 
 
 def _hung_up(world: World, number: int) -> World:
-    """Guests do not hear from this server any more, and repeat what they wait for where they can."""
+    """Disconnect this server's guests, which will repeat their pending writes elsewhere."""
     first, second = ((write, _NOWHERE if at == number else at) for write, at in world.pending)
     return world._replace(pending=(first, second))
 
@@ -325,7 +325,7 @@ def _connected(world: World, number: int) -> bool:
 
 
 def _stalled(world: World, number: int) -> bool:
-    """Writes wait for the other server."""
+    """Return whether writes are waiting for the secondary replica."""
     mirror = world.servers[number].mirror
     return mirror is MirrorState.BROKEN or (mirror is not MirrorState.NONE and not _connected(world, number))
 
@@ -342,14 +342,14 @@ def _with(world: World, number: int, **changes: object) -> World:
 
 
 def wrong(before: World, name: str, world: World) -> str:
-    """The promise that this broke; nothing: none."""
+    """Describe the invariant that this step violates, or return an empty string."""
     for number, server in enumerate(world.servers):
         if server.open and server.incoming:
             return f"another server writes to the disk that s{number + 1} has open"
     at = world.store.export[1]
     failing = (
         world.servers[at].failed and world.store.copies.in_sync and at == before.store.export[1]
-    )  # hands over next
+    )  # It hands the disk over next.
     if world.store.export != before.store.export and not failing and world.acknowledged - world.servers[at].data:
         return f"hosts are sent to a disk without the write {min(world.acknowledged - world.servers[at].data)}"
     told = world.acknowledged - before.acknowledged
@@ -364,15 +364,15 @@ def wrong(before: World, name: str, world: World) -> str:
 
 
 def missing_at_rest(world: World, decide: Decide = next_step) -> str:
-    """What is not as it should be, though no fault is left and nobody has anything to do; nothing: all is well."""
+    """Describe what is wrong with a world that has no faults and no steps left, or return an empty string."""
     over = world.link and not world.faults and all(server.up and server.lease for server in world.servers)
     if not over or any(True for number in (0, 1) for _ in _server_acts(world, number, decide)):
         return ""
     store, at = world.store, NAMES.index(world.store.copies.server)
     if store.export != (store.generation, at):
-        return "hosts are not told where the disk is"
+        return "the export record does not name the primary"
     if world.servers[at].open != {store.generation}:
         return "the disk is not open"
     if store.copies.server == store.drained:
         return "the disk has not left a server that is drained"
-    return "" if store.copies.in_sync else "there is no second copy"
+    return "" if store.copies.in_sync else "there is no in-sync secondary replica"

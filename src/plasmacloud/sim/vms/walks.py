@@ -1,7 +1,7 @@
-"""Long runs through both worlds, each chosen by a seed, with more faults than a search of all orders can afford.
+"""Seeded random walks through both models, with more faults than an exhaustive search can afford.
 
-Any step that is possible may be the next. So messages are late by any time, a crash comes between any two steps, and a
-host's clock may be so slow that it never notices the end of its lease.
+Any enabled step may come next. So messages can be delayed indefinitely, a crash can occur between any two steps, and a
+host's clock may be so slow that it never notices that its lease has expired.
 """
 
 import random
@@ -25,14 +25,14 @@ MUTANTS: Final = (*_OF_CONTROLLERS, *_OF_POOLS)
 
 
 class Walk(NamedTuple):
-    """``problem``: the promise that its last step broke; empty: all held."""
+    """The steps of one walk, and the invariant that the last step violated, if any."""
 
     steps: list[str]
     problem: str = ""
 
 
 def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
-    """One through each world; with one of the `MUTANTS`, through its own."""
+    """Walk through each model once. With one of the `MUTANTS`, walk only through the model that it belongs to."""
     if mutant not in _OF_POOLS:
         yield _of_ownership(random.Random(seed), _OF_CONTROLLERS.get(mutant))
     if mutant not in _OF_CONTROLLERS:
@@ -41,7 +41,7 @@ def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
 
 
 class _Scheduler:
-    """Each kind of step has its own speed in a run: some are nearly always last."""
+    """Gives each kind of step its own speed for a run, so that some steps nearly always come last."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -49,7 +49,7 @@ class _Scheduler:
         self.steps: list[str] = []
 
     def choose(self, world: W, possible: Iterable[tuple[str, W]]) -> W:
-        """The same world, if nothing can happen."""
+        """Take one of the possible steps, or return the same world if there is none."""
         options = [(name, after) for name, after in possible if after != world]
         if not options:
             return world
@@ -67,7 +67,7 @@ def _of_ownership(rng: random.Random, mutant: Callable[[], Reconciler] | None) -
     faults = ownership.Faults(*(rng.choice((0, 2, 6)) for _ in ownership.Faults._fields))
     world = ownership.new_world(faults._replace(deletions=int(rng.random() < 0.1)))
     second = rng.choice((controllers.patient, controllers.impatient))
-    if rng.random() < 0.3:  # among all other faults, few migrations come far
+    if rng.random() < 0.3:  # Few migrations get far when all other faults are enabled.
         world, second = ownership.new_world(ownership.Faults(migrations=30, lost_leases=10)), controllers.patient
     deciding, scheduler = ownership.Controllers(mutant or controllers.patient, mutant or second), _Scheduler(rng)
     for _ in range(_STEPS):
@@ -77,7 +77,7 @@ def _of_ownership(rng: random.Random, mutant: Callable[[], Reconciler] | None) -
         if world is before:
             break
     dead = rng.choice(("", *ownership.HOSTS))
-    end = "the faults end" + f", and {dead} is gone for good" * bool(dead)
+    end = "the faults end" + f", and {dead} is permanently lost" * bool(dead)
     return Walk([*scheduler.steps, end], ownership.Calm(deciding, dead).ends_in(world))
 
 
@@ -91,4 +91,4 @@ def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flu
             return Walk(scheduler.steps, replication.missing_at_rest(world, decide))
         if problem := replication.wrong(before, scheduler.steps[-1], world):
             return Walk(scheduler.steps, problem)
-    return Walk(scheduler.steps, "it never comes to an end")
+    return Walk(scheduler.steps, "the replicas never converge")

@@ -1,11 +1,11 @@
-"""The process that serves the disks over NBD, and its exports.
+"""The storage daemon: the QEMU process that serves a pool's disks over NBD.
 
-It is a QEMU without a machine: unlike `qemu-storage-daemon` it can break off the connection to a server that does not
-answer. Its monitor is a pair of sockets, so there is no path to it and nobody else can have it. The process inherits
-the lock of the pool's directory: who gets that lock knows that no such process is left.
+It is a QEMU without a machine because, unlike `qemu-storage-daemon`, that can break the connection to an unresponsive
+server. Its monitor is a socket pair, so no other process can connect to it. The daemon inherits the lock of the pool's
+directory, so a server that acquires the lock knows that no old daemon is left.
 
-``exports`` and ``incoming`` say what may be open: a number is in them from before the command that opens its export
-until it is certain that the export is gone, either because the process says so or because the process has ended.
+``exports`` and ``incoming`` list the exports that may be open. An entry is added before the command that opens the
+export, and removed only when the daemon confirms that the export is gone, or has exited.
 """
 
 import array
@@ -30,31 +30,31 @@ from plasmacloud.vmc.storage.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import add_credentials
 
 ANSWER_S = 3.0
-"""A process that has not answered a command by then hangs, and with it all guests' disks: it is ended."""
+"""A daemon that takes longer to answer a command is hung, and so are all its disks. It is killed."""
 _AT_ONCE = 4
-"""Commands under way: so many that the process has something to do while an answer is read."""
+"""The number of commands in flight, which keeps the daemon busy while a response is being read."""
 CLOSE_S = 2.0
 PULSE: Final = "pulse"
-"""An export without a disk: whoever can read it knows that this process serves."""
+"""The name of an export without a disk, which peers and hosts read as a health check."""
 _EVENTS: Final = ("BLOCK_EXPORT_DELETED", "JOB_STATUS_CHANGE", "BLOCK_JOB_ERROR", "QUORUM_REPORT_BAD")
 
 log = get_logger("pool")
-logging.getLogger("qemu.qmp").setLevel(logging.CRITICAL + 1)  # the end of the process is told once, here
+logging.getLogger("qemu.qmp").setLevel(logging.CRITICAL + 1)  # The daemon's exit is logged once, by this module.
 
 
 class DaemonError(PlasmaError):
-    """The process did not do what it was told, or it does not run."""
+    """A command to the storage daemon failed, or the daemon is not running."""
 
 
 class StorageDaemon:
-    """One process that serves disks on ``listen``. Started again after its end by whoever waits for `ended`."""
+    """One QEMU process that serves disks on ``listen``. Its owner waits for ``ended`` and restarts it."""
 
     def __init__(self, qemu: Qemu, listen: Address, log_path: Path, lock: int, tls: PoolTls | None = None) -> None:
         self.tls = tls or PoolTls()
         self._reading_files = asyncio.Lock()
         self._served_with: dict[str, object] | None = None
-        self.exports: dict[str, dict[int, str]] = {}  # by disk and generation: the identifier of the export
-        self.incoming: dict[str, dict[int, str]] = {}  # the same by epoch, for the writes of another server
+        self.exports: dict[str, dict[int, str]] = {}  # export ids by disk and generation
+        self.incoming: dict[str, dict[int, str]] = {}  # export ids by disk and epoch, for a primary's writes
         self.on_event: Callable[[str, Mapping[str, Any]], None] = lambda _event, _data: None
         self.on_end: Callable[[], None] = lambda: None
         self.ended = asyncio.Event()
@@ -76,13 +76,13 @@ class StorageDaemon:
 
     @property
     def pid(self) -> int:
-        """Of the process; 0: there is none."""
+        """The daemon's PID, or 0 if it is not running."""
         return self._process.pid if self._process is not None and self._process.running else 0
 
     async def start(self) -> None:
         """Start the process, without exports. Raises `DaemonError`."""
         assert self.ended.is_set()
-        door = _listen(self._listen)
+        listener = _listen(self._listen)
         ours, theirs = socket.socketpair()
         with theirs:
             argv = [str(self._qemu.system), *self._qemu.arguments, "-machine", "none", "-nodefaults"]
@@ -99,19 +99,19 @@ class StorageDaemon:
                 self._process.start()
             except PlasmaError:
                 ours.close()
-                door.close()
+                listener.close()
                 raise
         self.ended.clear()
         watcher = os.pidfd_open(self._process.pid)
         asyncio.get_running_loop().add_reader(watcher, self._on_end, watcher)
-        monitor = QMPClient("storage")  # nobody else may have it while it connects: a second hang-up breaks it
+        monitor = QMPClient("storage")  # Not shared until connected: a second disconnect would break it.
         try:
-            with door:
+            with listener:
                 async with asyncio.timeout(ANSWER_S * 3):
                     await monitor.connect(ours)
                 self._monitor, self._noticing = monitor, asyncio.create_task(self._follow_events(monitor))
                 # A descriptor comes with the next bytes on the monitor's socket; spaces between commands are allowed.
-                ours.sendmsg([b" "], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [door.fileno()]))])
+                ours.sendmsg([b" "], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [listener.fileno()]))])
                 await self.execute("getfd", {"fdname": "door"})
             address = {"type": "fd", "data": {"str": "door"}}
             await self.execute("nbd-server-start", {"addr": address, "max-connections": 0, **await self._secure()})
@@ -119,11 +119,11 @@ class StorageDaemon:
             await self.execute("block-export-add", {"type": "nbd", "id": PULSE, "node-name": PULSE, "name": PULSE})
         except (DaemonError, QMPError, OSError, TimeoutError) as error:
             await self.kill()
-            raise DaemonError(f"cannot serve disks on {self._listen}: {str(error) or self.last_words()}") from error
+            raise DaemonError(f"cannot serve disks on {self._listen}: {str(error) or self.last_log_line()}") from error
         self.ready.set()
 
     async def _secure(self) -> dict[str, object]:
-        """For the server: whoever connects needs a certificate, if that is required."""
+        """Return the NBD server's TLS options, which make clients present a certificate if TLS is required."""
         if not self.tls.required or self.tls.credentials is None:
             return {}
         self._served_with = self.tls.credentials.as_server()
@@ -131,18 +131,18 @@ class StorageDaemon:
 
     @property
     def certificate_is_old(self) -> bool:
-        """It was renewed, and the process has the one before, until it is started anew."""
+        """Whether the certificate was renewed after the daemon loaded it. Only a restart loads the new one."""
         if self._served_with is None or self.tls.credentials is None:
             return False
         return self._served_with != self.tls.credentials.as_server()
 
     async def client_credentials(self) -> str:
-        """Their name, for connections to a server that speaks TLS. Raises `DaemonError` and `TlsMissing`."""
+        """Return the id of the TLS credentials for outgoing connections. Raises `DaemonError` and `TlsMissing`."""
         async with self._reading_files:
             return await add_credentials(self.execute, self.tls.as_client())
 
     def _on_end(self, watcher: int) -> None:
-        """The process is gone, all its threads and their writes with it."""
+        """Reset the state after the process has exited. None of its writes can still be in flight."""
         asyncio.get_running_loop().remove_reader(watcher)
         os.close(watcher)
         assert self._process is not None
@@ -161,14 +161,17 @@ class StorageDaemon:
 
     async def open(self, disk: str, generation: int, name: str, path: Path, *, write_through: bool = False) -> None:
         """Open the export ``name`` of a disk for one generation. Raises `DaemonError`."""
-        assert not self.exports.get(disk), "one generation at a time"
-        assert not self.incoming.get(disk), "nobody else writes"
+        assert not self.exports.get(disk), "only one generation may be open"
+        assert not self.incoming.get(disk), "a secondary replica cannot be exported to a guest"
         await self._open(self.exports, disk, generation, f"g{generation}", name, path, write_through=write_through)
 
     async def open_incoming(self, disk: str, epoch: int, name: str, path: Path, about: str) -> None:
-        """Open the export ``name`` for the writes of the disk's server. ``about``: it can ask. Raises `DaemonError`."""
-        assert not self.exports.get(disk), "this server does not serve the disk"
-        assert not self.incoming.get(disk), "one copy at a time"
+        """Open the export ``name`` for the primary's writes, with ``about`` as its NBD description.
+
+        Raises `DaemonError`.
+        """
+        assert not self.exports.get(disk), "a primary replica cannot receive another server's writes"
+        assert not self.incoming.get(disk), "only one epoch may be open"
         await self._open(self.incoming, disk, epoch, f"c{epoch}", name, path, about)
 
     async def _open(
@@ -203,7 +206,7 @@ class StorageDaemon:
         await self.execute("block-export-add", {**arguments, "node-name": node})
 
     async def node(self, disk: str, path: Path) -> str:
-        """The node that has the disk's file open. Raises `DaemonError`."""
+        """Return the block node of a disk's file, and open the file if necessary. Raises `DaemonError`."""
         node = self.nodes.get(disk)
         if node is None:
             self._count += 1
@@ -232,24 +235,24 @@ class StorageDaemon:
         await self._execute("yank", {"instances": [{"type": "block-node", "node-name": node}]}, out_of_band=True)
 
     async def close(self, disk: str, generation: int) -> None:
-        """End an export, whoever uses it. Returns when it is certain that none of its writes can come any more.
+        """Close an export, disconnect its clients, and wait until none of its writes is in flight.
 
-        Raises `DaemonError` when that cannot be said.
+        Raises `DaemonError` if that cannot be confirmed.
         """
         await self._close(self.exports.get(disk, {}), generation)
 
     async def close_incoming(self, disk: str, epoch: int) -> None:
-        """The same for the writes of another server."""
+        """Close the export that receives a primary's writes, with the same guarantee as `close`."""
         await self._close(self.incoming.get(disk, {}), epoch)
 
     async def cut(self, disk: str, generation: int) -> None:
-        """Hang up on whoever uses an export; no answer reaches them any more. `close` has to follow."""
+        """Disconnect an export's clients, so that no further reply reaches them. `close` must follow."""
         identifier = self.exports.get(disk, {}).get(generation)
         if identifier is not None:
             await self._hang_up(identifier)
 
     async def _hang_up(self, identifier: str) -> asyncio.Event:
-        """Returns what is set when the export is gone, or the process."""
+        """Start to delete an export, and return an event that is set when the export or the daemon is gone."""
         gone = self._closing.get(identifier)
         if gone is None:
             gone = self._closing[identifier] = asyncio.Event()
@@ -269,12 +272,12 @@ class StorageDaemon:
             async with asyncio.timeout(CLOSE_S):
                 await gone.wait()
         except TimeoutError:
-            raise DaemonError("writes of the closed export are still under way") from None
+            raise DaemonError("the closed export still has writes in flight") from None
         self._closing.pop(identifier, None)
         open_.pop(number, None)
 
     async def _follow_events(self, monitor: QMPClient) -> None:
-        """The process tells when the last request of a closed export has ended, and the export with it."""
+        """Dispatch QMP events. BLOCK_EXPORT_DELETED means that the last request of a closed export has finished."""
         with monitor.listener(_EVENTS) as events:
             async for event in events:
                 data = event["data"]
@@ -294,14 +297,14 @@ class StorageDaemon:
             self.nodes.pop(disk, None)
 
     async def kill(self) -> None:
-        """End the process at once, and all exports with it. Raises `DaemonError` when it does not end."""
+        """Kill the daemon, which closes all exports. Raises `DaemonError` if it does not exit."""
         self._signal(signal.SIGKILL)
         await self._wait_for_end()
 
     async def stop(self) -> None:
-        """End the process in order; its files are synced."""
+        """Stop the daemon gracefully, which syncs its files."""
         self._signal(signal.SIGTERM)
-        self._signal(signal.SIGCONT)  # one that was frozen must be able to see it
+        self._signal(signal.SIGCONT)  # A stopped process must resume to handle SIGTERM.
         try:
             await self._wait_for_end()
         except DaemonError:
@@ -312,25 +315,25 @@ class StorageDaemon:
             if self._process is not None:
                 self._process.signal(signum)
         except ProcessError:
-            pass  # it has ended
+            pass  # It has already exited.
 
     async def _wait_for_end(self) -> None:
         try:
             async with asyncio.timeout(CLOSE_S * 2):
                 await self.ended.wait()
         except TimeoutError as error:
-            raise DaemonError("the storage daemon does not end: it waits for a disk") from error
+            raise DaemonError("the storage daemon has not exited; it is probably blocked on disk I/O") from error
         if self._leaving is not None:
             await self._leaving
 
     async def execute(self, command: str, arguments: Mapping[str, object] | None = None) -> Any:
-        """One command of the monitor; returns what it answers. Raises `Ended` or `Refused`."""
+        """Run a QMP command and return its result. Raises `Ended` or `Refused`."""
         return await self._execute(command, arguments or {}, out_of_band=False)
 
     async def _execute(self, command: str, arguments: Mapping[str, object], *, out_of_band: bool) -> Any:
         monitor = self._monitor
         if monitor is None:
-            raise Ended("the storage daemon does not run")
+            raise Ended("the storage daemon is not running")
         async with contextlib.nullcontext() if out_of_band else self._turns:
             try:
                 async with asyncio.timeout(ANSWER_S):
@@ -338,22 +341,22 @@ class StorageDaemon:
             except ExecuteError as error:
                 raise Refused(str(error)) from error
             except QMPError as error:
-                raise Ended("the storage daemon has ended") from error
+                raise Ended("the storage daemon has exited") from error
             except TimeoutError:
-                log.warning("the storage daemon does not answer and is ended", command=command)
+                log.warning("the storage daemon does not respond; killing it", command=command)
                 if monitor is self._monitor:
                     await self.kill()
         if monitor is not self._monitor:
-            raise Ended("the storage daemon has ended")
+            raise Ended("the storage daemon has exited")
         return answer
 
-    def last_words(self) -> str:
-        """The end of its log."""
+    def last_log_line(self) -> str:
+        """Return the last line of the daemon's log."""
         try:
             lines = self._log_path.read_text(errors="replace").strip().splitlines()
         except OSError:
             lines = []
-        return lines[-1] if lines else "the storage daemon ended without a word"
+        return lines[-1] if lines else "the storage daemon exited without a message"
 
 
 def raw_node(name: str, child: str | Mapping[str, object]) -> dict[str, object]:
@@ -362,33 +365,33 @@ def raw_node(name: str, child: str | Mapping[str, object]) -> dict[str, object]:
 
 
 def _listen(address: Address) -> socket.socket:
-    """A socket whose connections send each answer at once. Raises `DaemonError`.
+    """Return a listening socket with TCP_NODELAY. Raises `DaemonError`.
 
-    QEMU does not ask for that, and so each connection would begin with two delayed acknowledgements: 87 ms in every
-    failover, and in every gap of a migration.
+    QEMU does not set that option, so each connection would start with two delayed ACKs. That would add 87 ms to every
+    failover and to the downtime of every migration.
     """
     try:
         family, kind, protocol, _, place = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
-        door = socket.socket(family, kind, protocol)
+        listener = socket.socket(family, kind, protocol)
         try:
-            door.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            door.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # those that it accepts inherit it
-            door.bind(place)
-            door.listen(socket.SOMAXCONN)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Accepted sockets inherit it.
+            listener.bind(place)
+            listener.listen(socket.SOMAXCONN)
         except OSError:
-            door.close()
+            listener.close()
             raise
     except OSError as error:
         raise DaemonError(f"cannot serve disks on {address}: {error.strerror or error}") from error
-    return door
+    return listener
 
 
 class Ended(DaemonError):
-    """The process does not run any more; its exports are closed, and what it was told does not count."""
+    """The daemon has exited. Its exports are closed, and earlier commands no longer have any effect."""
 
 
 class Refused(DaemonError):
-    """The process runs and says no."""
+    """The daemon is running and rejected the command."""
 
 
 async def _leave(monitor: QMPClient, noticing: asyncio.Task[None]) -> None:
@@ -397,4 +400,4 @@ async def _leave(monitor: QMPClient, noticing: asyncio.Task[None]) -> None:
     try:
         await monitor.disconnect()
     except (QMPError, OSError, EOFError):
-        pass  # how the connection ended: its process has
+        pass  # The connection failed because its process has exited.

@@ -1,14 +1,14 @@
-"""The directory of a pool: disks, notes about them, and images.
+"""The layout of a pool's directory: disks, their metadata, and images.
 
 ::
 
     DIR/lock                 held by the server and by its storage daemon
-    DIR/server               the server's name, as the store has it
-    DIR/images/              images, put there by people
-    DIR/disks/VM-UUID.raw    a disk: what the guest sees, byte by byte
-    DIR/disks/VM-UUID.json   `Notes`: the highest generation that was seen
+    DIR/server               the server's name in the store
+    DIR/images/              imported images
+    DIR/disks/VM-UUID.raw    a disk, in raw format
+    DIR/disks/VM-UUID.json   the disk's metadata (`DiskMetadata`), such as the highest generation seen
 
-A disk has its name only when it is complete: while it is made it is called ``.new``.
+A disk that is still being created has the suffix ``.new``, and is renamed when it is complete.
 """
 
 import asyncio
@@ -29,25 +29,25 @@ from plasmacloud.vmc.model.records import disk_name
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _NOTES_BYTES = 512
 _ENDING_S = 3.0
-"""For the storage daemon of a server that was killed: it ends by itself."""
+"""How long to wait for the lock. The storage daemon of a killed server exits by itself within this time."""
 
 
-class Notes(msgspec.Struct, frozen=True, kw_only=True):
-    """What has to survive a restart. ``vm`` and ``uuid``: whose disk it is."""
+class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
+    """The metadata of a disk that must survive a restart. ``vm`` and ``uuid`` identify its VM."""
 
     vm: str
     uuid: str
     generation: int = 0
     epoch: int = 0
-    """The last one in which this disk was the copy of another server's, or was taken over from it."""
+    """The last epoch in which this replica was a secondary, or was promoted to primary."""
     boot_id: str = ""
-    """Of this machine, when that copy began; empty when all of it is known to be on the medium."""
+    """This machine's boot id when it became a secondary. It is empty once all data is known to be synced."""
     copied: bool = False
-    """Nobody but the other server has written to it since that copy began."""
+    """Whether only the primary has written to this replica since it became a secondary."""
     shared: bool = False
-    """Another server may have taken the disk over: it is opened only when the store says that it is ours."""
+    """Whether another server may have taken over. If so, the store must confirm this primary before it is opened."""
     unflushed: tuple[str, int] | None = None
-    """In which boot of this machine, and for which generation, writes may be in memory only."""
+    """The boot id and the generation whose writes may exist only in the page cache."""
     failed: bool = False
     """A write or a sync of the file has failed. The replica needs a full resync before it can be trusted again."""
     since: int = 0
@@ -55,7 +55,7 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def open_lock(directory: Path) -> int:
-    """Not taken yet; the directory is made. Raises `ConfigError`."""
+    """Create the directory and open its lock file, without locking it. Raises `ConfigError`."""
     try:
         for made in ("disks", "images"):
             (directory / made).mkdir(parents=True, exist_ok=True)
@@ -64,10 +64,10 @@ def open_lock(directory: Path) -> int:
         raise ConfigError(f"cannot use the directory {directory}: {error.strerror}") from error
 
 
-class Disks:
-    """The files of a pool. Holds the directory until `close`. Raises `ConfigError` when another server has it.
+class PoolDirectory:
+    """The files of a pool, locked until `close`. Raises `ConfigError` if another server holds the lock.
 
-    ``shared_lock``: other machines have the directory too, and its lock is taken already.
+    For a directory that other machines also mount, ``shared_lock`` is the lock that the caller already holds.
     """
 
     def __init__(self, directory: Path, shared_lock: int | None = None) -> None:
@@ -82,7 +82,7 @@ class Disks:
             unfinished.unlink()
 
     def _lock(self) -> None:
-        """Nobody writes to these disks any more, once it is held: a storage daemon has the lock, too, until it ends."""
+        """Take the lock. A storage daemon holds it until it exits, so afterwards nothing else writes to these disks."""
         deadline = time.monotonic() + _ENDING_S
         while True:
             try:
@@ -92,13 +92,13 @@ class Disks:
                 if time.monotonic() > deadline:
                     os.close(self.lock)
                     raise ConfigError(
-                        f"another server of disks uses {self.directory}",
-                        hint="stop it, choose another --data-dir, or give both --shared",
+                        f"another storage server is using {self.directory}",
+                        hint="stop it, choose another --data-dir, or pass --shared to both",
                     ) from error
             time.sleep(0.01)
 
     def check_lock(self) -> None:
-        """Raises ``OSError`` if a shared file system has taken it away."""
+        """Raise ``OSError`` if a shared file system has revoked the lock."""
         if self.shared:
             try:
                 os.pwrite(self.lock, b"\n", 0)
@@ -108,11 +108,14 @@ class Disks:
                     raise
 
     def close(self) -> None:
-        """Give the directory free."""
+        """Release the lock."""
         os.close(self.lock)
 
     def server_name(self) -> str:
-        """Of the server that has this directory: the machine's, and something random. Raises `ConfigError`."""
+        """Return the name of this directory's server. A new name is the host name with a random suffix.
+
+        Raises `ConfigError`.
+        """
         path = self.directory / "server"
         try:
             if not path.exists():
@@ -124,36 +127,39 @@ class Disks:
         except (OSError, ValueError) as error:
             raise ConfigError(f"cannot use {path}: {error}") from error
         if not _NAME.fullmatch(name):
-            raise ConfigError(f"{path} has no name of a server: {name!r}")
+            raise ConfigError(f"{path} does not contain a valid server name: {name!r}")
         return name
 
     def path(self, disk: str) -> Path:
-        """Where a disk is. Raises `ConfigError` for a name that is none of a file in this directory."""
+        """Return the path of a disk. Raises `ConfigError` if the name is not a plain file name."""
         if not _NAME.fullmatch(disk):
-            raise ConfigError(f"{disk!r} cannot be the name of a disk")
+            raise ConfigError(f"{disk!r} is not a valid disk name")
         return self._disks / f"{disk}.raw"
 
     def exists(self, disk: str) -> bool:
-        """Whether the disk is there, complete."""
+        """Return whether the disk exists and is complete."""
         return self.path(disk).exists()
 
-    def notes(self) -> dict[str, Notes]:
-        """Of all disks, by their names. Raises `StorageError` when one cannot be read: its generation is not known."""
+    def notes(self) -> dict[str, DiskMetadata]:
+        """Return the metadata of all disks by name.
+
+        Raises `StorageError` if a file is unreadable, because the disk's generation is then unknown.
+        """
         found = {}
         for path in self._disks.glob("*.json"):
             try:
-                found[path.stem] = msgspec.json.decode(path.read_bytes(), type=Notes)
+                found[path.stem] = msgspec.json.decode(path.read_bytes(), type=DiskMetadata)
             except (OSError, msgspec.MsgspecError) as error:
                 raise StorageError(
                     f"cannot read {path}: {error}",
-                    hint="it says which generation of the VM may write; delete it only when the VM runs nowhere",
+                    hint="it records which generation may write; delete it only if the VM is not running on any host",
                 ) from error
         return found
 
-    def write_notes(self, disk: str, notes: Notes) -> None:
-        """Durably. Raises ``OSError``.
+    def write_notes(self, disk: str, notes: DiskMetadata) -> None:
+        """Write a disk's metadata durably. Raises ``OSError``.
 
-        Replaced in place, in one sector: a failover must not need space on a disk that is full.
+        The file is one sector and is overwritten in place, so that a failover also works on a full file system.
         """
         self.check_lock()
         data = (msgspec.json.encode(notes) + b"\n").ljust(_NOTES_BYTES)
@@ -173,7 +179,7 @@ class Disks:
             os.close(file)
 
     def remove(self, disk: str) -> None:
-        """The disk first: without it its notes are not needed. Raises ``OSError``."""
+        """Delete a disk and then its metadata. Raises ``OSError``."""
         self.check_lock()
         path = self.path(disk)
         for gone in (path, path.with_suffix(".new"), path.with_suffix(".json")):
@@ -181,12 +187,12 @@ class Disks:
         self.sync()
 
     def free_bytes(self) -> int:
-        """Space for this user."""
+        """Return the free space that is available to unprivileged users."""
         space = os.statvfs(self._disks)
         return space.f_bavail * space.f_frsize
 
     def sync(self) -> None:
-        """Make new names durable."""
+        """Sync the directory, so that new file names are durable."""
         directory = os.open(self._disks, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(directory)
@@ -195,7 +201,7 @@ class Disks:
 
 
 def write_durably(path: Path, data: bytes, *, size_bytes: int = 0) -> None:
-    """A new file with these bytes, and zeros up to ``size_bytes``. Raises ``OSError``, and leaves no file then."""
+    """Write and sync a file, padded with zeros to ``size_bytes``. On ``OSError``, no file is left."""
     try:
         with path.open("wb") as file:
             file.write(data)
@@ -209,7 +215,7 @@ def write_durably(path: Path, data: bytes, *, size_bytes: int = 0) -> None:
 
 
 def sync_file(path: Path) -> None:
-    """What was written to a disk is on the medium then, whoever wrote it. Raises ``OSError``."""
+    """Make all completed writes to a file durable, including those of other processes. Raises ``OSError``."""
     descriptor = os.open(path, os.O_RDWR)
     try:
         os.fdatasync(descriptor)
@@ -218,9 +224,9 @@ def sync_file(path: Path) -> None:
 
 
 class DiskFiles:
-    """The file of one disk, and the notes beside it. Raises `ConfigError` for a name that no file can have."""
+    """The data file and the metadata of one disk. Raises `ConfigError` for an invalid disk name."""
 
-    def __init__(self, disks: Disks, notes: Notes) -> None:
+    def __init__(self, disks: PoolDirectory, notes: DiskMetadata) -> None:
         self.name = disk_name(notes.vm, notes.uuid)
         self.path = disks.path(self.name)
         self.notes = notes
@@ -228,7 +234,7 @@ class DiskFiles:
         self._writing = asyncio.Lock()
 
     async def note(self, **changes: object) -> None:
-        """Change the notes durably. Raises ``OSError``."""
+        """Change the metadata durably. Raises ``OSError``."""
         async with self._writing:
             notes = msgspec.structs.replace(self.notes, **changes)
             await asyncio.to_thread(self._disks.write_notes, self.name, notes)
@@ -246,6 +252,6 @@ class DiskFiles:
         await asyncio.to_thread(create)
 
     async def remove(self) -> None:
-        """The disk and its notes. Raises ``OSError``."""
+        """Delete the disk and its metadata. Raises ``OSError``."""
         await asyncio.to_thread(self._disks.remove, self.name)
-        self.notes = Notes(vm=self.notes.vm, uuid=self.notes.uuid)
+        self.notes = DiskMetadata(vm=self.notes.vm, uuid=self.notes.uuid)

@@ -1,4 +1,4 @@
-"""One disk of the pool: its state, and how the steps that concern it are done."""
+"""One disk of a pool: its state, and the execution of the steps that concern it."""
 
 import asyncio
 import os
@@ -13,18 +13,18 @@ from plasmacloud.vmc.model.records import export_name
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage import steps
 from plasmacloud.vmc.storage.daemon import DaemonError, Ended, StorageDaemon
-from plasmacloud.vmc.storage.directory import DiskFiles, Disks, Notes, sync_file
+from plasmacloud.vmc.storage.directory import DiskFiles, DiskMetadata, PoolDirectory, sync_file
 from plasmacloud.vmc.storage.images.provisioning import make_disk
 from plasmacloud.vmc.storage.replication.mirrors import Mirrors
-from plasmacloud.vmc.storage.replication.replica import Copy
+from plasmacloud.vmc.storage.replication.replica import Replica
 from plasmacloud.vmc.storage.replication.steps import Adopt, Commit, Share, Step
 from plasmacloud.vmc.storage.snapshot import DiskSnapshot
 from plasmacloud.vmc.storage.steps import DiskState
 
 RETRY_S = 2.0
-"""After a step that failed."""
+"""The delay before a failed step is retried."""
 _QUICK_S = 0.5
-"""A disk that is made within this time is ready before anybody has read how far it is."""
+"""A disk that is created within this time is published without a progress report."""
 _DAEMON_S = 5.0
 _BOOT_ID = boot_id()
 
@@ -32,9 +32,9 @@ log = get_logger("pool")
 
 
 class Pool:
-    """What the disks of a pool share. ``changed`` is told the VM whose disk may have something to do."""
+    """What the disks of a pool share. ``changed`` is called with a VM whose disk may need another step."""
 
-    def __init__(self, files: Disks, qemu: Qemu, daemon: StorageDaemon, changed: Callable[[str], None]) -> None:
+    def __init__(self, files: PoolDirectory, qemu: Qemu, daemon: StorageDaemon, changed: Callable[[str], None]) -> None:
         self.disks: dict[str, Disk] = {}
         self.files = files
         self.qemu = qemu
@@ -49,7 +49,7 @@ class Pool:
 class Disk:
     """The disk of one VM. Its ``lock`` is held from the choice of a step until that step is done."""
 
-    def __init__(self, pool: Pool, notes: Notes) -> None:
+    def __init__(self, pool: Pool, notes: DiskMetadata) -> None:
         self.lock = asyncio.Lock()
         self._files = DiskFiles(pool.files, notes)
         self.name = self._files.name
@@ -57,8 +57,8 @@ class Disk:
         self._vm = notes.vm
         self._uuid = notes.uuid
         self._pool = pool
-        self.copy = Copy(self._files, pool.daemon, pool.mirrors, lambda: pool.changed(notes.vm))
-        self._serving = notes.generation  # has an export, or would have one if the storage daemon had not ended
+        self.copy = Replica(self._files, pool.daemon, pool.mirrors, lambda: pool.changed(notes.vm))
+        self._serving = notes.generation  # the generation to export again if the storage daemon restarts
         self._opened_ns = 0
         self._closed = 0
         self._closed_ns = 0
@@ -70,7 +70,7 @@ class Disk:
         self._making: asyncio.Task[None] | None = None
 
     def state(self) -> DiskState:
-        """As `steps` wants it."""
+        """Return the state on which `steps.next_step` decides."""
         return DiskState(
             exists=self._path.exists(),
             generation=self._files.notes.generation,
@@ -89,14 +89,17 @@ class Disk:
         return 0 if boot == _BOOT_ID and not self.copy.lost_writes else generation
 
     async def flush(self) -> None:
-        """When nobody writes any more: its guest may go on after a restart of this machine. Raises ``OSError``."""
+        """Sync the disk after its last write, so that its guest need not restart if this machine reboots.
+
+        Raises ``OSError``.
+        """
         await self.copy.flush()
         if self._files.notes.unflushed and not self._lost_generation() and self._path.exists():
             await asyncio.to_thread(sync_file, self._path)
             await self._files.note(unflushed=None)
 
     async def do(self, step: Step, generation: int) -> None:
-        """Do a step for the owner's ``generation``; what fails is noted, and tried again later."""
+        """Execute a step for the owner's ``generation``. A failure is recorded, and the step is retried later."""
         try:
             if self._snapshot is not None and not isinstance(step, steps.Note | Share):
                 await self._snapshot.end()
@@ -105,7 +108,7 @@ class Disk:
                     await self._files.note(generation=seen)
                 case steps.Close(generations, rest):
                     await self._close(generations)
-                    if rest:  # else the daemon would sync, and serve nobody meanwhile
+                    if rest:  # Otherwise the daemon would sync, and block all other disks meanwhile.
                         await asyncio.to_thread(sync_file, self._path)
                         await self._release()
                 case steps.Make(image, size_bytes):
@@ -126,13 +129,14 @@ class Disk:
             self._failed(error, generation)
 
     async def reopen(self) -> None:
-        """After a restart: the guest goes on at once, also when the store cannot be reached.
+        """Reopen the export after a restart, so that the guest resumes even if the store is unreachable.
 
-        Nobody was told of a higher generation than the noted one, because only this server could have told it. Where
-        another one could, the store is asked first.
+        This is safe because only this server could have published a higher generation than the recorded one. A disk
+        that another server may have taken over stays closed until the store has been read.
         """
         async with self.lock:
-            was_open = self._serving == self._files.notes.generation > 0  # else a newer one is on its way
+            # Otherwise a newer generation is being fenced.
+            was_open = self._serving == self._files.notes.generation > 0
             if (
                 was_open
                 and not self.copy.shared
@@ -143,10 +147,13 @@ class Disk:
                 try:
                     await self._open(self._serving)
                 except (DaemonError, OSError) as error:
-                    log.warning("an export was not opened again", disk=self.name, problem=str(error))
+                    log.warning("cannot reopen the NBD export of a disk", disk=self.name, problem=str(error))
 
     async def copy_to(self, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
-        """As it is now, into a new qcow2 file. False: not now. Raises `DaemonError` and `OSError`."""
+        """Write a point-in-time copy to a new qcow2 file, and return False if that is not possible now.
+
+        Raises `DaemonError` and `OSError`.
+        """
         if not self._path.exists():
             return False
         snapshot = DiskSnapshot(self._pool.daemon, self._path, target)
@@ -168,7 +175,7 @@ class Disk:
         return self._snapshot is not None or self._pool.mirrors.get(self.name) is not None
 
     async def leave(self) -> None:
-        """Give up what is under way."""
+        """Cancel the creation of the disk, if it is in progress."""
         if self._making is not None:
             self._making.cancel()
             await asyncio.gather(self._making, return_exceptions=True)
@@ -178,14 +185,15 @@ class Disk:
         self._problem = f"the pool's disk: {error.strerror}" if isinstance(error, OSError) else str(error)
         self._problem_of = generation
         self._retry_at = time.monotonic() + RETRY_S
-        if before != (self._problem, generation):  # once, not with each attempt
-            log.warning("a disk is not served", disk=self.name, generation=generation, problem=self._problem)
+        if before != (self._problem, generation):  # Log it once, not on every retry.
+            log.warning("cannot serve a disk", disk=self.name, generation=generation, problem=self._problem)
 
     async def _open(self, generation: int) -> None:
         assert generation == self._files.notes.generation, "an export is opened for the highest generation only"
         self._serving = generation
         self.copy.lost_writes = False  # this guest starts from what the file holds now
-        shared = self._pool.files.shared  # there nothing stays in memory: guests go on with another machine
+        # A shared directory is write-through, because another server may take it over.
+        shared = self._pool.files.shared
         await self._files.note(unflushed=None if shared else (_BOOT_ID, generation))
         export = export_name(self._vm, self._uuid, generation)
         deadline = time.monotonic() + _DAEMON_S
@@ -194,7 +202,7 @@ class Disk:
                 async with asyncio.timeout(_DAEMON_S):
                     await self._pool.daemon.ready.wait()
             except TimeoutError:
-                raise DaemonError("the storage daemon does not run") from None
+                raise DaemonError("the storage daemon is not running") from None
             try:
                 await self._pool.daemon.open(self.name, generation, export, self._path, write_through=shared)
                 break
@@ -205,7 +213,7 @@ class Disk:
         self._problem = ""
 
     async def _close(self, generations: frozenset[int]) -> None:
-        """End these exports, if need be together with the process that serves them."""
+        """Close these exports, and kill the storage daemon if they cannot be closed otherwise."""
         daemon = self._pool.daemon
         self._serving = 0
         try:
@@ -213,28 +221,36 @@ class Disk:
                 await daemon.close(self.name, generation)
         except DaemonError as error:
             if self.copy.stalled:
-                return  # a write waits for the second copy: that has to be settled first
+                return  # A write is waiting for the secondary replica, which must be dropped first.
             if generations & daemon.exports.get(self.name, {}).keys():
-                log.warning("an export does not end; ending the storage daemon", disk=self.name, problem=str(error))
+                log.warning(
+                    "cannot close an NBD export; killing the storage daemon", disk=self.name, problem=str(error)
+                )
                 await daemon.kill()
         assert not generations & daemon.exports.get(self.name, {}).keys()
         self._closed, self._closed_ns = max(generations), time.time_ns()
 
     async def _make(self, image: str, size_bytes: int, generation: int) -> None:
-        self._tell(f"the disk is being made from the image {image}")
+        self._set_progress(f"creating the disk from the image {image}")
         files = self._pool.files
         try:
             await make_disk(
-                self._pool.qemu, files.images, image, size_bytes, self._path, progress=self._tell, lock=files.lock
+                self._pool.qemu,
+                files.images,
+                image,
+                size_bytes,
+                self._path,
+                progress=self._set_progress,
+                lock=files.lock,
             )
             await asyncio.to_thread(files.sync)
         except (PlasmaError, OSError) as error:
             self._failed(error, generation)
         finally:
             self._making = None
-            self._tell("")
+            self._set_progress("")
 
-    def _tell(self, progress: str) -> None:
+    def _set_progress(self, progress: str) -> None:
         if progress != self._progress:
             self._progress = progress
             self._pool.changed(self._vm)
@@ -246,7 +262,7 @@ class Disk:
     async def _remove(self) -> None:
         await self.leave()
         if self._path.exists():
-            os.truncate(self._path, 0)  # nobody has to write what is still in memory
+            os.truncate(self._path, 0)  # Discard dirty pages, so that they are not written first.
         await self._release()
         await self._files.remove()
-        log.info("a disk is removed", disk=self.name)
+        log.info("deleted a disk", disk=self.name)

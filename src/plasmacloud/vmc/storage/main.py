@@ -1,4 +1,4 @@
-"""`plasma pool serve` from its flags to its end."""
+"""The process of `plasma pool serve`: validates its flags and runs the storage server."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.daemon import StorageDaemon
-from plasmacloud.vmc.storage.directory import Disks
+from plasmacloud.vmc.storage.directory import PoolDirectory
 from plasmacloud.vmc.storage.images.server import receiving_images
 from plasmacloud.vmc.storage.server import PoolServer, log
 from plasmacloud.vmc.storage.shared_directory import take_directory
@@ -29,19 +29,19 @@ _EVERYWHERE = ("0.0.0.0", "::")
 
 
 class PoolConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Checked flags."""
+    """The validated flags of `plasma pool serve`."""
 
     name: str
     data_dir: Path
     listen: Address
     advertise: Address
     images: Address
-    """Where images are taken, and where others reach that. Port 0: any that is free."""
+    """The listen address for image imports. Port 0 means any free port."""
     advertise_images: Address
     files: TlsFiles | None = None
     """This server's certificate."""
     tls: bool = False
-    """It speaks TLS only."""
+    """Whether the server accepts only TLS connections."""
     host: str = ""
     shared: bool = False
 
@@ -59,16 +59,16 @@ def make_config(
     host: str = "",
     shared: bool = False,
 ) -> PoolConfig:
-    """From the flags. Raises `ConfigError`."""
+    """Validate the flags of the same names. Raises `ConfigError`."""
     if not _NAME.fullmatch(name):
-        raise ConfigError(f"--name {name!r} cannot be the name of a pool", hint="small letters, digits, . and -")
+        raise ConfigError(f"--name {name!r} is not a valid pool name", hint="use lower-case letters, digits, . and -")
     address = parse_address(listen, what="--listen")
     reached = parse_address(advertise, what="--advertise") if advertise else address
     tls = speaks_tls(files, address, reached, insecure=insecure, what="disks")
     if reached.host in _EVERYWHERE:
-        raise ConfigError(f"hosts cannot reach {reached}", hint="say how they do: --advertise HOST:PORT")
+        raise ConfigError(f"hosts cannot reach {reached}", hint="pass a reachable address with --advertise HOST:PORT")
     if advertise_images and not image_port:
-        raise ConfigError("--advertise-images needs --image-port: else nobody knows where it leads")
+        raise ConfigError("--advertise-images needs --image-port, so that the port to forward to is known")
     images_at = parse_address(advertise_images, what="--advertise-images") if advertise_images else None
     return PoolConfig(
         name=name,
@@ -85,7 +85,7 @@ def make_config(
 
 
 async def run(config: PoolConfig, client: Client) -> None:
-    """Serve until a signal says stop. Raises `PlasmaError` when it cannot begin."""
+    """Serve until a stop signal arrives. Raises `PlasmaError` if the server cannot start."""
     serving = asyncio.ensure_future(_serve(config, client))
     stop_on_signals(serving.cancel, log=log)
     try:
@@ -98,9 +98,9 @@ async def run(config: PoolConfig, client: Client) -> None:
 
 async def _serve(config: PoolConfig, client: Client) -> None:
     qemu = find_qemu()
-    os.umask(0o077)  # the disks are the guests'
+    os.umask(0o077)  # Guests' disks are private.
     own = DiskServer(name="", pool=config.name, address=str(config.advertise), host=config.host)
-    files = await take_directory(client, config.data_dir, own) if config.shared else Disks(config.data_dir)
+    files = await take_directory(client, config.data_dir, own) if config.shared else PoolDirectory(config.data_dir)
     with contextlib.closing(files), contextlib.ExitStack() as stack:
         private = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.shared else files.directory
         credentials = None if config.files is None else TlsCredentials(config.files, private / "tls")

@@ -1,4 +1,4 @@
-"""As much of the NBD protocol as it takes to find an export, to see whether its server answers, and to flush it.
+"""A minimal NBD client that can look up an export, check that its server responds, and flush it.
 
 https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
 """
@@ -13,8 +13,8 @@ from typing import Final
 from plasmacloud.vmc.storage.tls import PoolTls, parse_server
 
 ANSWER_S: Final = 1.0
-"""A server that has not answered by then is not waited for any longer."""
-_PATIENCE_S: Final = 0.05
+"""The timeout for a server's response."""
+_GRACE_S: Final = 0.05
 _FLUSH_S: Final = 600.0
 _SECTOR: Final = 512
 _FLUSH: Final = 3
@@ -41,13 +41,13 @@ class NbdReader:
         self._writer = writer
 
     async def read(self) -> None:
-        """Its first sector. Raises ``OSError``, ``EOFError`` or ``TimeoutError``."""
+        """Read the first sector as a health check. Raises ``OSError``, ``EOFError`` or ``TimeoutError``."""
         self._writer.write(_REQUEST.pack(_REQUEST_MAGIC, 0, 0, 1, 0, _SECTOR))
         waiting = asyncio.ensure_future(self._reader.readexactly(_REPLY.size + _SECTOR))
         try:
             done, _ = await asyncio.wait({waiting}, timeout=ANSWER_S)
-            if not done:  # was it this process that was held up? Then the answer is here at once
-                done, _ = await asyncio.wait({waiting}, timeout=_PATIENCE_S)
+            if not done:  # If this process itself was stalled, the response is already waiting.
+                done, _ = await asyncio.wait({waiting}, timeout=_GRACE_S)
             if not done:
                 raise TimeoutError(f"no answer for {ANSWER_S:g} s")
             waiting.result()
@@ -66,7 +66,7 @@ class NbdReader:
 
 @asynccontextmanager
 async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdReader]:
-    """Raises ``OSError``, ``EOFError`` or ``TimeoutError`` when there is no such export."""
+    """Connect to an export. Raises ``OSError``, ``EOFError`` or ``TimeoutError`` if it is missing or unreachable."""
     async with _greeted(address, tls) as (reader, writer, flags):
         async with asyncio.timeout(ANSWER_S):
             name = export.encode()
@@ -82,7 +82,7 @@ async def flush(address: str, export: str, tls: PoolTls) -> None:
 
 
 async def describe(address: str, export: str, tls: PoolTls) -> str | None:
-    """What the server says about an export; None: it is not there, or does not answer."""
+    """Return the description of an export, or None if it does not exist or the server does not respond."""
     name = export.encode()
     question = struct.pack(">I", len(name)) + name + struct.pack(">HH", 1, _DESCRIPTION)
     about = ""
@@ -103,7 +103,7 @@ async def describe(address: str, export: str, tls: PoolTls) -> str | None:
 
 @asynccontextmanager
 async def _greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
-    """A connection that takes options, and the server's flags. Over TLS, if the server wants that."""
+    """Yield a connection in the option phase, with the server's flags. TLS is started if the address requires it."""
     place, secure = parse_server(address)
     context = tls.context() if secure else None
     async with asyncio.timeout(ANSWER_S):
@@ -116,7 +116,7 @@ async def _greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.St
                 writer.write(_OPTION + struct.pack(">II", _START_TLS, 0))
                 kind, _ = await _answer(reader)
                 if kind != _ACK:
-                    raise ConnectionError("it does not speak TLS")
+                    raise ConnectionError("the NBD server does not support TLS")
                 await writer.start_tls(context, server_hostname=place.host)
         yield reader, writer, flags
     finally:
@@ -124,6 +124,6 @@ async def _greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.St
 
 
 async def _answer(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """To an option: what kind it is, and what it says."""
+    """Read the reply to an option, and return its type and data."""
     _, _, kind, length = _OPTION_REPLY.unpack(await reader.readexactly(_OPTION_REPLY.size))
     return kind, await reader.readexactly(length)

@@ -1,8 +1,8 @@
-"""How a pool's server tells the others where it is: its records, under a lease.
+"""Registers a storage server in the store, under a lease.
 
-Each server of a pool has a record of its own, and works only while that is in the store. One of them has the pool's
-record as well: it makes the disks of new VMs, so that no disk is made twice. Nobody replaces the record of another
-server. They are told apart by the address: a record with the own one is left from before a restart.
+Each server of a pool has its own record, and works only while that record exists. One server also holds the pool's
+record. Only that server creates the disks of new VMs, so no disk is created twice. A server never replaces another's
+record. It recognises a record left from before its own restart by the address.
 """
 
 import asyncio
@@ -13,8 +13,8 @@ from plasmacloud.client import Client, ClientError, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
-from plasmacloud.vmc.storage.directory import Disks
-from plasmacloud.vmc.storage.error_throttle import Trouble
+from plasmacloud.vmc.storage.directory import PoolDirectory
+from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.images.provisioning import default_memory, list_images, minimum_memory
 from plasmacloud.vmc.storage.images.unbootable import UnbootableImages
 
@@ -22,19 +22,19 @@ LEASE_S = 3
 _RETRY_S = 0.5
 _UPDATE_S = 1.0
 _STEP_BYTES = 1 << 30
-"""Free space is told in steps of this size: a record that changes with each write of a guest helps nobody."""
+"""Free space is published in steps of this size, so that the record does not change with every write."""
 
 log = get_logger("pool")
 
 
 class Registration:
-    """Keeps the records of the server ``server`` of the pool ``name``.
+    """Maintains the records of ``server`` in the pool ``name``.
 
-    ``held``: the others know of it. ``leads``: the pool's record is its own.
+    ``held`` is set while the server is registered, and ``leads`` is true while it also holds the pool's record.
     """
 
     def __init__(
-        self, client: Client, name: str, server: str, address: str, disks: Disks, *, tls: bool, host: str
+        self, client: Client, name: str, server: str, address: str, disks: PoolDirectory, *, tls: bool, host: str
     ) -> None:
         self._host = host
         self._tls = tls
@@ -47,21 +47,21 @@ class Registration:
         self._address = address
         self._disks = disks
         self._unbootable: dict[str, str] = {}
-        self._trouble = Trouble("register with the pool")
+        self._errors = ErrorThrottle("register with the pool")
 
     @property
     def held_s(self) -> float:
-        """For how long the others have known of it."""
+        """How long the server has been registered without interruption."""
         return time.monotonic() - self._held_since if self.held.is_set() else 0.0
 
     async def run(self) -> None:
-        """Until cancelled; then the record goes."""
+        """Keep the records until cancelled, and then remove them."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._scan_images())
             await self._register()
 
     async def _scan_images(self) -> None:
-        """Reading an image may be slow, and must not delay the registration."""
+        """Find unbootable images in a separate task, so that slow reads do not delay the registration."""
         images = UnbootableImages(self._disks.images)
         while True:
             self._unbootable = await asyncio.to_thread(images.scan)
@@ -73,7 +73,7 @@ class Registration:
                 async with self._client.lease(LEASE_S) as lease:
                     await self._keep(lease)
             except ClientError as error:
-                self._trouble.goes_on(error)
+                self._errors.failed(error)
             finally:
                 self.held.clear()
                 self.leads = False
@@ -83,8 +83,8 @@ class Registration:
         told: tuple[DiskServer, PoolRecord] | None = None
         while not lease.lost.is_set():
             server, pool = self._records()
-            news = (server, pool) != told or not self.leads
-            if news and await self._write(f"{SERVERS}{self._name}/{self._server}", server, lease):
+            outdated = (server, pool) != told or not self.leads
+            if outdated and await self._write(f"{SERVERS}{self._name}/{self._server}", server, lease):
                 self._registered(await self._write(POOLS + self._name, pool, lease))
                 told = server, pool
             try:
@@ -95,9 +95,9 @@ class Registration:
 
     def _registered(self, leads: bool) -> None:
         if leads != self.leads or not self.held.is_set():
-            role = "makes the disks of new VMs" if leads else "keeps second copies; another server makes the disks"
+            role = "creates the disks of new VMs" if leads else "holds replicas; another server creates new disks"
             log.info("registered with the pool", pool=self._name, server=self._server, address=self._address, role=role)
-        self._trouble.is_over()
+        self._errors.succeeded()
         self.leads = leads
         if not self.held.is_set():
             self._held_since = time.monotonic()
@@ -121,16 +121,16 @@ class Registration:
         )
 
     async def _write(self, key: str, record: DiskServer | PoolRecord, lease: Lease) -> bool:
-        """False: it is another server's."""
+        """Write a record under the lease, and return False if the key belongs to another server."""
         found = (await self._client.get(key)).first
         if found is not None:
             if found.lease == lease.id and found.value == encode_record(record):
                 return True
-            other = decode_record(found.value, PoolRecord).address  # both have it
+            other = decode_record(found.value, PoolRecord).address  # Both record types have this field.
             if other != self._address:
                 if isinstance(record, DiskServer):
-                    self._trouble.goes_on(
-                        f"the server {self._server!r} is at {other} already: is this a copy of its files?"
+                    self._errors.failed(
+                        f"the server {self._server!r} already runs at {other}; is this a copy of its directory?"
                     )
                 return False
         unchanged = mod_revision(key) == (found.mod_revision if found is not None else 0)

@@ -1,6 +1,6 @@
-"""The server of a pool: follows the records, and does for each VM what `steps` says.
+"""The storage server: watches the records, and executes for each VM the steps that `replication.steps` chooses.
 
-Each VM is worked on by a task of its own, so that a failover never waits for another VM's disk.
+Each VM has its own task, so that a failover never waits for another VM's disk.
 """
 
 import asyncio
@@ -40,16 +40,16 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.replica_status import places_in
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.daemon import DaemonError, StorageDaemon
-from plasmacloud.vmc.storage.directory import Disks, Notes
+from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk, Pool
-from plasmacloud.vmc.storage.error_throttle import Trouble
+from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.registration import Registration
 from plasmacloud.vmc.storage.replication.peer_probe import Links
 from plasmacloud.vmc.storage.replication.relocation import DiskMoves
 from plasmacloud.vmc.storage.replication.steps import Commit, PoolView, Step, next_step
 from plasmacloud.vmc.storage.shared_directory import watch_lock
 from plasmacloud.vmc.storage.steps import Vm, Write
-from plasmacloud.vmc.storage.tls import address_of, name_hosts_without
+from plasmacloud.vmc.storage.tls import address_of, log_hosts_without_certificates
 
 _STORE_RETRY_S = 0.2
 _LOOK_S = 1.0
@@ -59,46 +59,54 @@ _COPIES_AT_ONCE = 8
 _FLUSH_S = 5.0
 _RENEW_S = 3600.0
 _FORGET_S = 600.0
-"""What was written longer ago need not be copied to a server that was away for a moment."""
+"""The interval at which dirty bitmaps are cleared, which keeps the resync after a short outage small."""
 
 log = get_logger("pool")
 Record = TypeVar("Record", VmSpec, Owner, Export, Copies)
 
 
 class PoolServer:
-    """Serves the pool ``name`` from its directory. ``address``: of the NBD server, as hosts reach it."""
+    """Serves the pool ``name`` from its directory. ``address`` is where hosts reach the NBD server."""
 
     def __init__(
-        self, client: Client, name: str, address: str, files: Disks, qemu: Qemu, daemon: StorageDaemon, host: str = ""
+        self,
+        client: Client,
+        name: str,
+        address: str,
+        files: PoolDirectory,
+        qemu: Qemu,
+        daemon: StorageDaemon,
+        host: str = "",
     ) -> None:
         self._client = client
         self._name = name
         self._address = address
         self._daemon = daemon
         self._wake = asyncio.Event()
-        self._pool = Pool(files, qemu, daemon, self._has_news)
+        self._pool = Pool(files, qemu, daemon, self._mark_due)
         self._server = files.server_name()
         self._registration = Registration(
             client, name, self._server, address, files, tls=daemon.tls.required, host=host
         )
         self._servers = f"{SERVERS}{name}/"
-        self._links = Links(self._link_changed, daemon.tls)
-        self._trouble = Trouble("read the store")
+        self._probes = Links(self._link_changed, daemon.tls)
+        self._errors = ErrorThrottle("read the store")
         self._disks = self._pool.disks
         self._mirror: Mirror | None = None
-        self._written: dict[str, tuple[int, Export | Copies | None]] = {}  # by key: when, and what; None: deleted
+        # by key: the revision, and the record or None if deleted
+        self._written: dict[str, tuple[int, Export | Copies | None]] = {}
         self._working: dict[str, asyncio.Task[None]] = {}  # by VM
-        self._due: set[str] = set()  # VMs to look at next
-        self._deleted: dict[str, list[str]] = {}  # by VM: keys of disks that are not gone everywhere
+        self._due: set[str] = set()  # VMs to check next
+        self._deleted: dict[str, list[str]] = {}  # by VM: keys of deleted disks that still have replicas
         self._looked_at: Mapping[str, KeyValue] = {}
         self._reader = InventoryReader()
         self._moves = DiskMoves(self._reader.read({}), places_in({}))
-        self._moving = ""  # the disk whose turn it is
-        self._moves_at = 0.0  # also if its guest has not paused
-        self._all_at = 0.0  # when to look at all of them
+        self._moving = ""  # the disk that may move now
+        self._moves_at = 0.0  # when to move it even if its guest has not paused
+        self._all_at = 0.0  # when to check all VMs again
 
     async def run(self) -> None:
-        """Serve until cancelled. Raises `PlasmaError` when it cannot begin."""
+        """Serve until cancelled. Raises `PlasmaError` if the server cannot start."""
         notes = self._pool.files.notes()
         for note in notes.values():
             disk = Disk(self._pool, note)
@@ -118,7 +126,7 @@ class PoolServer:
                 if self._pool.files.shared:
                     tasks.create_task(watch_lock(self._pool.files))
                 if self._daemon.tls.required:
-                    tasks.create_task(name_hosts_without(self._client))
+                    tasks.create_task(log_hosts_without_certificates(self._client))
                     tasks.create_task(self._renew_certificate())
         finally:
             for task in self._working.values():
@@ -126,19 +134,19 @@ class PoolServer:
             await asyncio.gather(*self._working.values(), return_exceptions=True)
             for disk in self._disks.values():
                 await disk.leave()
-            await self._links.close()
+            await self._probes.close()
             if self._pool.mirrors.busy:
-                await self._daemon.kill()  # it would wait for the other server, which may just take over
+                await self._daemon.kill()  # A graceful stop would wait for a peer that may be taking over.
             else:
                 await self._daemon.stop()
             for problem in await asyncio.gather(
                 *(disk.flush() for disk in self._disks.values()), return_exceptions=True
             ):
                 if problem is not None:
-                    log.warning("a copy was not flushed", problem=str(problem))
+                    log.warning("cannot sync a replica at shutdown", problem=str(problem))
 
     async def copy_disk(self, name: str, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
-        """See `Disk.copy_to`. False: that is not this server's job. Raises `PlasmaError`."""
+        """Copy a disk with `Disk.copy_to`, or return False if another server should do so. Raises `PlasmaError`."""
         stored = (await self._client.get(COPIES + name)).first
         copies = None if stored is None else decode_record(stored.value, Copies)
         if name not in self._disks or (
@@ -147,13 +155,14 @@ class PoolServer:
             return False
         if not await self._disks[name].copy_to(target, alive):
             return False
-        return (await self._client.get(COPIES + name)).first == stored  # else this copy may have lacked something
+        # If the roles have changed, the copy may be incomplete.
+        return (await self._client.get(COPIES + name)).first == stored
 
     async def _keep_daemon(self) -> None:
-        """Start it again when it ends, with the exports that it had."""
+        """Restart the storage daemon whenever it exits, and reopen its exports."""
         while True:
             await self._daemon.ended.wait()
-            log.warning("the storage daemon has ended; starting it again", said=self._daemon.last_words())
+            log.warning("the storage daemon exited; restarting it", said=self._daemon.last_log_line())
             try:
                 await self._daemon.start()
             except PlasmaError as error:
@@ -165,11 +174,14 @@ class PoolServer:
             self._wake.set()
 
     async def _renew_certificate(self) -> None:
-        """QEMU reads it once. Not at the same moment as the other servers: guests wait for a second or two."""
+        """Restart the daemon after a certificate renewal, because QEMU reads the certificate only once.
+
+        Guests stall for a second or two, so a random delay keeps the servers from restarting together.
+        """
         while True:
             await asyncio.sleep(random.uniform(_RENEW_S / 2, _RENEW_S))
             if self._daemon.certificate_is_old:
-                log.info("certificate replaced: starting the storage daemon anew")
+                log.info("certificate replaced; restarting the storage daemon")
                 await self._daemon.kill()
 
     async def _forget_old_changes(self) -> None:
@@ -178,10 +190,12 @@ class PoolServer:
             try:
                 await self._pool.mirrors.forget_old_changes()
             except DaemonError as error:
-                log.warning("the next copies will be larger", problem=str(error))
+                log.warning(
+                    "cannot clear the dirty bitmaps; the next resync will transfer more data", problem=str(error)
+                )
 
     async def _flush_copies(self) -> None:
-        """A guest that seldom flushes would otherwise wait for all its writes when this server takes its disk over."""
+        """Sync secondary replicas periodically, so that a takeover does not have to sync much for a guest."""
         while True:
             await asyncio.sleep(_FLUSH_S)
             for disk in tuple(self._disks.values()):
@@ -190,24 +204,24 @@ class PoolServer:
     async def _reopen(self) -> None:
         await asyncio.gather(*(disk.reopen() for disk in self._disks.values()))
 
-    # -- what the store says ----------------------------------------------------------------------------------------
+    # -- watching the store -----------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
-        """Look at every VM whenever something has changed."""
+        """Check the VMs whenever a record changes."""
         while True:
             try:
                 async with self._client.mirror(
                     [VMS, OWNERS, EXPORTS, COPIES, DRAINS, REPORTS, self._servers]
                 ) as mirror:
                     self._mirror = mirror
-                    self._trouble.is_over()
+                    self._errors.succeeded()
                     while True:
                         self._wake.clear()
                         revision = mirror.revision
                         self._look(mirror)
                         await self._change(mirror, revision)
             except ClientError as error:
-                self._trouble.goes_on(error)
+                self._errors.failed(error)
                 await asyncio.sleep(_STORE_RETRY_S)
 
     async def _change(self, mirror: Mirror, revision: int) -> None:
@@ -226,14 +240,14 @@ class PoolServer:
             await asyncio.gather(*waits, return_exceptions=True)
 
     def _look(self, mirror: Mirror) -> None:
-        """Begin to work on every VM that needs it: those with news, and now and then all of them."""
+        """Start a task for each VM that needs a step. Changed VMs are checked at once, and all VMs periodically."""
         if not self._registration.held.is_set():
             self._all_at = 0.0
             return
         view, now = mirror.view, time.monotonic()
         servers = self._alive()
-        if now >= self._all_at or servers != self._links.addresses:
-            self._links.follow(servers)
+        if now >= self._all_at or servers != self._probes.addresses:
+            self._probes.follow(servers)
             self._all_at = now + _LOOK_S
             self._due = {_vm_of(key) for key in view if key.startswith((OWNERS, COPIES))}
         else:
@@ -251,15 +265,15 @@ class PoolServer:
                 self._working[name] = task
                 task.add_done_callback(functools.partial(self._worked, name))
 
-    def _has_news(self, name: str) -> None:
+    def _mark_due(self, name: str) -> None:
         self._due.add(name)
         self._wake.set()
 
     def _worked(self, name: str, task: asyncio.Task[None]) -> None:
         del self._working[name]
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("a defect: work on a disk ended", vm=name, exc_info=error)
-        self._has_news(name)
+            log.error("internal error in the task of a disk", vm=name, exc_info=error)
+        self._mark_due(name)
 
     def _link_changed(self, server: str, up: bool) -> None:
         if not up:
@@ -268,14 +282,14 @@ class PoolServer:
         self._wake.set()
 
     def _alive(self) -> dict[str, str]:
-        """Addresses of the other servers of the pool, by name."""
+        """Return the addresses of the pool's other live servers, by name."""
         view = self._mirror.view if self._mirror is not None else {}
         found = (_decode(kv.value, DiskServer) for key, kv in view.items() if key.startswith(self._servers))
         others = (other for other in found if isinstance(other, DiskServer) and other.name != self._server)
         return {other.name: address_of(other) for other in others if not other.stands_in_for}
 
     def _vms(self, name: str) -> list[Vm]:
-        """The VM, and earlier ones of the same name whose disks are not gone everywhere."""
+        """Return the VM, and deleted VMs of the same name that still have replicas."""
         owner = self._read(OWNERS + name, Owner)
         vms = []
         if owner is not None:
@@ -289,9 +303,9 @@ class PoolServer:
         return vms
 
     def _read(self, key: str, kind: type[Record]) -> Record | None:
-        """A record; what was just written counts before it comes back.
+        """Return a record, including this server's own write if the watch has not delivered it yet.
 
-        None also for one that cannot be read: nothing is done for such a VM.
+        An undecodable record is None, so that nothing is done for its VM.
         """
         revision, written = self._written.get(key, (0, None))
         if self._mirror is None or revision > self._mirror.revision:
@@ -303,23 +317,23 @@ class PoolServer:
         return record
 
     def _as_seen(self, key: str) -> Compare:
-        """The record is still the one that `_read` gives."""
+        """Return a compare that holds while the record is the one that `_read` returns."""
         revision, written = self._written.get(key, (0, None))
         if self._mirror is None or revision > self._mirror.revision:
             return mod_revision(key) == (0 if written is None else revision)
         found = self._mirror.view.get(key)
         return mod_revision(key) == (0 if found is None else found.mod_revision)
 
-    # -- what to do about it ----------------------------------------------------------------------------------------
+    # -- executing steps --------------------------------------------------------------------------------------------
 
     def _disk(self, vm: Vm) -> Disk | None:
-        """None: there is no owner, or it has a name that no file can have."""
+        """Return the VM's disk, or None if the VM has no owner or an invalid disk name."""
         if vm.disk is None:
             return None
         disk = self._disks.get(vm.disk)
         if disk is None:
             try:
-                disk = self._disks[vm.disk] = Disk(self._pool, Notes(vm=vm.name, uuid=vm.uuid))
+                disk = self._disks[vm.disk] = Disk(self._pool, DiskMetadata(vm=vm.name, uuid=vm.uuid))
             except ConfigError:
                 return None
         return disk
@@ -335,8 +349,8 @@ class PoolServer:
             address=self._address,
             tls=self._daemon.tls.required,
             leads=self._registration.leads,
-            alive=self._links.addresses,
-            linked=self._links.up,
+            alive=self._probes.addresses,
+            linked=self._probes.up,
             settled=self._registration.held_s >= _SETTLE_S,
             copying=self._pool.mirrors.copying >= _COPIES_AT_ONCE,
             ranks=self._moves.ranks(vm.copies)
@@ -347,7 +361,7 @@ class PoolServer:
         )
 
     async def _work(self, name: str) -> None:
-        """One step after the other, until there is nothing to do for this VM."""
+        """Execute steps until nothing is left to do for this VM."""
         began = time.perf_counter()
         while True:
             busy = next((vm for vm in self._vms(name) if self._next(vm) is not None), None)
@@ -367,10 +381,10 @@ class PoolServer:
                     await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
 
     async def _write(self, vm: Vm, export: Export, began: float) -> None:
-        """Only while this server has the disk: what one says that was replaced would be no proof."""
+        """Publish an export, but only while this server is the primary. A replaced server's record proves no fence."""
         if await self._put(EXPORTS + vm.name, export, self._as_seen(f"{COPIES}{vm.disk}")) and export.name:
             took_ms = round((time.perf_counter() - began) * 1000, 1)
-            log.info("a disk is open", export=export.name, closed=",".join(export.closed), ms=took_ms)
+            log.info("opened the NBD export of a disk", export=export.name, closed=",".join(export.closed), ms=took_ms)
 
     async def _commit(self, vm: Vm, disk: Disk, step: Commit) -> None:
         key, copies = COPIES + disk.name, step.copies
@@ -379,19 +393,29 @@ class PoolServer:
             return
         disk.copy.committed(copies, mine=copies.server == self._server)
         if copies.server == self._server and step.takes_over:
-            log.warning("taking a disk over", disk=disk.name, epoch=copies.epoch, before=copies.before)
+            log.warning(
+                "taking over as the primary of a disk", disk=disk.name, epoch=copies.epoch, before=copies.before
+            )
         elif step.takes_over:
-            log.info("handing a disk over", disk=disk.name, epoch=copies.epoch, to=copies.server)
+            log.info(
+                "handing the primary role of a disk to another server",
+                disk=disk.name,
+                epoch=copies.epoch,
+                to=copies.server,
+            )
         elif copies.in_sync:
-            log.info("a disk has a second copy", disk=disk.name, epoch=copies.epoch, server=copies.replica)
+            log.info("the secondary replica is in sync", disk=disk.name, epoch=copies.epoch, server=copies.replica)
 
     async def _put(self, key: str, record: Export | Copies | None, *seen: Compare) -> bool:
-        """False: it was not written, as far as is known. The next look says what to do."""
+        """Write a record conditionally.
+
+        False means that it failed or has an unknown outcome; the next check decides.
+        """
         write = delete(key) if record is None else put(key, encode_record(record))
         try:
             answer = await self._client.txn(Txn().when(*seen).then(write))
         except ClientError as error:
-            log.warning("a record was not written; trying again", key=key, problem=str(error))
+            log.warning("cannot write a record to the store; retrying", key=key, problem=str(error))
             await asyncio.sleep(_STORE_RETRY_S)
             return False
         if not answer.succeeded:
@@ -412,7 +436,7 @@ def _deleted(view: Mapping[str, KeyValue]) -> dict[str, list[str]]:
 
 
 def _vm_of(key: str) -> str:
-    """Name of the VM that a record is about."""
+    """Return the name of the VM that a key belongs to."""
     name = key.rpartition("/")[2]
     return name.rpartition("-")[0] if key.startswith(COPIES) else name
 
@@ -422,5 +446,5 @@ def _decode(value: bytes, kind: type[msgspec.Struct]) -> msgspec.Struct | None:
     try:
         return decode_record(value, kind)  # type: ignore[type-var]
     except msgspec.MsgspecError as error:
-        log.warning("a record cannot be read", kind=kind.__name__, problem=str(error))
+        log.warning("cannot decode a record in the store", kind=kind.__name__, problem=str(error))
         return None

@@ -1,7 +1,7 @@
-"""A pool's directory that several machines have mounted: one server has its lock, the others stand by.
+"""A pool directory that several machines mount. One server holds its lock, and the others stand by.
 
-The lock is the fence between servers, so the file system has to refuse the writes of whoever has lost it. NFSv4 does
-(fcntl(2), "Lost locks"), and CephFS shuts out a client that it evicts. QEMU holds such a lock on each disk.
+The lock is the fence between servers, so the file system must refuse writes from a client that has lost it. NFSv4 does
+(fcntl(2), "Lost locks"), and CephFS blocks a client that it evicts. QEMU holds such a lock on each disk.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, ClientError
 from plasmacloud.control.duties import announce
 from plasmacloud.vmc.model.records import SERVERS, DiskServer, decode_record, encode_record
-from plasmacloud.vmc.storage.directory import Disks, open_lock
+from plasmacloud.vmc.storage.directory import PoolDirectory, open_lock
 
 _FENCING: Final = ("nfs4", "ceph")
 _OF_ONE_KERNEL: Final = ("ext4", "xfs", "btrfs", "zfs", "tmpfs", "overlay")
@@ -30,7 +30,7 @@ log = get_logger("pool")
 
 
 def mount_problem(directory: Path, mounts: str) -> str:
-    """Why its locks are no fence; empty: they are. ``mounts``: as in /proc/self/mounts. Pure."""
+    """Return why locks in this directory cannot fence, or an empty string. ``mounts`` is /proc/self/mounts."""
     kind, options, depth = "unknown", "", 0
     for fields in map(str.split, mounts.splitlines()):
         point = Path(re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), fields[1]))
@@ -43,8 +43,8 @@ def mount_problem(directory: Path, mounts: str) -> str:
     return ""
 
 
-async def take_directory(client: Client, directory: Path, own: DiskServer) -> Disks:
-    """Stand by until it is this server's. ``own``: its record, but for the name. Raises `ConfigError`."""
+async def take_directory(client: Client, directory: Path, own: DiskServer) -> PoolDirectory:
+    """Stand by until this server holds the directory. ``own`` is its record without the name. Raises `ConfigError`."""
     lock = open_lock(directory)
     try:
         problem = mount_problem(Path(os.readlink(f"/proc/self/fd/{lock}")), _read(Path("/proc/self/mounts")))
@@ -56,17 +56,17 @@ async def take_directory(client: Client, directory: Path, own: DiskServer) -> Di
     except BaseException:
         os.close(lock)
         raise
-    return Disks(directory, shared_lock=lock)
+    return PoolDirectory(directory, shared_lock=lock)
 
 
-async def watch_lock(files: Disks) -> None:
-    """Raises `PlasmaError` when it is lost: Linux tells that only to whoever writes."""
+async def watch_lock(files: PoolDirectory) -> None:
+    """Raise `PlasmaError` when the lock is lost. Linux reports that only on a write, so this writes periodically."""
     while True:
         await asyncio.sleep(_CHECK_S)
         try:
             await asyncio.to_thread(files.check_lock)
         except OSError as error:
-            hint = "started again, this server stands by"
+            hint = "restart this server; it will then stand by"
             raise PlasmaError(f"the lock of {files.directory} is lost: {error.strerror}", hint=hint) from error
 
 
@@ -78,7 +78,7 @@ def _read(file: Path) -> str:
 
 
 async def _wait_for_lock(lock: int) -> None:
-    """On the event loop: a server whose mount hangs must not go on saying that it stands by."""
+    """Poll for the lock on the event loop, so that a server whose mount hangs also stops renewing its lease."""
     while True:
         try:
             return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -93,7 +93,7 @@ async def _stand_by(client: Client, directory: Path, own: DiskServer) -> None:
         await asyncio.sleep(_LOOK_S)
         if server := _read(directory / "server"):
             break
-    log.info("stands by: another server has the shared directory", directory=str(directory), server=server)
+    log.info("standing by: another server holds the shared directory", directory=str(directory), server=server)
     record = DiskServer(
         name=f"{server}@{own.address}", pool=own.pool, address=own.address, host=own.host, stands_in_for=server
     )
@@ -101,8 +101,8 @@ async def _stand_by(client: Client, directory: Path, own: DiskServer) -> None:
 
 
 async def _wait_for_record(client: Client, server: str, own: DiskServer) -> None:
-    """Until the store, too, has given up the server before this one."""
-    log.info("has the lock of the shared directory, and serves once the store knows of no other holder")
+    """Wait until the previous holder's record has also expired in the store."""
+    log.info("locked the shared directory; waiting for the previous holder's lease to expire")
     while server:
         with contextlib.suppress(ClientError):
             found = (await client.get(f"{SERVERS}{own.pool}/{server}")).first

@@ -1,7 +1,7 @@
-"""A disk as it was at one moment, copied into a qcow2 file while its guest writes on.
+"""Copies a disk at one point in time into a qcow2 file, while its guest keeps writing.
 
-The storage daemon copies a block before it is overwritten. That is done beside no other job: by the server of the
-second copy, or of the only one. And it gives way to every step of a failover.
+The storage daemon copies each block before it is overwritten. The job cannot run beside a mirror, so it runs on the
+secondary replica, or on the only replica. Any step of a failover aborts it.
 """
 
 import asyncio
@@ -18,12 +18,12 @@ from plasmacloud.vmc.storage.directory import sync_file
 from plasmacloud.vmc.storage.images.protocol import GAVE_WAY
 
 _KEPT_FREE_BYTES: Final = 1 << 30
-"""A block that cannot be copied would fail the guest's write."""
+"""The space to keep free, because a block that cannot be copied would fail the guest's write."""
 _LOOK_S: Final = 0.2
 
 
 class DiskSnapshot:
-    """Raises `DaemonError`. `begin` and `end` are called under the disk's lock."""
+    """One backup job. Its methods raise `DaemonError`, and `begin` and `end` must be called under the disk's lock."""
 
     def __init__(self, daemon: StorageDaemon, source: Path, target: Path) -> None:
         self._daemon = daemon
@@ -32,9 +32,9 @@ class DiskSnapshot:
         self._ended = False
 
     async def begin(self, disk: str) -> None:
-        """This is its moment."""
+        """Start the job. The copy has the contents of the disk at this moment."""
         execute, name, stat = self._daemon.execute, self._name, self._source.stat()
-        self._check_room(stat.st_blocks * 512)
+        self._check_space(stat.st_blocks * 512)
         self._target.touch()
         node, unsynced = await self._daemon.node(disk, self._source), {"cache": {"no-flush": True}}
         await execute(
@@ -50,35 +50,36 @@ class DiskSnapshot:
         )
 
     async def copied(self, alive: Callable[[], Awaitable[None]]) -> None:
-        """Returns when all is. ``alive`` is called while it gets on."""
+        """Wait until the copy is complete, and call ``alive`` whenever it makes progress."""
         done = -1
         while (job := await self._job()) and "error" not in job and not self._ended:
             if job["status"] == "pending":
-                await asyncio.to_thread(sync_file, self._source)  # else the daemon would, and serve nobody meanwhile
+                # Otherwise the daemon would sync, and block meanwhile.
+                await asyncio.to_thread(sync_file, self._source)
                 return
             if job["current-progress"] != done:
                 done, deadline_s = job["current-progress"], asyncio.get_running_loop().time() + 120
                 await alive()
             elif asyncio.get_running_loop().time() > deadline_s:
-                raise DaemonError("the copy of the disk does not get on")
-            self._check_room(0)
+                raise DaemonError("the copy of the disk has made no progress for two minutes")
+            self._check_space(0)
             await asyncio.sleep(_LOOK_S)
-        raise DaemonError(job.get("error", GAVE_WAY), hint="ask again")
+        raise DaemonError(job.get("error", GAVE_WAY), hint="try again")
 
     async def end(self) -> bool:
-        """Nothing of it is left in the daemon. Returns whether this call has closed the file in order."""
+        """Remove the job and its nodes. Return whether this call closed a complete copy."""
         if self._ended:
             return False
         self._ended = True
         try:
             if job := await self._job():
-                with contextlib.suppress(Refused):  # it has ended by itself
+                with contextlib.suppress(Refused):  # It has already ended.
                     await self._daemon.execute(
                         "job-finalize" if job["status"] == "pending" else "job-cancel", {"id": self._name}
                     )
                 await self._conclude()
             for node in (self._name, f"{self._name}.file"):
-                with contextlib.suppress(Refused):  # it was not made
+                with contextlib.suppress(Refused):  # It was never created.
                     await self._daemon.execute("blockdev-del", {"node-name": node})
         except Ended:
             return False
@@ -91,11 +92,11 @@ class DiskSnapshot:
                 return
             await asyncio.sleep(0.01)
         await self._daemon.kill()
-        raise Ended("a job of the storage daemon does not end")
+        raise Ended("a backup job did not end, so the storage daemon was killed")
 
     async def _job(self) -> dict[str, Any]:
         return next((job for job in await self._daemon.execute("query-jobs") if job["id"] == self._name), {})
 
-    def _check_room(self, size_bytes: int) -> None:
+    def _check_space(self, size_bytes: int) -> None:
         if shutil.disk_usage(self._target.parent).free < size_bytes + _KEPT_FREE_BYTES:
             raise DaemonError(f"the pool needs {format_size(size_bytes + _KEPT_FREE_BYTES)} free to copy this disk")

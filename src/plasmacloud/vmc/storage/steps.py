@@ -1,16 +1,16 @@
-"""What a pool has to do next for a VM: a pure function of the VM's records and of what the pool has of its disk.
+"""Decides the next step in exporting a VM's disk. This is a pure function of the records and the disk's state.
 
-Two rules make the record `Export` a fence proof. They hold because of the order of the steps, each of which is finished
-before the next one is asked for:
+Two rules make the `Export` record a proof of fencing. They follow from the order of the steps, each of which is
+finished before the next one is chosen:
 
-1. The record of a generation is written only when no export of another one is open.
-2. No export is opened for a generation lower than one that was seen before. A new generation is noted on the disk
-   before anything is done for it, so this also holds after a restart with an old view of the store.
+1. The record of a generation is written only when no export of another generation is open.
+2. No export is opened for a generation lower than one seen before. A new generation is stored in the disk's metadata
+   before anything is done for it, so this also holds after a restart with a stale view of the store.
 
-A store that was restored from an old snapshot asks for a generation that was overtaken. It is told of the one that was
-noted here, and the controller goes on above that.
+A store that was restored from an old snapshot asks for an outdated generation. The pool then publishes the generation
+from its metadata, and the controller continues above that.
 
-An export belongs to a generation for as long as the owner's record names a host: such a host may have the VM.
+A generation keeps its export for as long as the owner record names a host, because that host may be running the VM.
 """
 
 import msgspec
@@ -19,7 +19,7 @@ from plasmacloud.vmc.model.records import Copies, Export, Owner, VmSpec, disk_na
 
 
 class Vm(msgspec.Struct, frozen=True, kw_only=True):
-    """The records of a VM that the pool looks at."""
+    """The records of a VM that the pool reads."""
 
     name: str
     spec: VmSpec | None = None
@@ -29,48 +29,48 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def uuid(self) -> str:
-        """Of the owner; of one that is deleted, as its disk says. Empty: there is neither."""
+        """The VM's UUID from its owner record or, after deletion, from its disk. Empty if neither exists."""
         named = self.owner or self.copies
         return "" if named is None else named.uuid
 
     @property
     def disk(self) -> str | None:
-        """Name of its disk; None: there is none."""
+        """The name of the VM's disk, or None if it has none."""
         return disk_name(self.name, self.uuid) if self.uuid else None
 
 
 class DiskState(msgspec.Struct, frozen=True, kw_only=True):
-    """What the pool has of a VM's disk."""
+    """The local state of a VM's disk."""
 
     exists: bool = False
     generation: int = 0
-    """The highest one seen, as noted beside the disk."""
+    """The highest generation seen, from the disk's metadata."""
     open: frozenset[int] = frozenset()
-    """Generations that have an export."""
+    """The generations that have an open export."""
     lost_generation: int = 0
-    """Had the disk when this machine lost its power: its guest believes in writes that may be gone."""
+    """The generation that had the disk at a power cut. Its guest relies on writes that may be lost."""
     opened_ns: int = 0
     closed: int = 0
     """The generation whose export was closed last."""
     closed_ns: int = 0
     progress: str = ""
-    """The disk is being made: how far that is, in words."""
+    """A progress message while the disk is being created."""
     problem: str = ""
-    """A step has failed, and it is too early to try it again."""
+    """The error of a failed step, until it is time to retry."""
     problem_of: int = 0
-    """The generation it was for. Another one is tried at once."""
+    """The generation of that step. Another generation is tried at once."""
 
 
 class Note(msgspec.Struct, frozen=True):
-    """Write down durably that this generation was seen."""
+    """Record durably that this generation was seen."""
 
     generation: int
 
 
 class Close(msgspec.Struct, frozen=True):
-    """Close the exports of these generations; done only when it is certain that they are gone.
+    """Close the exports of these generations. The step is complete only when they are certainly gone.
 
-    ``rest``: no other follows, so the disk's file is given free, too.
+    With ``rest``, no other export follows, so the disk's file is closed too.
     """
 
     generations: frozenset[int]
@@ -78,7 +78,7 @@ class Close(msgspec.Struct, frozen=True):
 
 
 class Make(msgspec.Struct, frozen=True):
-    """Begin to make the disk from its image."""
+    """Start to create the disk from its image."""
 
     image: str
     size_bytes: int
@@ -91,13 +91,13 @@ class Open(msgspec.Struct, frozen=True):
 
 
 class Write(msgspec.Struct, frozen=True):
-    """Write the record."""
+    """Publish the export record."""
 
     export: Export
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """Delete the disk and its notes."""
+    """Delete the disk and its metadata."""
 
 
 Step = Note | Close | Make | Open | Write | Remove
@@ -106,10 +106,10 @@ Step = Note | Close | Make | Open | Write | Remove
 def next_step(
     vm: Vm, disk: DiskState, *, pool: str, address: str, tls: bool = False, moving: bool = False
 ) -> Step | None:
-    """The next step, or None when there is nothing to do. ``pool``, ``address``, ``tls``: of the server that asks."""
+    """Return the next step, or None if there is nothing to do. The keyword arguments describe this server."""
     owner = vm.owner
     if owner is None or owner.generation < 1:
-        return None  # nobody may have it yet
+        return None  # The VM has never been assigned to a host.
     if owner.generation < disk.generation:
         return _overtaken(vm, owner, disk, address, tls=tls)
     spec = vm.spec if vm.spec is not None and vm.spec.uuid == owner.uuid else None
@@ -118,19 +118,21 @@ def next_step(
     wanted = frozenset({owner.generation} if owner.host else ())
     if disk.problem and disk.problem_of == owner.generation:
         certain = owner.generation == disk.generation and not disk.open - wanted
-        return _write(vm, _export(vm, owner, disk, problem=disk.problem) if certain else _news(owner, disk.problem))
+        return _write(
+            vm, _export(vm, owner, disk, problem=disk.problem) if certain else _status_only(owner, disk.problem)
+        )
     if not wanted and spec is not None and spec.deleted:
         return _remove(vm, owner, disk)
     if owner.generation > disk.generation:
         return Note(owner.generation)
     if wanted and owner.generation == disk.lost_generation:
-        return Note(owner.generation + 1)  # as after a restored store, the controller goes on above that
+        return Note(owner.generation + 1)  # As after a restore of the store, the controller continues above this.
     if disk.open - wanted:
         return Close(disk.open - wanted, rest=not wanted)
     if not wanted:
         return _write(vm, _export(vm, owner, disk))
     if disk.progress:
-        return _write(vm, _news(owner, disk.progress))
+        return _write(vm, _status_only(owner, disk.progress))
     if not disk.exists:
         assert spec is not None
         return Make(spec.image, spec.disk_bytes)
@@ -142,9 +144,9 @@ def next_step(
 
 
 def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, *, tls: bool) -> Step | None:
-    """The record of the noted generation, as it was or would have been: the view may only be a little late."""
+    """Publish the export of the recorded generation, which is ahead of the owner. The view may just be lagging."""
     if disk.open - {disk.generation}:
-        return None  # the first rule: it is on its way
+        return None  # Rule 1: an older export is still being closed.
     latest = msgspec.structs.replace(owner, generation=disk.generation)
     if not disk.open:
         lost = owner.generation == disk.lost_generation
@@ -161,8 +163,8 @@ def _remove(vm: Vm, owner: Owner, disk: DiskState) -> Step | None:
     return _write(vm, Export(uuid=owner.uuid, generation=owner.generation, name="", disk_removed=True))
 
 
-def _news(owner: Owner, text: str) -> Export:
-    """For people. Of generation 0, because it proves nothing."""
+def _status_only(owner: Owner, text: str) -> Export:
+    """Return a record that carries only a status message. It has generation 0, because it proves no fence."""
     return Export(uuid=owner.uuid, generation=0, name="", problem=text)
 
 
@@ -192,7 +194,7 @@ def _export(
 
 
 def _write(vm: Vm, export: Export) -> Write | None:
-    """Nothing, when the store says the same already. Times do not count: they are those of the first time."""
+    """Return a step that writes the record, unless the stored one differs only in its timestamps."""
     return None if vm.export is not None and _substance(vm.export) == _substance(export) else Write(export)
 
 

@@ -1,7 +1,7 @@
-"""How a server of disks speaks with hosts, and with the other servers of its pool.
+"""TLS between a storage server, its hosts and the other servers of its pool.
 
-Each of them says for itself whether it speaks TLS only (`DiskServer.tls`). Among servers the address says so, as URLs
-of NBD do: ``nbds://HOST:PORT``; without it the connection is in plain text.
+Each server publishes whether it requires TLS (`DiskServer.tls`). Among servers, the address says so as an NBD URI does:
+``nbds://HOST:PORT``. Without that prefix, the connection is plaintext.
 """
 
 import ssl
@@ -22,11 +22,11 @@ log = get_logger("pool")
 
 
 class TlsMissing(ConnectionError):
-    """The other server speaks TLS only, and this one has no certificate."""
+    """The other server requires TLS, and this one has no certificate."""
 
 
 class PoolTls:
-    """``required``: this server speaks TLS only. ``credentials`` None: it has no certificate."""
+    """The TLS settings of a storage server. With ``required``, it accepts only TLS connections."""
 
     def __init__(self, credentials: TlsCredentials | None = None, *, required: bool = False) -> None:
         assert credentials is not None or not required
@@ -35,24 +35,24 @@ class PoolTls:
         self._client = None if credentials is None else ClientTls(credentials.files, protocols=())
 
     def context(self) -> ssl.SSLContext:
-        """For a connection to another server. Raises `TlsMissing`."""
+        """Return the context for connecting to another server. Raises `TlsMissing`."""
         if self._client is None:
-            raise TlsMissing(f"it speaks TLS only, and this server has no certificate: {FLAGS}")
+            raise TlsMissing(f"the peer requires TLS, but this server has no certificate: {FLAGS}")
         return self._client.context
 
     def as_client(self) -> dict[str, object]:
-        """The same for QEMU. Raises `TlsMissing`."""
+        """Return the QEMU credentials for connecting to another server. Raises `TlsMissing`."""
         self.context()
         assert self.credentials is not None
         return self.credentials.as_client()
 
 
-async def name_hosts_without(client: Client) -> None:
-    """Say which hosts cannot reach the disks of a server that speaks TLS only, if the store can tell."""
+async def log_hosts_without_certificates(client: Client) -> None:
+    """Log the hosts that have no certificate, and therefore cannot reach a server that requires TLS."""
     try:
         hosts = [decode_record(kv.value, HostRecord) for kv in await client.get(HOSTS, prefix=True)]
     except (ClientError, msgspec.MsgspecError) as error:
-        log.debug("it is not known which hosts have certificates", problem=str(error))
+        log.debug("cannot check which hosts have certificates", problem=str(error))
         return
     if lacking := [host.name for host in hosts if not host.certificate]:
         log.warning(
@@ -61,10 +61,10 @@ async def name_hosts_without(client: Client) -> None:
 
 
 def address_of(server: DiskServer) -> str:
-    """As `parse_server` reads it."""
+    """Return a server's address in the form that `parse_server` reads."""
     return f"{_TLS if server.tls else ''}{server.address}"
 
 
 def parse_server(text: str) -> tuple[Address, bool]:
-    """Where another server is, and whether it speaks TLS."""
-    return parse_address(text.removeprefix(_TLS), what="address of a pool's server"), text.startswith(_TLS)
+    """Return the address of another server, and whether it requires TLS."""
+    return parse_address(text.removeprefix(_TLS), what="the address of a storage server"), text.startswith(_TLS)

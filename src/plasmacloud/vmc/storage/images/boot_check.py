@@ -50,7 +50,9 @@ def check_disk_head(head: bytes, subject: str) -> None:
             if head.startswith(magic):
                 raise UnbootableImageError(f"{subject} is packed with {kind}", hint=f"`{unpack}` it first")
         if head[257:262] == b"ustar":
-            raise UnbootableImageError(f"{subject} is a tar archive", hint="an OVA has the disk as a .vmdk in it")
+            raise UnbootableImageError(
+                f"{subject} is a tar archive", hint="for an OVA, extract the .vmdk and import it"
+            )
         raise UnbootableImageError(f"{subject} has no boot sector", hint=_DISK_HINT)
     code = head[:_BOOT_CODE_BYTES]
     partitions = [head[offset : offset + 16] for offset in range(446, 510, 16)]

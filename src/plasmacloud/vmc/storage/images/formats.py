@@ -1,7 +1,7 @@
-"""What kind of image a file is, told by what is in it.
+"""Detects the format of an image from its contents.
 
-A format may let a file name others: a backing file, or files with the data. Whoever made such an image would choose
-which files of this machine a guest can read. So it is refused here, before QEMU opens it.
+Some formats let a file refer to others, such as a backing file or external data files. The author of such an image
+could make any file of this machine readable to a guest, so it is refused before QEMU opens it.
 """
 
 from pathlib import Path
@@ -19,7 +19,7 @@ ENDING_OF: Final = {
     "vdi": ".vdi",
     "vpc": ".vhd",
 }
-"""By the format, as QEMU calls it."""
+"""File name suffixes by QEMU's name of the format."""
 ENDINGS: Final = (*ENDING_OF.values(), ".img")
 SECTOR_BYTES: Final = 512
 
@@ -29,19 +29,19 @@ _VHD_FIXED, _VHD_DYNAMIC = 2, 3
 
 
 class ImageError(PlasmaError):
-    """A disk cannot be made. The message is for the VM's user."""
+    """A disk cannot be created from an image. The message is shown to the VM's user."""
 
 
 class Image(msgspec.Struct, frozen=True):
-    """A file that disks are made of. ``size_bytes``: of the disk in it; None: only QEMU can tell."""
+    """An image file. ``size_bytes`` is the size of the virtual disk, or None if only QEMU can determine it."""
 
     path: Path
-    format: str  # as QEMU calls it
+    format: str  # QEMU's name of the format
     size_bytes: int | None
 
 
 def recognise(path: Path) -> Image:
-    """What QEMU is told about the file. What is nothing else is raw. Raises `ImageError`."""
+    """Detect the format of an image; an unrecognised file is raw. Raises `ImageError`."""
     try:
         with path.open("rb") as file:
             head = file.read(_HEAD_BYTES)
@@ -55,16 +55,16 @@ def recognise(path: Path) -> Image:
             raise _needs_others(path)
         return Image(path, "qcow2", _number(head, 24, 32))
     if head.startswith(b"KDMV"):
-        # Without a capacity it is but a list of other files. The description, with the parent, is where QEMU reads it.
+        # Without a capacity it only lists other files. QEMU reads a parent's name from the embedded descriptor.
         if not _number(head, 12, 20) or b"parentFileNameHint" in head[SECTOR_BYTES:]:
             raise _needs_others(path)
         return Image(path, "vmdk", None)
     if head.startswith((b"COWD", b"# Disk DescriptorFile")):
         raise _needs_others(path)
     if head.startswith(b"vhdxfile"):
-        return Image(path, "vhdx", None)  # one with a parent is refused by QEMU
+        return Image(path, "vhdx", None)  # QEMU refuses one that has a parent.
     if head[64:68] == b"\x7f\x10\xda\xbe":
-        return Image(path, "vdi", None)  # the same
+        return Image(path, "vdi", None)  # QEMU refuses one that has a parent.
     footer = head if head.startswith(b"conectix") else last
     if footer.startswith(b"conectix"):
         if _number(footer, 60, 64) not in (_VHD_FIXED, _VHD_DYNAMIC):
@@ -78,4 +78,4 @@ def _number(data: bytes, start: int, end: int) -> int:
 
 
 def _needs_others(path: Path) -> ImageError:
-    return ImageError(f"the image {path.name} needs other files; make it one: qemu-img convert -O qcow2 OLD NEW")
+    return ImageError(f"the image {path.name} needs other files; merge them with qemu-img convert -O qcow2 OLD NEW")

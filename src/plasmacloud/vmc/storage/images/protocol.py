@@ -1,8 +1,8 @@
-"""How images come into a pool: each request is a connection to one of its servers. Not HTTP: no web page can ask.
+"""The protocol for importing, listing and deleting images. Each request is one connection to a storage server.
 
-A request is a line of JSON, and so is each answer. Behind `ImportImage`, once it is accepted, the image follows in
-parts: four bytes with the length, then the data; a length of 0 ends it. Each part is answered, so whoever sends knows
-what has arrived, and hears at once when it goes no further.
+It is deliberately not HTTP, so that no web page can send a request. Requests and responses are lines of JSON. Once an
+`ImportImage` is accepted, the image follows in parts, each a four-byte length and the data; a length of 0 ends it. The
+server acknowledges each part, so the sender knows its progress and learns of a failure at once.
 """
 
 import asyncio
@@ -19,13 +19,13 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
 class ImageRefused(PlasmaError):
-    """An image was not taken, or not deleted. Nothing has changed."""
+    """An image was not imported or deleted. Nothing has changed."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
 
 class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
-    """``size_bytes``: if it is known. ``sha256``: what it must have, in hexadecimal; empty: anything."""
+    """A request to import an image. The size and the hexadecimal SHA-256 are verified if they are given."""
 
     name: str
     size_bytes: int = 0
@@ -36,28 +36,32 @@ class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
 
 
 class DeleteImage(msgspec.Struct, frozen=True, kw_only=True, tag="delete"):
-    """Disks that were made of it stay as they are."""
+    """A request to delete an image. Disks that were created from it are not affected."""
 
     name: str
 
 
 class ListImages(msgspec.Struct, frozen=True, tag="list"):
-    """All that the server has."""
+    """A request for all images of the server."""
 
 
 class SendDisk(msgspec.Struct, frozen=True, kw_only=True, tag="send"):
-    """A disk as it is now. Empty answers while it is copied; then one with the image, and its bytes behind that."""
+    """A request for a point-in-time copy of a disk.
+
+    The server sends empty responses while it copies, then one that describes the image, and then the image's bytes.
+    """
 
     disk: str
 
 
+# Clients of other releases compare these two texts, so they must not change.
 GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
 Request = ImportImage | DeleteImage | ListImages | SendDisk
 
 
 class ImageInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """``format``: as QEMU calls it. ``problem``: why no disk can be made of it."""
+    """An image in a listing. ``format`` is QEMU's name for it, and ``problem`` says why it is unusable."""
 
     name: str
     format: str = ""
@@ -66,7 +70,7 @@ class ImageInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """``problem`` empty: it is done, or may go on."""
+    """A response. An empty ``problem`` means that the request succeeded or may continue."""
 
     problem: str = ""
     hint: str = ""
@@ -74,17 +78,15 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_image_name(name: str) -> str:
-    """The name, if a file can have it. Raises `ImageRefused`."""
+    """Return the name if it is valid for an image, or raise `ImageRefused`."""
     if _NAME.fullmatch(name):
         return name
-    raise ImageRefused(
-        f"{name!r} cannot be the name of an image", hint="use letters, digits, '.', '_' and '-', up to 63"
-    )
+    raise ImageRefused(f"{name!r} is not a valid image name", hint="use up to 63 letters, digits, '.', '_' and '-'")
 
 
 async def read_line(reader: asyncio.StreamReader, kind: type[msgspec.Struct] | object) -> object:
-    """The next request or answer. Raises `msgspec.MsgspecError`, `ValueError` and `EOFError`."""
+    """Read the next request or response. Raises `msgspec.MsgspecError`, `ValueError` and `EOFError`."""
     line = await reader.readline()
     if not line.endswith(b"\n"):
-        raise EOFError("the connection has ended")
+        raise EOFError("the connection was closed")
     return msgspec.json.decode(line, type=kind)

@@ -1,7 +1,7 @@
-"""Images, and the disks that are made of them.
+"""Finds images by name and creates disks from them.
 
-``ticker``, ``caller`` and ``linux`` are built in. Other images are files in the directory of images, in any format that
-`formats` knows. An image has the name of its file, with or without the ending. A file named ``linux`` takes
+``ticker``, ``caller`` and ``linux`` are built in. Other images are files in the pool's image directory, in any format
+that `formats` detects. An image is named after its file, with or without the suffix. A file named ``linux`` takes
 precedence over the built-in image, because users could import one before that name had a meaning.
 """
 
@@ -26,7 +26,7 @@ from plasmacloud.vmc.storage.images.formats import ENDINGS, SECTOR_BYTES, Image,
 from plasmacloud.vmc.storage.images.linux_image import obtain_linux_image
 
 BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (caller.IMAGE, 1 << 20)}
-"""The boot sectors, with the size of their disks. No file can have one of these names."""
+"""The built-in boot sectors with their disk sizes. These names are reserved."""
 
 _PROGRESS = re.compile(rb"\((\d+)\.\d+/100%\)")
 _LOOK_S: Final = 0.2
@@ -35,11 +35,11 @@ _SYSTEM_MEMORY_MIB = 1024
 _INSPECT_S: Final = 30.0
 
 Progress = Callable[[str], None]
-"""Is told how far it is, in words."""
+"""A callback that receives progress messages."""
 
 
 def list_images(directory: Path) -> tuple[str, ...]:
-    """Names that VMs can be launched with."""
+    """Return the names of the images that VMs can be launched from."""
     try:
         files = sorted(path for path in directory.iterdir() if path.is_file() and not path.name.startswith("."))
     except OSError:
@@ -71,9 +71,9 @@ def default_memory(directory: Path) -> dict[str, int]:
 
 
 def find_image(directory: Path, name: str) -> Image:
-    """The file of an image. Raises `ImageError`."""
+    """Return the image with this name. Raises `ImageError`."""
     if "/" in name or name.startswith("."):
-        raise ImageError(f"{name!r} cannot be the name of an image")
+        raise ImageError(f"{name!r} is not a valid image name")
     for path in files_of(directory, name):
         return recognise(path)
     known = ", ".join(list_images(directory))
@@ -81,7 +81,7 @@ def find_image(directory: Path, name: str) -> Image:
 
 
 def files_of(directory: Path, name: str) -> list[Path]:
-    """The files that have this name, with or without an ending. The first one counts."""
+    """Return the files that have this name, with or without a suffix. The first one is the image."""
     return [path for ending in ("", *ENDINGS) if (path := directory / (name + ending)).is_file()]
 
 
@@ -100,10 +100,10 @@ async def make_disk(
     lock: int,
     must_boot: bool = True,
 ) -> None:
-    """Make the disk ``target`` from an image, durably; ``size_bytes`` 0: as large as the image.
+    """Create the disk ``target`` from an image, durably. If ``size_bytes`` is 0, it is as large as the image.
 
-    It has its name only when it is complete. Raises `ImageError`. ``lock``: inherited by what writes.
-    ``must_boot``: refuse an image that cannot boot.
+    The file gets its final name only when it is complete. Child processes that write to it inherit ``lock``. With
+    ``must_boot``, an image that cannot boot is refused. Raises `ImageError`.
     """
     draft = target.with_suffix(".new")
     try:
@@ -129,7 +129,7 @@ async def make_disk(
     except UnbootableImageError as error:  # Only the message reaches the VM's status.
         raise UnbootableImageError(f"{error}; {error.hint}") from error
     except OSError as error:
-        raise ImageError(f"the disk cannot be made from the image {name!r}: {error.strerror}") from error
+        raise ImageError(f"cannot create the disk from the image {name!r}: {error.strerror}") from error
     finally:
         draft.unlink(missing_ok=True)
 
@@ -139,19 +139,19 @@ def _size(name: str, least: int, wanted: int) -> int:
     if wanted and wanted < least:
         raise ImageError(
             f"the image {name!r} needs a disk of {format_size(least)}, not {format_size(wanted)}: "
-            "delete the VM, and launch it with a larger one"
+            "delete the VM, and launch it with a larger disk"
         )
     return -(-wanted // SECTOR_BYTES) * SECTOR_BYTES or least
 
 
 class _Inspected(msgspec.Struct):
-    """What `qemu-img info` says."""
+    """The output of `qemu-img info`."""
 
     size: int = msgspec.field(name="virtual-size")
 
 
 async def disk_size(qemu: Qemu, image: Image) -> int:
-    """Bytes of the disk in an image, as QEMU reads it. Raises `ImageError`."""
+    """Return the virtual size of an image according to QEMU. Raises `ImageError`."""
     argv = [_qemu_img(qemu), "info", "--output=json", "-f", image.format, str(image.path)]
     process = await asyncio.create_subprocess_exec(
         *argv, env=qemu.full_environment(), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
@@ -163,7 +163,7 @@ async def disk_size(qemu: Qemu, image: Image) -> int:
             raise ImageError(f"the image {image.path.name} cannot be read: {_last_line(problem)}")
         return msgspec.json.decode(said, type=_Inspected).size
     except (TimeoutError, msgspec.MsgspecError) as error:
-        raise ImageError(f"the image {image.path.name} cannot be read: qemu-img says nothing useful") from error
+        raise ImageError(f"the image {image.path.name} cannot be read: qemu-img did not report its size") from error
     finally:
         if process.returncode is None:
             process.kill()
@@ -191,7 +191,7 @@ async def _convert(qemu: Qemu, image: Image, draft: Path, progress: Progress, lo
         while process.running:
             done = _PROGRESS.findall(log.read_bytes())
             percent = int(done[-1]) // 10 * 10 if done else 0
-            progress(f"the disk is being made from the image {image.path.name}: {percent} %")
+            progress(f"creating the disk from the image {image.path.name}: {percent} %")
             await asyncio.sleep(_LOOK_S)
         if process.returncode:
             raise ImageError(f"the image {image.path.name} cannot be copied: {_last_line(log.read_bytes())}")
@@ -201,7 +201,7 @@ async def _convert(qemu: Qemu, image: Image, draft: Path, progress: Progress, lo
 
 
 def _finish(draft: Path, size_bytes: int) -> None:
-    """`qemu-img` does not sync what it writes."""
+    """Extend the new disk to its size and sync it, which `qemu-img` does not do."""
     descriptor = os.open(draft, os.O_RDWR)
     try:
         os.ftruncate(descriptor, max(size_bytes, os.fstat(descriptor).st_size))

@@ -1,7 +1,7 @@
-"""The door through which images come into a pool's directory, at an address that the store knows.
+"""The TCP server that imports images into a pool's directory. It publishes its address in the store.
 
-An image has its name only when it is complete, has the checksum that was said, and a disk can be made of it. Whatever
-goes wrong before, nothing is left of it.
+An image gets its final name only when it is complete, matches the announced checksum, and is usable as a disk. A failed
+import leaves no file behind.
 """
 
 import asyncio
@@ -52,15 +52,15 @@ from plasmacloud.vmc.storage.images.provisioning import (
 from plasmacloud.vmc.storage.images.unbootable import UnbootableImages
 
 KEPT_FREE_BYTES: Final = 1 << 30
-"""Guests need room to write, too."""
+"""The space that imports leave free for the writes of guests."""
 _SYNC_BYTES: Final = 64 << 20
-"""Little by little: a medium that is busy with gigabytes makes the guests wait."""
+"""An import syncs this often, because syncing gigabytes at once would stall the guests."""
 _IDLE_S: Final = 60.0
 _LEASE_S: Final = 3
 _RETRY_S: Final = 0.5
 
 CopyDisk = Callable[[str, Path, Callable[[], Awaitable[None]]], Awaitable[bool]]
-"""See `PoolServer.copy_disk`."""
+"""The signature of `PoolServer.copy_disk`."""
 
 log = get_logger("pool")
 
@@ -77,33 +77,33 @@ async def receiving_images(
     tls: ServerTls | None = None,
     copy_disk: CopyDisk | None = None,
 ) -> AsyncIterator[None]:
-    """Take images meanwhile. Port 0 is any that is free, in both addresses. ``tls`` None: in plain text.
+    """Serve image requests until the block ends. Port 0 means any free port, and ``tls=None`` means plaintext.
 
     Raises `ConfigError`.
     """
-    door = _Door(directory, qemu, copy_disk)
+    handler = _RequestHandler(directory, qemu, copy_disk)
     try:
         server = await asyncio.start_server(
-            door.open, listen.host, listen.port, limit=LINE_BYTES, ssl=None if tls is None else tls.context
+            handler.open, listen.host, listen.port, limit=LINE_BYTES, ssl=None if tls is None else tls.context
         )
     except OSError as error:
         why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
         where = f"{listen.host}, port {listen.port}" if listen.port else listen.host
-        hint = "is it an address of this machine, and --image-port free?"
-        raise ConfigError(f"cannot take images at {where}: {why}", hint=hint) from error
+        hint = "check that the address belongs to this machine and that --image-port is free"
+        raise ConfigError(f"cannot listen for image imports on {where}: {why}", hint=hint) from error
     address = str(Address(advertise.host, advertise.port or server.sockets[0].getsockname()[1]))
-    telling = asyncio.create_task(_tell(client, ImageServer(pool=pool, address=address, tls=tls is not None)))
+    registering = asyncio.create_task(_register(client, ImageServer(pool=pool, address=address, tls=tls is not None)))
     try:
         yield
     finally:
         server.close()
-        for task in (telling, *door.busy):
+        for task in (registering, *handler.busy):
             task.cancel()
-        await asyncio.gather(telling, *door.busy, return_exceptions=True)
+        await asyncio.gather(registering, *handler.busy, return_exceptions=True)
 
 
-async def _tell(client: Client, server: ImageServer) -> None:
-    """Keep the address in the store."""
+async def _register(client: Client, server: ImageServer) -> None:
+    """Keep the server's address registered in the store."""
     record = encode_record(server)
     while True:
         with contextlib.suppress(ClientError):
@@ -113,8 +113,8 @@ async def _tell(client: Client, server: ImageServer) -> None:
         await asyncio.sleep(_RETRY_S)
 
 
-class _Door:
-    """Answers the requests, each in a task of its own."""
+class _RequestHandler:
+    """Handles each request in its own task."""
 
     def __init__(self, directory: Path, qemu: Qemu, copy_disk: CopyDisk | None) -> None:
         for unfinished in directory.glob(".*.part"):
@@ -131,11 +131,11 @@ class _Door:
         self.busy.add(task)
         try:
             answer = await self._answer(reader, writer)
-            await _say(writer, answer)
-        except (OSError, EOFError, ValueError) as error:  # whoever has asked is gone, or is no client of ours
-            log.debug("a request about images ended", problem=str(error))
+            await _respond(writer, answer)
+        except (OSError, EOFError, ValueError) as error:  # The client disconnected, or does not speak this protocol.
+            log.debug("an image request was aborted", problem=str(error))
         except asyncio.CancelledError:
-            pass  # the server ends; asyncio would report it as an error
+            pass  # The server is stopping; asyncio would log the cancellation as an error.
         finally:
             self.busy.discard(task)
             writer.close()
@@ -149,17 +149,17 @@ class _Door:
                     return Answer(images=await asyncio.to_thread(self._list))
                 case DeleteImage(name=name):
                     await asyncio.to_thread(self._delete, name)
-                    log.info("an image is deleted", image=name)
+                    log.info("deleted an image", image=name)
                 case SendDisk(disk=disk):
                     await self._send(disk, writer)
                 case ImportImage():
                     image = await self._import(request, reader, writer)
-                    log.info("an image is imported", image=image.name, format=image.format, bytes=image.file_bytes)
+                    log.info("imported an image", image=image.name, format=image.format, bytes=image.file_bytes)
                     return Answer(images=(image,))
         except OSError as error:
             if isinstance(error, ConnectionError | TimeoutError):
                 raise
-            return Answer(problem=f"the pool's directory of images: {error.strerror}")
+            return Answer(problem=f"cannot access the pool's image directory: {error.strerror}")
         except PlasmaError as error:
             return Answer(problem=str(error), hint=error.hint or "")
         return Answer()
@@ -167,19 +167,19 @@ class _Door:
     async def _send(self, disk: str, writer: asyncio.StreamWriter) -> None:
         draft = self._directory / f".{secrets.token_hex(4)}.part"
         try:
-            if self._copy_disk is None or not await self._copy_disk(disk, draft, lambda: _say(writer, Answer())):
+            if self._copy_disk is None or not await self._copy_disk(disk, draft, lambda: _respond(writer, Answer())):
                 raise ImageRefused(NOT_HERE)
             with draft.open("rb") as file:
-                await _say(
+                await _respond(
                     writer, Answer(images=(ImageInfo(name=disk, format="qcow2", file_bytes=draft.stat().st_size),))
                 )
                 try:
                     while part := await asyncio.to_thread(file.read, PART_BYTES):
                         writer.write(part)
                         await asyncio.wait_for(writer.drain(), _IDLE_S)
-                except OSError as error:  # an answer now would be taken for bytes of the disk
+                except OSError as error:  # The client would mistake an error response for disk data.
                     raise ConnectionAbortedError from error
-            log.info("a disk is sent", disk=disk)
+            log.info("sent a copy of a disk", disk=disk)
         finally:
             await asyncio.to_thread(draft.unlink, missing_ok=True)
 
@@ -198,7 +198,7 @@ class _Door:
 
     def _delete(self, name: str) -> None:
         if is_built_in(self._directory, name):
-            raise ImageRefused(f"{name} is built in")
+            raise ImageRefused(f"the image {name} is built in and cannot be deleted")
         files = files_of(self._directory, check_image_name(name))
         if not files:
             raise ImageRefused(f"there is no image {name!r}", hint="see `plasma image list`")
@@ -211,17 +211,17 @@ class _Door:
     ) -> ImageInfo:
         name = check_image_name(wanted.name)
         if name.endswith(ENDINGS):
-            raise ImageRefused(f"{name!r} is the name of a file", hint="say what VMs are to call it, without ending")
+            raise ImageRefused(f"{name!r} is the name of a file", hint="name the image without a suffix")
         self._check_free(wanted)
         draft = self._directory / f".{name}.{secrets.token_hex(4)}.part"
         try:
             with draft.open("xb") as file:
-                arriving = _Arriving(file)
-                await _say(writer, Answer())
+                arriving = _IncomingImage(file)
+                await _respond(writer, Answer())
                 while data := await _part(reader):
-                    self._check_room(wanted.size_bytes - arriving.size_bytes, len(data))
+                    self._check_space(wanted.size_bytes - arriving.size_bytes, len(data))
                     await asyncio.to_thread(arriving.add, data)
-                    await _say(writer, Answer())
+                    await _respond(writer, Answer())
                 await asyncio.to_thread(arriving.sync)
             arriving.check(wanted)
             return await self._finish(draft, wanted)
@@ -229,7 +229,7 @@ class _Door:
             draft.unlink(missing_ok=True)
 
     async def _finish(self, draft: Path, wanted: ImportImage) -> ImageInfo:
-        """Give it its name."""
+        """Validate the received file and publish it under its name."""
         try:
             image = recognise(draft)
             if image.size_bytes is None:
@@ -238,13 +238,13 @@ class _Door:
                 await asyncio.to_thread(check_bootable, self._qemu, image)
         except ImageError as error:
             raise ImageRefused(str(error).replace(f"the image {draft.name}", "this image"), hint=error.hint) from error
-        self._check_free(wanted)  # somebody else may have been quicker
+        self._check_free(wanted)  # Another import may have taken the name meanwhile.
         self._publish(draft, wanted.name, image.format)
         await asyncio.to_thread(_sync, self._directory)
         return self._describe(wanted.name)
 
     def _publish(self, draft: Path, name: str, kind: str) -> None:
-        """In the place of all files of this name."""
+        """Rename the file into place, and delete older images of the same name."""
         before = files_of(self._directory, name)
         path = self._directory / (name + ENDING_OF[kind])
         draft.rename(path)
@@ -254,24 +254,26 @@ class _Door:
 
     def _check_free(self, wanted: ImportImage) -> None:
         if wanted.name in BUILT_IN:
-            raise ImageRefused(f"{wanted.name} is built in", hint="take another name")
+            raise ImageRefused(f"the image {wanted.name} is built in", hint="choose another name")
         if files_of(self._directory, wanted.name) and not wanted.replace:
-            raise ImageRefused(f"there is an image {wanted.name!r} already", hint="--replace, or another name")
-        self._check_room(wanted.size_bytes, 0)
+            raise ImageRefused(
+                f"the image {wanted.name!r} already exists", hint="pass --replace, or choose another name"
+            )
+        self._check_space(wanted.size_bytes, 0)
 
-    def _check_room(self, announced_bytes: int, part_bytes: int) -> None:
-        """For all that is still to come, as far as it is known."""
+    def _check_space(self, announced_bytes: int, part_bytes: int) -> None:
+        """Raise `ImageRefused` unless the rest of the image fits, as far as its size is known."""
         needed = max(announced_bytes, part_bytes)
         free = max(0, shutil.disk_usage(self._directory).free - KEPT_FREE_BYTES)
         if needed > free:
             raise ImageRefused(
-                f"the pool has room for images of {format_size(free)}, and {format_size(needed)} are to come",
-                hint=f"{format_size(KEPT_FREE_BYTES)} stays free for what guests write",
+                f"the pool has {format_size(free)} free for images, but this one needs {format_size(needed)}",
+                hint=f"{format_size(KEPT_FREE_BYTES)} is reserved for the writes of guests",
             )
 
 
-class _Arriving:
-    """A file that is written, and its checksum."""
+class _IncomingImage:
+    """A file that is being received, with its running checksum."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.size_bytes = 0
@@ -292,24 +294,24 @@ class _Arriving:
         self._synced_bytes = self.size_bytes
 
     def check(self, wanted: ImportImage) -> None:
-        """Raises `ImageRefused` if it is not what was announced."""
+        """Raise `ImageRefused` if the size or the checksum differs from the announced one."""
         if wanted.size_bytes and wanted.size_bytes != self.size_bytes:
-            raise ImageRefused(f"it has {self.size_bytes} bytes instead of {wanted.size_bytes}")
+            raise ImageRefused(f"the image has {self.size_bytes} bytes instead of {wanted.size_bytes}")
         found = self._hash.hexdigest()
         if wanted.sha256 and wanted.sha256.lower() != found:
-            raise ImageRefused(f"its SHA-256 is {found}, not {wanted.sha256.lower()}")
+            raise ImageRefused(f"the image's SHA-256 is {found}, not {wanted.sha256.lower()}")
 
 
 async def _part(reader: asyncio.StreamReader) -> bytes:
-    """Empty: that was all. Raises `EOFError`, `TimeoutError` and `ValueError`."""
+    """Read the next part of an image, which is empty at the end. Raises `EOFError`, `TimeoutError` and `ValueError`."""
     async with asyncio.timeout(_IDLE_S):
         length = int.from_bytes(await reader.readexactly(4))
         if length > PART_BYTES:
-            raise ValueError(f"a part of {length} bytes")
+            raise ValueError(f"a part of {length} bytes exceeds the limit")
         return await reader.readexactly(length)
 
 
-async def _say(writer: asyncio.StreamWriter, answer: Answer) -> None:
+async def _respond(writer: asyncio.StreamWriter, answer: Answer) -> None:
     writer.write(msgspec.json.encode(answer) + b"\n")
     async with asyncio.timeout(_IDLE_S):
         await writer.drain()

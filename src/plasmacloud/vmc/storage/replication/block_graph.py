@@ -24,11 +24,12 @@ _BITMAP: Final = "changes"
 _RECONNECT_S: Final = 1
 _SETTLE_S: Final = 0.05
 _SECTORS_UP_TO_BYTES: Final = 64 << 30
-"""These three work around a QEMU defect: a mirror job that ends early frees its bitmap while guest writes still use it
-(`mirror_run`). Only writes that wait for the secondary end in time. So the job of a full resync waits for a lost
-secondary for long enough to be cancelled first, writes get a moment to come that far, and the granules are so small
-that no write waits for its neighbour. A longer wait could block a change of the graph until the daemon is killed.
-Larger disks have granules of 4 KiB, because QEMU needs two bits of memory for each."""
+"""This constant and the two above work around a QEMU defect: a mirror job that ends early frees its bitmap while guest
+writes still use it (`mirror_run`). Only writes that wait for the secondary end in time. So the job of a full resync
+waits for a lost secondary for long enough to be cancelled first, writes get a moment to come that far, and the granules
+are so small that no write waits for its neighbour. A longer wait could block a change of the graph until the daemon is
+killed. Larger disks have granules of 4 KiB, because QEMU needs two bits of memory for each.
+"""
 _END_S: Final = 2.0
 _POLL_S: Final = 0.005
 _NO_BLOCK_STATUS: Final = ({"event": "none", "iotype": "block-status", "errno": 95},)
@@ -117,7 +118,7 @@ class ReplicaGraph:
         for job in self._jobs:
             while (await self.job(job))["status"] != "concluded":
                 if asyncio.get_running_loop().time() > deadline:
-                    raise DaemonError("the resync job of a disk does not end")
+                    raise DaemonError("the resync job of a disk did not end after it was cancelled")
                 await asyncio.sleep(_POLL_S)
         await self._dismiss_jobs()
 

@@ -1,8 +1,8 @@
 """The secondary replicas that this server keeps up to date: their resync, their state, and their removal.
 
-A mirror is `MirrorState.READY` once the secondary has the whole disk on its medium. From then on a guest's write or
+A mirror is `MirrorState.READY` once the secondary has the whole disk on stable storage. From then on a guest's write or
 flush is acknowledged only when both replicas have completed it (see `block_graph`). A secondary that is silent makes
-requests wait, and one that fails makes them fail, until `Mirrors.detach` lets the primary go on alone.
+requests wait, and one that fails makes them fail, until `Mirrors.detach` lets the primary continue alone.
 
 The storage daemon records which blocks are written, so a secondary that was complete once gets only the changes.
 """

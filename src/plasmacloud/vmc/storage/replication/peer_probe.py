@@ -1,6 +1,6 @@
-"""Whether the other servers of a pool answer: their storage daemons are asked for a sector a few times a second.
+"""Probes the other storage servers of a pool by reading a sector from each, several times a second.
 
-A mirror whose other end is gone waits without a word, and its guest with it. So somebody has to ask.
+A mirror whose peer is gone waits silently, and stalls its guest. Only a probe detects that.
 """
 
 import asyncio
@@ -20,44 +20,44 @@ log = get_logger("pool")
 
 
 class Links:
-    """To all of them. ``changed`` is told the name of a server that begins or ceases to answer."""
+    """The probes of all peers. ``changed`` is called when a server starts or stops responding."""
 
     def __init__(self, changed: Callable[[str, bool], None], tls: PoolTls, every_s: float = _EVERY_S) -> None:
         self._every_s = every_s
         self._changed = changed
         self._tls = tls
-        self._links: dict[str, tuple[_Link, asyncio.Task[None]]] = {}
+        self._probes: dict[str, tuple[_Probe, asyncio.Task[None]]] = {}
 
     @property
     def addresses(self) -> Mapping[str, str]:
-        """Those that are followed, by name."""
-        return {name: link.address for name, (link, _) in self._links.items()}
+        """The addresses of the probed servers, by name."""
+        return {name: link.address for name, (link, _) in self._probes.items()}
 
     @property
     def up(self) -> frozenset[str]:
-        """Those that answer."""
-        return frozenset(name for name, (link, _) in self._links.items() if link.up)
+        """The names of the servers that respond."""
+        return frozenset(name for name, (link, _) in self._probes.items() if link.up)
 
     def follow(self, addresses: Mapping[str, str]) -> None:
-        """These from now on, and no others."""
-        for name, (link, task) in list(self._links.items()):
+        """Probe exactly these servers from now on."""
+        for name, (link, task) in list(self._probes.items()):
             if addresses.get(name) != link.address:
                 task.cancel()
-                del self._links[name]
+                del self._probes[name]
                 link.hang_up()
-        for name in addresses.keys() - self._links.keys():
-            link = _Link(name, addresses[name], self._changed, self._tls)
-            self._links[name] = link, asyncio.create_task(link.run(self._every_s))
+        for name in addresses.keys() - self._probes.keys():
+            link = _Probe(name, addresses[name], self._changed, self._tls)
+            self._probes[name] = link, asyncio.create_task(link.run(self._every_s))
 
     async def close(self) -> None:
-        """Follow none any more."""
-        tasks = [task for _, task in self._links.values()]
+        """Stop all probes."""
+        tasks = [task for _, task in self._probes.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-class _Link:
+class _Probe:
     def __init__(self, name: str, address: str, changed: Callable[[str, bool], None], tls: PoolTls) -> None:
         self.name = name
         self.address = address
@@ -67,11 +67,10 @@ class _Link:
         self._refused = False
 
     def hang_up(self) -> None:
-        """It is not followed any more."""
+        """Report the server as down, because it is no longer probed."""
         self._is_up(False)
 
     async def run(self, every_s: float) -> None:
-        """Until cancelled."""
         while True:
             try:
                 await self._ask_on(every_s)
@@ -79,7 +78,7 @@ class _Link:
                 missing = isinstance(error, TlsMissing | ssl.SSLError)
                 if self.up or (missing and not self._refused):
                     self._refused = missing
-                    log.warning("a server of disks does not answer", server=self.name, problem=str(error) or "timeout")
+                    log.warning("a storage server does not respond", server=self.name, problem=str(error) or "timeout")
             finally:
                 self._is_up(False)
             await asyncio.sleep(max(_RETRY_S, every_s))

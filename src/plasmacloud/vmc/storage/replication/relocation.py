@@ -1,7 +1,7 @@
-"""Which disks should be on other servers, and whose turn it is. Pure.
+"""Decides which disks should move to other storage servers, and in which order. It does no I/O.
 
-A disk moves by the steps of a failover (`steps`): the better server gets the second copy, and takes over when
-that is in sync. Meanwhile there is one complete copy, so the disks of a pool move one at a time.
+A disk moves by the same `steps` as in a failover: the better server becomes the secondary, and takes over once it is in
+sync. Only one replica is complete meanwhile, so the disks of a pool move one at a time.
 """
 
 from collections.abc import Mapping
@@ -16,15 +16,15 @@ _ON_ITS_WAY: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.STOP
 
 
 class Rank(IntEnum):
-    """Of a server, for one disk. Lower is better."""
+    """How suitable a server is for a disk. Lower is better."""
 
-    LOCAL = 0  # on the host of a VM that wants its disk there
+    LOCAL = 0  # on the VM's host, for a VM that wants a local disk
     ANY = 1
     DRAINED = 2
 
 
 class DiskMoves:
-    """Of one moment."""
+    """The disk moves that one snapshot of the records calls for."""
 
     def __init__(self, inventory: Inventory, places: DiskPlaces) -> None:
         self._vms = inventory.vms
@@ -33,7 +33,7 @@ class DiskMoves:
         self.places = places
 
     def ranks(self, copies: Copies) -> dict[str, Rank]:
-        """Of the living servers of its pool."""
+        """Rank the live servers of a disk's pool."""
         vm = self._vms.get(copies.vm)
         near = vm.owner.host if vm and vm.spec and vm.owner and vm.spec.local_disk else ""
         return {
@@ -43,7 +43,7 @@ class DiskMoves:
         }
 
     def is_misplaced(self, copies: Copies) -> bool:
-        """Whether one of its copies could be on a better server, and may go: a guest that moves needs its disk."""
+        """Return whether a replica should move to a better server now. It stays while its VM is in transition."""
         vm = self._vms.get(copies.vm)
         if vm is None or vm.spec is None or vm.owner is None or not (self._drained or vm.spec.local_disk):
             return False
@@ -55,23 +55,23 @@ class DiskMoves:
         return copies.server in ranks and now != sorted(ranks.values())[: len(now)]
 
     def is_copied(self, copies: Copies) -> bool:
-        """Whether it is getting its second copy."""
+        """Return whether the disk is being resynchronised to a secondary replica."""
         return not copies.in_sync and copies.server in (ranks := self.ranks(copies)) and len(ranks) > 1
 
     def turn(self, pool: str) -> str:
-        """The disk that may move now; empty: none."""
+        """Return the disk that may move now, or an empty string."""
         disks = self.places.of(pool)
         if any(self.is_copied(copies) and copies.size_bytes for copies in disks.values()):
             return ""
         return min((disk for disk, copies in disks.items() if copies.in_sync and self.is_misplaced(copies)), default="")
 
     def is_still(self, name: str) -> bool:
-        """Whether a VM's guest has no requests under way, which would wait seconds for the server that is left."""
+        """Return whether a VM has no I/O in flight. Such I/O would wait seconds for the old primary."""
         vm = self._vms.get(name)
         report = vm.current_report if vm is not None and vm.owner is not None and vm.owner.host else None
         return report is None or report.state is not RunState.RUNNING
 
     def on_host(self, host: str) -> Mapping[str, Copies]:
-        """The disks that have a copy there."""
+        """Return the disks that have a replica on this host."""
         here = {name for name, server in self.places.servers.items() if server.host == host}
         return {disk: copies for disk, copies in self.places.copies.items() if here & {copies.server, copies.replica}}

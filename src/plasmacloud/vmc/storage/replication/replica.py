@@ -1,4 +1,4 @@
-"""The two ends of a second copy, for one disk: the mirror to another server, or the way for another server's writes."""
+"""This server's replica of one disk. It executes the replication steps of a primary or a secondary."""
 
 import asyncio
 import re
@@ -17,16 +17,16 @@ from plasmacloud.vmc.storage.replication.steps import (
     Adopt,
     Attach,
     CloseIncoming,
-    CopyState,
     Detach,
-    GiveUp,
     MirrorState,
     OpenIncoming,
+    ReplicaState,
     Share,
+    StepDown,
 )
 
 _RETRY_S = 0.2
-"""The other server opens the way for a copy as soon as it has seen the record."""
+"""The retry interval while the secondary opens its export, which it does as soon as it sees the record."""
 _OPEN_S = 3.0
 _PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
@@ -36,11 +36,11 @@ _KEPT = re.compile(r"after (\d+)(?: since (\d+))?")
 
 log = get_logger("pool")
 
-CopyStep = OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | GiveUp
+ReplicaStep = OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | StepDown
 
 
-class Copy:
-    """``changed`` is called when there may be something to do."""
+class Replica:
+    """The local replica of a disk. ``changed`` is called when it may need another step."""
 
     def __init__(self, files: DiskFiles, daemon: StorageDaemon, mirrors: Mirrors, changed: Callable[[], None]) -> None:
         self._files = files
@@ -55,24 +55,24 @@ class Copy:
         self._fresh = 0
         self._fresh_until = 0.0
         self._again_at = 0.0
-        self._problem = ""  # of the last step, as logged
+        self._problem = ""  # the last logged error
 
     @property
     def shared(self) -> bool:
-        """Another server may have the disk: nothing is opened before the store was asked."""
+        """Whether another server may have taken over, so that the store must be read before an export is opened."""
         return self._shared
 
     @property
     def stalled(self) -> bool:
-        """Writes wait for another server that does not answer."""
+        """Whether writes are waiting for an unresponsive secondary."""
         mirror = self._mirrors.get(self._files.name)
         return mirror is not None and mirror.state is MirrorState.BROKEN
 
-    def state(self) -> CopyState:
-        """As `steps` wants it."""
+    def state(self) -> ReplicaState:
+        """Return the state on which `steps.next_step` decides."""
         notes, path = self._files.notes, self._files.path
         mirror = self._mirrors.get(self._files.name)
-        return CopyState(
+        return ReplicaState(
             size_bytes=path.stat().st_size if path.exists() else 0,
             incoming=frozenset(self._daemon.incoming.get(self._files.name, ())),
             epoch=notes.epoch,
@@ -88,7 +88,7 @@ class Copy:
         )
 
     def committed(self, copies: Copies, *, mine: bool) -> None:
-        """This server has written the record; only what is known to be written counts. ``mine``: it has the disk."""
+        """Record that this server's write of ``copies`` is confirmed. ``mine`` means that it is the primary."""
         if mine and not copies.in_sync:
             self._shared = False
             self._mirrors.begun(self._files.name, copies.epoch)
@@ -105,7 +105,10 @@ class Copy:
                 self.fail(f"sync: {error.strerror}")
 
     def fail(self, error: str, *, lost_writes: bool = False) -> None:
-        """Mark this server's file as failed. ``lost_writes``: a running guest must not go on with it."""
+        """Mark the local file as failed.
+
+        With ``lost_writes``, a running guest must be restarted before it uses the file.
+        """
         if not self._failed:
             log.error("the local replica of a disk has failed", disk=self._files.name, error=error)
         elif not lost_writes or self.lost_writes:
@@ -125,8 +128,8 @@ class Copy:
         except OSError as error:
             log.error("the failure of a replica cannot be recorded beside it", disk=self._files.name, error=str(error))
 
-    async def do(self, step: CopyStep) -> None:
-        """Do a step. What fails is tried again later; the storage daemon is ended where that must not wait."""
+    async def do(self, step: ReplicaStep) -> None:
+        """Execute a step. A failed step is retried, and the storage daemon is killed if fencing depends on the step."""
         disk, process = self._files.name, self._daemon.pid
         try:
             match step:
@@ -145,16 +148,18 @@ class Copy:
                 case Detach():
                     await self._detach()
                     self._pause(min(_PAUSE_S * 2 ** self._mirrors.failures(disk), _LONGEST_PAUSE_S))
-                    log.info("a disk has no second copy now", disk=disk)
-                case GiveUp(generations):
+                    log.info("removed the secondary replica; the disk has one replica", disk=disk)
+                case StepDown(generations):
                     await self._give_up(generations)
             self._problem = ""
         except (PlasmaError, OSError) as error:
             self._pause(_PAUSE_S)
             if str(error) != self._problem:
                 self._problem = str(error)
-                log.warning("a step for a second copy failed", disk=disk, step=type(step).__name__, problem=str(error))
-            if isinstance(step, CloseIncoming | Adopt | Detach | GiveUp) and self._daemon.pid == process:
+                log.warning(
+                    "a replication step failed; retrying", disk=disk, step=type(step).__name__, problem=str(error)
+                )
+            if isinstance(step, CloseIncoming | Adopt | Detach | StepDown) and self._daemon.pid == process:
                 await self._daemon.kill()
 
     async def _check_secondary(self) -> None:
@@ -197,21 +202,30 @@ class Copy:
         disk = self._files.name
         export = copy_name(disk, epoch)
         about = await describe(address, export, self._daemon.tls)
-        if about is None:  # not open yet: the storage daemon would wait for it, and nobody could open a disk
-            if time.monotonic() > self._fresh_until:  # it was open perhaps, and never is again
+        if about is None:  # Not open yet. The daemon would wait for it, and block all other disks.
+            if time.monotonic() > self._fresh_until:  # It may have been opened and closed permanently.
                 self._fresh = 0
             self._pause(_RETRY_S)
             return
         self._fresh = 0
         kept = _KEPT.fullmatch(about)
         changes = kept is not None and self._mirrors.knows_changes(disk, replica, int(kept[1]), int(kept[2] or 0))
-        log.info("copying a disk", disk=disk, server=replica, epoch=epoch, what="changes" if changes else "all of it")
+        log.info(
+            "starting a replica resync",
+            disk=disk,
+            server=replica,
+            epoch=epoch,
+            what="changes" if changes else "whole disk",
+        )
         await self._mirrors.attach(
             disk, self._files.path, epoch=epoch, peer=replica, address=address, export=export, changes=changes
         )
 
     async def _give_up(self, generations: frozenset[int]) -> None:
-        """Hosts are cut off first, so that nobody hears that a write is done which only this server has."""
+        """Step down as primary.
+
+        Hosts are disconnected first, so that no write that only this server has is acknowledged.
+        """
         disk = self._files.name
         for generation in generations:
             await self._daemon.cut(disk, generation)
@@ -219,11 +233,12 @@ class Copy:
         for generation in generations:
             await self._daemon.close(disk, generation)
         await self._detach()
-        log.warning("another server has taken this disk over", disk=disk)
+        log.warning("another server has taken over as the primary of this disk", disk=disk)
 
     async def _detach(self) -> None:
         try:
-            await asyncio.to_thread(sync_file, self._files.path)  # else the daemon would, and take no command meanwhile
+            # Otherwise the daemon would sync, and block meanwhile.
+            await asyncio.to_thread(sync_file, self._files.path)
         except FileNotFoundError:
             pass  # the disk is being handed over because its file is gone
         except OSError as error:

@@ -1,24 +1,24 @@
-"""What a pool's server has to do next for a disk that another server may have a copy of: a pure function.
+"""Decides the next replication step of a storage server for one disk. This is a pure function.
 
-A disk has one server that opens it to hosts. That server sends each write and each flush to a second one, the replica,
-and acknowledges it when both have completed it. The record `Copies` says who is who. It is changed only from the
-version that was seen, so of two servers that disagree one is refused. No acknowledged write is lost, because of the
-order:
+The primary exports the disk to hosts. It forwards each write and flush to the secondary, and acknowledges it when both
+have completed it. The `Copies` record names both; its field ``server`` is the primary and ``replica`` is the secondary.
+The record changes only by compare-and-swap, so of two servers that disagree, one fails. The order of the steps ensures
+that no acknowledged write is lost:
 
-- **Alone:** a server that loses its replica commits "not in sync" first, and then ends the mirror. Until then the
-  guest's writes wait or fail. A server that cannot commit it has been replaced: its writes are never acknowledged.
-- **Taking over:** a replica commits itself as the server, only while it is in sync, then closes the way on which the
-  old server's writes come, flushes, and then opens the disk. A server may commit the same for its replica.
-- **In sync** is committed when the copy is complete, and before that it is noted beside the disk that another server
-  may have taken over: a server that starts again serves such a disk only after a commit.
-- **Power cut:** a replica that lost power still has every flushed write, so it may take over. The guest is restarted,
-  because it believes in unflushed writes that are gone.
+- **Losing the secondary:** the primary commits "not in sync" first, and then removes the mirror. Until then the guest's
+  writes wait or fail. A primary whose commit fails has been replaced, and its writes are never acknowledged.
+- **Takeover:** a secondary commits itself as the primary only while it is in sync. It then closes the export that
+  receives the old primary's writes, flushes, and exports the disk. A primary may also commit this handover.
+- **In sync** is committed when the resync is complete. Before that, the primary records in the disk's metadata that
+  another server may take over, so after a restart it serves the disk only after a commit of its own.
+- **Power cut:** a secondary that lost power still has every flushed write, so it may take over. The guest is restarted,
+  because it relies on unflushed writes that are gone.
 - **Disk errors:** a server whose write or sync has failed takes its own file out of the in-sync set, whichever role it
   has. The file comes back only through a full resync.
-- Each copy goes through a way with a name of its own, after the ``epoch`` of the record, that is opened once: what an
-  interrupted connection still had under way cannot come into a later copy.
+- **Epochs:** each resync uses an export that is named after the record's ``epoch`` and opened only once. So a write
+  that was in flight on a broken connection cannot reach a later replica.
 
-How the disk is opened to hosts is said in `vmc.storage.steps`, which this function asks once all that is settled.
+Once the roles are settled, `plasmacloud.vmc.storage.steps` decides how the disk is exported to hosts.
 """
 
 from collections.abc import Mapping
@@ -33,75 +33,74 @@ from plasmacloud.vmc.storage.steps import Close, DiskState, Note, Remove, Vm
 
 
 class MirrorState(Enum):
-    """Of the job that keeps the second copy."""
+    """The state of a primary's mirror to its secondary."""
 
     NONE = "none"
     COPYING = "copying"
     READY = "ready"  # each write and flush is completed by both before it is acknowledged
-    BROKEN = "broken"  # the replica does not answer, or could not write
+    BROKEN = "broken"  # the secondary does not respond, or could not write
 
 
-class CopyState(msgspec.Struct, frozen=True, kw_only=True):
-    """What this server knows of the disk's copies, besides the record."""
+class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
+    """What this server knows about its replica of a disk, apart from the record."""
 
     size_bytes: int = 0
     incoming: frozenset[int] = frozenset()
-    """Epochs whose way for the writes of the other server is open."""
+    """The epochs whose export for the primary's writes is open."""
     epoch: int = 0
-    """As noted: the last one that was opened, or in which this server took the disk over."""
+    """The last epoch in which this replica was opened as a secondary or took over, from the metadata."""
     copied: bool = False
-    """As noted: it was the former, and what came on that way may not be on the medium yet."""
+    """Whether it was opened as a secondary in that epoch, so that it may hold unsynced writes."""
     intact: bool = True
-    """This machine has not started anew since then, which would have lost what was not flushed."""
+    """Whether this machine has stayed up since then. A reboot would have lost unflushed writes."""
     failed: bool = False
     """A write or a sync of this server's file has failed since its last full resync."""
     shared: bool = False
-    """Another server may have taken the disk over."""
+    """Whether another server may have taken over as the primary."""
     noted_shared: bool = False
-    """The same as it is written beside the disk: for after a restart."""
+    """The value of ``shared`` in the disk's metadata, which applies after a restart."""
     mirror: MirrorState = MirrorState.NONE
     mirror_epoch: int = 0
     fresh: int = 0
-    """The epoch that was committed by this life of the server, and in which no copy has begun."""
+    """An epoch that this process has committed, and whose resync has not started."""
     pausing: bool = False
-    """A copy could not begin, and it is too early to try again."""
+    """Whether a resync failed to start, and it is too early to retry."""
 
 
 class PoolView(msgspec.Struct, frozen=True, kw_only=True):
-    """The server that asks, and what it sees of the others."""
+    """The server that decides, and its view of the other servers."""
 
     name: str
     pool: str
     address: str
     tls: bool = False
-    """It speaks TLS there."""
+    """Whether ``address`` requires TLS."""
     leads: bool = True
-    """It makes the disks of new VMs."""
+    """Whether this server creates the disks of new VMs."""
     alive: Mapping[str, str] = {}
-    """Addresses of the others that have a lease, by name."""
+    """The addresses of the other servers that hold a lease, by name."""
     linked: frozenset[str] = frozenset()
-    """Those of them that answer this server."""
+    """The live servers that respond to this server's probes."""
     settled: bool = True
-    """It has been here for so long that the others would be, too, if they had all been started at once."""
+    """Whether this server has been up for so long that peers which started with it would have registered."""
     copying: bool = False
-    """As many disks are being copied as is good for the guests."""
+    """Whether the limit of concurrent resyncs is reached."""
     ranks: Mapping[str, Rank] = {}
-    """Of all servers, for this disk."""
+    """The rank of each server for this disk."""
     may_move: bool = False
-    """It is this disk's turn to go to better servers."""
+    """Whether it is this disk's turn to move to better servers."""
     guest_is_still: bool = True
-    """Or it was waited for long enough. No promise depends on it."""
+    """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
 
     def rank(self, name: str) -> Rank:
-        """Of this server or another."""
         return self.ranks.get(name, Rank.ANY)
 
 
 class Commit(msgspec.Struct, frozen=True):
-    """Write the record, if it is still the one that was seen. Without holders: remove it.
+    """Write the record if it is unchanged since it was read. A record without holders is deleted.
 
-    ``takes_over``: and only if the owner is the one that was seen, too. Else the server before this one may have opened
-    the disk for a higher generation, and this one would open it for a lower one again.
+    With ``takes_over``, the owner record must be unchanged too. Otherwise the previous primary may have opened the disk
+    for a higher generation, and this one would reopen it for a lower one.
     """
 
     copies: Copies
@@ -109,23 +108,23 @@ class Commit(msgspec.Struct, frozen=True):
 
 
 class OpenIncoming(msgspec.Struct, frozen=True):
-    """Note the epoch, make room for the copy, and open the way for it."""
+    """Record the epoch, create the replica's file, and open the export for the primary's writes."""
 
     epoch: int
     size_bytes: int
 
 
 class CloseIncoming(msgspec.Struct, frozen=True):
-    """Close the ways of these epochs; done only when none of their writes can come any more."""
+    """Close the exports of these epochs. The step is complete only when none of their writes is in flight."""
 
     epochs: frozenset[int]
 
 
 class Adopt(msgspec.Struct, frozen=True):
-    """Close the ways of these epochs, flush what came on them, and note that: the copy is a disk of its own now.
+    """Promote a secondary: close the exports of these epochs, sync the file, and record the new role.
 
-    ``epoch``: of the record that says so. ``generation``: whose export on the old server is cut off by that.
-    ``lost_generation``: whose guest must be restarted, because a power cut has taken its unflushed writes.
+    ``epoch`` is that of the record that makes it the primary. This fences ``generation`` on the old primary. The guest
+    of ``lost_generation`` must be restarted, because a power cut has lost its unflushed writes.
     """
 
     epochs: frozenset[int]
@@ -135,13 +134,13 @@ class Adopt(msgspec.Struct, frozen=True):
 
 
 class Share(msgspec.Struct, frozen=True):
-    """Write down durably whether another server may take the disk over from now on."""
+    """Record durably whether another server may take over from now on."""
 
     shared: bool
 
 
 class Attach(msgspec.Struct, frozen=True):
-    """Begin to copy the disk to this server, and to mirror each write."""
+    """Start the resync to this secondary, and mirror each new write to it."""
 
     epoch: int
     replica: str
@@ -149,20 +148,20 @@ class Attach(msgspec.Struct, frozen=True):
 
 
 class Detach(msgspec.Struct, frozen=True):
-    """End the mirror. From then on this server acknowledges writes alone."""
+    """Remove the mirror. From then on, this server acknowledges writes alone."""
 
 
-class GiveUp(msgspec.Struct, frozen=True):
-    """Close these generations' exports, and end the mirror, without acknowledging what waits for it."""
+class StepDown(msgspec.Struct, frozen=True):
+    """Close these generations' exports and remove the mirror, without acknowledging the writes that wait for it."""
 
     generations: frozenset[int]
 
 
-Step = steps.Step | Commit | OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | GiveUp
+Step = steps.Step | Commit | OpenIncoming | CloseIncoming | Adopt | Share | Attach | Detach | StepDown
 
 
-def next_step(vm: Vm, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:
-    """The next step, or None when there is nothing to do."""
+def next_step(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Return the next step, or None if there is nothing to do."""
     copies = vm.copies
     if copies is not None and copies.deleted and (vm.owner is None or copies.server != server.name):
         return _remove(copies, disk, copy, server)
@@ -177,13 +176,13 @@ def next_step(vm: Vm, disk: DiskState, copy: CopyState, server: PoolView) -> Ste
     return _stand_by(copies, disk, copy, server)
 
 
-def _first(vm: Vm, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:
-    """Nobody has the disk yet, or it is from before there were such records."""
+def _first(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Claim a disk that has no `Copies` record, because it is new or predates such records."""
     owner, spec, export = vm.owner, vm.spec, vm.export
     assert owner is not None
     told = export if export is not None and export.uuid == owner.uuid else None
     if told is not None and (told.disk_removed or (told.name and told.address != server.address and not disk.exists)):
-        return None  # it is gone, or another server has it
+        return None  # The disk was deleted, or another server has it.
     here = spec is not None and spec.uuid == owner.uuid and spec.pool == server.pool
     if not server.leads or not (here or disk.exists):
         return None
@@ -199,13 +198,13 @@ def _first(vm: Vm, disk: DiskState, copy: CopyState, server: PoolView) -> Step |
     )
 
 
-def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:
-    """This server opens the disk to hosts."""
+def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Return the next step of the primary."""
     if copies.deleted and copy.incoming:
         return CloseIncoming(copy.incoming)
     if copy.copied and not copies.deleted:
         if copies.epoch < copy.epoch:
-            return None  # the store was set back to a time before this server was replaced
+            return None  # The store was restored to a time before this server was replaced.
         return _adopt(vm, copies, copy) if _has_flushed_writes(copies, copy) else _hand_back(copies)
     if copies.in_sync and (copy.failed or not disk.exists):
         return Commit(_take_over(copies, copies.replica), takes_over=True)  # the file is bad here, not there
@@ -216,14 +215,14 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: Poo
         return Detach()
     told = vm.export
     if told is not None and disk.exists and told.uuid == copies.uuid and told.generation > disk.generation:
-        return Note(told.generation)  # the server before this one has closed the disk for all lower ones
+        return Note(told.generation)  # The previous primary has fenced all lower generations.
     move = _move(copies, copy, server)
     moving = move is not None and (not server.guest_is_still or (told is not None and told.moving))
     step = steps.next_step(vm, disk, pool=server.pool, address=server.address, tls=server.tls, moving=moving)
     if isinstance(step, Remove) and not copies.deleted:
         return Commit(_delete(copies))
     if isinstance(step, Close) and mirrored:
-        return Close(step.generations)  # the mirror goes on, and so the file stays open
+        return Close(step.generations)  # The mirror continues, so the file stays open.
     if step is not None or copies.deleted or not disk.exists:
         return step
     if move is not None and server.guest_is_still:
@@ -231,21 +230,24 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: CopyState, server: Poo
     return _replicate(copies, copy, server)
 
 
-def _has_flushed_writes(copies: Copies, copy: CopyState) -> bool:
+def _has_flushed_writes(copies: Copies, copy: ReplicaState) -> bool:
     """Return whether a replica that was in sync still has everything that a guest has flushed."""
     return not copy.failed and (copy.intact or copies.durable)
 
 
-def _adopt(vm: Vm, copies: Copies, copy: CopyState) -> Adopt:
-    """A generation that is still being fenced has written nothing, and a guest that migrates to it has flushed."""
+def _adopt(vm: Vm, copies: Copies, copy: ReplicaState) -> Adopt:
+    """Return the promotion step. A generation that is still being fenced has no unflushed writes to lose.
+
+    It has either written nothing, or belongs to a migrating guest that has flushed.
+    """
     assert vm.owner is not None
     cut_off = vm.export.generation if vm.export is not None and vm.export.name else 0
     may_go_on = copy.intact or vm.owner.phase is Phase.FENCING
     return Adopt(copy.incoming, copies.epoch, cut_off, 0 if may_go_on else vm.owner.generation)
 
 
-def _move(copies: Copies, copy: CopyState, server: PoolView) -> Commit | None:
-    """The best of the others gets the second copy, and then the disk if it is better than this server."""
+def _move(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
+    """Make the best peer the secondary, and then the primary if it ranks better than this server."""
     if not (server.may_move and copies.in_sync and copies.replica in server.linked):
         return None
     if min(map(server.rank, server.linked)) < server.rank(copies.replica):
@@ -259,12 +261,12 @@ def _delete(copies: Copies) -> Copies:
     return msgspec.structs.replace(copies, epoch=copies.epoch + 1, in_sync=False, deleted=True)
 
 
-def _remove(copies: Copies, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:
-    """The VM is deleted. Whoever has a file of its disk removes that, also one that was away meanwhile."""
+def _remove(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Remove this server's replica of a deleted VM, even if the server was down at the deletion."""
     if server.name not in copies.holders:
         return None
     if disk.open or copy.mirror is not MirrorState.NONE:
-        return GiveUp(disk.open)
+        return StepDown(disk.open)
     if copy.incoming:
         return CloseIncoming(copy.incoming)
     if disk.exists or disk.generation or copy.epoch:
@@ -273,8 +275,8 @@ def _remove(copies: Copies, disk: DiskState, copy: CopyState, server: PoolView) 
     return Commit(msgspec.structs.replace(copies, holders=left))
 
 
-def _replicate(copies: Copies, copy: CopyState, server: PoolView) -> Step | None:
-    """The disk is served as it should be. Is there a second copy?"""
+def _replicate(copies: Copies, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Return the next step towards an in-sync secondary, for a disk that is already exported."""
     if copy.noted_shared and not copy.shared:
         return Share(shared=False)
     match copy.mirror:
@@ -290,8 +292,8 @@ def _replicate(copies: Copies, copy: CopyState, server: PoolView) -> Step | None
             return None
 
 
-def _begin_copy(copies: Copies, copy: CopyState, server: PoolView) -> Copies:
-    """There is no second copy now. The next one begins when there is a server for it: preferably where one was."""
+def _begin_copy(copies: Copies, copy: ReplicaState, server: PoolView) -> Copies:
+    """Return the record of a new epoch without an in-sync secondary. Among equals, the previous one is chosen."""
     others = sorted(server.linked, key=lambda name: (server.rank(name), name != copies.replica, name))
     replica = others[0] if others else ""
     return msgspec.structs.replace(
@@ -306,13 +308,13 @@ def _begin_copy(copies: Copies, copy: CopyState, server: PoolView) -> Copies:
     )
 
 
-def _stand_by(copies: Copies, disk: DiskState, copy: CopyState, server: PoolView) -> Step | None:
-    """Another server opens the disk to hosts."""
-    if copy.epoch > copies.epoch and not copy.copied:  # the store was set back to a time before this server had it
+def _stand_by(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+    """Return the next step of a server that is not the primary."""
+    if copy.epoch > copies.epoch and not copy.copied:  # The store was restored to a time before this server took over.
         again = _take_over(copies, server.name)
         return Commit(msgspec.structs.replace(again, epoch=copy.epoch + 1, before=""), takes_over=True)
     if disk.open or copy.mirror is not MirrorState.NONE:
-        return GiveUp(disk.open)
+        return StepDown(disk.open)
     mine = copies.replica == server.name and not copies.deleted
     outdated = copy.incoming - ({copies.epoch} if mine else set())
     if outdated:
@@ -332,7 +334,7 @@ def _stand_by(copies: Copies, disk: DiskState, copy: CopyState, server: PoolView
 
 
 def _is_lost(copies: Copies, server: PoolView) -> bool:
-    """Whether the server that has the disk has died, as far as one can know."""
+    """Return whether the primary has lost its lease and has had time to register."""
     return server.settled and copies.server not in server.alive
 
 
@@ -343,7 +345,10 @@ def _take_over(copies: Copies, name: str) -> Copies:
 
 
 def _hand_back(copies: Copies) -> Commit | None:
-    """This replica has lost writes. It has not been opened here yet, so the old primary still has everything."""
+    """Return the disk to the old primary because this replica has lost writes.
+
+    The disk has not been opened here yet, so the old primary still has everything.
+    """
     if not copies.before:
         return None
     before = msgspec.structs.replace(copies, epoch=copies.epoch + 1, server=copies.before, before="")
