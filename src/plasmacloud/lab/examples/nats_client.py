@@ -1,4 +1,4 @@
-"""An example for the lab: writes to and reads from a stream of NATS, in its own protocol of lines of text."""
+"""Lab example: a client that writes to and reads from a NATS JetStream stream over the NATS text protocol."""
 
 import base64
 import json
@@ -11,11 +11,11 @@ COPIES = 3
 
 
 class NotExecuted(Exception):
-    """There was nobody who could have taken the message."""
+    """The request was not executed because no server could receive it."""
 
 
 class Client:
-    """One connection. Each request has a subject of its own, to which the answer comes."""
+    """A connection to one NATS server. Each request gets its own reply subject."""
 
     def __init__(self, host: str, port: int, timeout: float) -> None:
         self._socket = socket.create_connection((host, port), timeout)
@@ -27,7 +27,7 @@ class Client:
         self._send(f"CONNECT {json.dumps(options)}\r\nSUB {self._inbox}.* 1\r\n".encode())
 
     def write(self, key: str, value: str) -> None:
-        """Raises unless a majority of the copies has it."""
+        """Publish a value. Raises an exception unless a majority of the replicas has stored it."""
         try:
             answer = self._ask(f"{STREAM}.{key}", value.encode())
         except NotExecuted:
@@ -37,7 +37,7 @@ class Client:
             raise RuntimeError(answer.get("error", answer))
 
     def read(self, key: str) -> str | None:
-        """The last message of the key."""
+        """Return the latest message for the key, or None if there is none."""
         question = json.dumps({"last_by_subj": f"{STREAM}.{key}"}).encode()
         answer = self._ask(f"$JS.API.STREAM.MSG.GET.{STREAM}", question)
         if "message" in answer:
@@ -47,7 +47,7 @@ class Client:
         raise RuntimeError(answer["error"])
 
     def leads(self) -> bool:
-        """Whether this node leads the stream, which is made when somebody asks first."""
+        """Return whether this node is the stream leader. The first call creates the stream."""
         found = self._ask(f"$JS.API.STREAM.INFO.{STREAM}", b"")
         if "cluster" not in found:
             self._make_stream()
@@ -76,9 +76,9 @@ class Client:
                 whole = self._file.read(int(words[-1]) + 2)[:-2]
                 head, body = (whole[: int(words[-2])], whole[int(words[-2]) :]) if kind == "HMSG" else (b"", whole)
                 if words[0] != inbox:
-                    continue  # of a request that was given up
+                    continue  # late reply to a request that timed out
                 if head.startswith(b"NATS/1.0 503"):
-                    raise NotExecuted(f"nobody answers to {subject}")
+                    raise NotExecuted(f"no responders for subject {subject}")
                 answer: dict[str, Any] = json.loads(body)
                 return answer
 

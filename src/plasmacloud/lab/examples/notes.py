@@ -1,6 +1,6 @@
-"""An example for the lab: notes over HTTP, kept in SQLite. PUT and GET /notes/KEY.
+"""Lab example: an HTTP service that stores notes in SQLite (PUT and GET /notes/KEY).
 
-With --early it is broken on purpose: it acknowledges a note first and writes it later. The lab must find that out.
+With --early the service is deliberately broken: it acknowledges a note before writing it. The lab must detect that.
 """
 
 import argparse
@@ -12,12 +12,12 @@ from pathlib import Path
 
 
 class Notes:
-    """All notes, in one table. ``early``: kept in memory at first, and written a few times a second."""
+    """The table of notes. With ``early``, writes are buffered in memory and flushed a few times per second."""
 
     def __init__(self, file: Path, *, early: bool) -> None:
         self._database = sqlite3.connect(file, check_same_thread=False, isolation_level=None)
         self._database.execute("PRAGMA journal_mode = WAL")
-        self._database.execute("PRAGMA synchronous = FULL")  # acknowledged means on the disk
+        self._database.execute("PRAGMA synchronous = FULL")  # sync to disk before acknowledging
         self._database.execute("CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, text TEXT)")
         self._turn = threading.Lock()
         self._unwritten: dict[str, str] = {}
@@ -41,7 +41,7 @@ class Notes:
         while True:
             time.sleep(0.2)
             with self._turn:
-                self._database.execute("BEGIN")  # one sync for all of them
+                self._database.execute("BEGIN")  # one sync for the whole batch
                 self._database.executemany("INSERT OR REPLACE INTO notes VALUES (?, ?)", self._unwritten.items())
                 self._database.execute("COMMIT")
                 self._unwritten.clear()
@@ -67,7 +67,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 
     def log_message(self, format: str, *args: object) -> None:
-        """Nothing for each request."""
+        """Disable the per-request log line."""
 
 
 def main() -> None:

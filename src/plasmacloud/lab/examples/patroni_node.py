@@ -1,6 +1,7 @@
-"""An example for the lab: one host with Patroni, its PostgreSQL and a member of ChainFire, which die together.
+"""Lab example: one host that runs Patroni, its PostgreSQL and a ChainFire member, which all fail together.
 
-A node gets two ports and needs four: the store has the same numbers on another address of loopback.
+The lab assigns two ports to a node, but this one needs four, so ChainFire uses the same port numbers on a second
+loopback address.
 """
 
 import argparse
@@ -24,7 +25,7 @@ STOP_S = 10.0
 
 
 def shared_password(file: Path) -> str:
-    """Of all nodes and of the lab's clients; the first node that starts chooses it."""
+    """Return the password shared by all nodes and the lab's clients. The first node to start generates it."""
     with file.open("a+") as opened:
         fcntl.flock(opened, fcntl.LOCK_EX)
         if not file.read_text():
@@ -33,7 +34,7 @@ def shared_password(file: Path) -> str:
 
 
 def configuration(name: str, data: Path, members: dict[str, list[str]]) -> dict[str, object]:
-    """Patroni's file."""
+    """Return the contents of Patroni's configuration file."""
     secret = {"password": shared_password(data.parent / "pgpass")}
     database, api = (f"127.0.0.1:{port}" for port in members[name])
     shared = {"ttl": 20, "loop_wait": 1, "retry_timeout": 5, "synchronous_mode": True, "synchronous_mode_strict": True}
@@ -82,7 +83,7 @@ def main() -> int:
     file = given.data / "patroni.yml"
     file.write_text(json.dumps(configuration(given.name, given.data, members)))
 
-    adopt_orphans()  # Patroni sends PostgreSQL into the background; it shall stay a part of this node
+    adopt_orphans()  # Patroni daemonizes PostgreSQL, which must remain part of this node
     client, peer = (f"{STORE}:{port}" for port in members[given.name])
     serve = [sys.executable, "-m", "plasmacloud", "chainfire", "serve", "--name", given.name]
     serve += ["--data-dir", str(given.data / "store"), "--listen-client", client, "--listen-peer", peer]

@@ -1,6 +1,6 @@
-"""An example for the lab: one host with HAProxy and a node of an HTTP service behind it, which die together.
+"""Lab example: one host that runs HAProxy in front of one node of an HTTP service. The two fail together.
 
-Clients reach the proxy only: the service has the same ports on another address of loopback.
+Clients connect only to the proxy. The service listens on the same ports on a second loopback address.
 """
 
 import argparse
@@ -49,7 +49,7 @@ def main() -> int:
     members = {name: ports for name, *ports in (each.split(":") for each in given.members.split(","))}
     haproxy = shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")
     if haproxy is None:
-        sys.exit("there is no haproxy; on Debian: apt-get install haproxy")
+        sys.exit("haproxy is not installed; on Debian: apt-get install haproxy")
     port, peer_port = members[given.name]
     servers = "".join(f"  server {name} {BEHIND}:{ports[0]}\n" for name, ports in members.items())
     file = Path(given.data, "haproxy.cfg")
@@ -67,7 +67,7 @@ def main() -> int:
         for child in children:
             child.terminate()
             child.wait(STOP_S)
-    return 1  # one of the two has ended by itself
+    return 1  # the proxy or the service exited unexpectedly
 
 
 if __name__ == "__main__":

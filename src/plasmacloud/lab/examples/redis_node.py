@@ -1,7 +1,7 @@
-"""An example for the lab: one host with a Redis (or Valkey) and its Sentinel, which live and die together.
+"""Lab example: one host that runs Redis (or Valkey) and its Sentinel, which start and fail together.
 
-A host that comes back asks the other Sentinels who leads, and follows. Without that it would lead again until Sentinel
-notices, and lose what it acknowledges meanwhile.
+A restarted host asks the other Sentinels for the current leader and replicates from it. Otherwise a former leader would
+act as leader again until Sentinel noticed, and lose the writes it acknowledged in the meantime.
 """
 
 import argparse
@@ -20,11 +20,11 @@ from pathlib import Path
 from plasmacloud.base.process import die_with_parent
 
 GROUP = "lab"
-PATIENCE_S = 5.0
+FOLLOWERS_TIMEOUT_S = 5.0
 
 
 def ask(port: int, command: str) -> list[str]:
-    """The lines of an answer, without those that say how long the next one is; empty when there is none."""
+    """Send a command and return the reply lines without the RESP length headers, or [] if there is no reply."""
     with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=0.5) as connection:
         connection.sendall(f"{command}\r\n".encode())
         time.sleep(0.01)
@@ -33,7 +33,10 @@ def ask(port: int, command: str) -> list[str]:
 
 
 def leader_port(folder: Path, members: list[tuple[int, int]]) -> int:
-    """As another Sentinel says, or else as ours has known it last; at the very first start the first host leads."""
+    """Return the leader's port according to another Sentinel, or else to the local Sentinel's saved configuration.
+
+    On the very first start, the first host is the leader.
+    """
     for _, sentinel in members:
         answer = ask(sentinel, f"SENTINEL GET-MASTER-ADDR-BY-NAME {GROUP}")
         if len(answer) == 2:
@@ -46,7 +49,10 @@ def leader_port(folder: Path, members: list[tuple[int, int]]) -> int:
 
 
 def has_followers(port: int, count: int) -> bool:
-    """Whether the leader has all of them: a Sentinel that looks too early looks again only ten seconds later."""
+    """Return whether ``count`` replicas are connected to the leader.
+
+    A Sentinel that starts before the replicas have connected does not discover them until ten seconds later.
+    """
     return f"connected_slaves:{count}" in ask(port, "INFO replication")
 
 
@@ -60,7 +66,7 @@ def main() -> int:
     members = [(int(one), int(two)) for one, two in (each.split(":") for each in given.members.split(","))]
     server = shutil.which("valkey-server") or shutil.which("redis-server")
     if server is None:
-        sys.exit("there is neither valkey-server nor redis-server")
+        sys.exit("neither valkey-server nor redis-server is installed")
 
     leader = leader_port(given.data, members)
     settings = ["--port", str(given.port), "--dir", str(given.data), "--appendonly", "yes", "--appendfsync", "always"]
@@ -75,7 +81,7 @@ def main() -> int:
 
     signal.signal(signal.SIGTERM, stop)
 
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + FOLLOWERS_TIMEOUT_S
     while not has_followers(leader, len(members) - 1) and time.monotonic() < deadline:
         time.sleep(0.1)
     config = given.data / "sentinel.conf"

@@ -1,9 +1,11 @@
-"""An example for the lab: a store of three nodes over HTTP, of which one leads. A write is acknowledged when a majority
-has it on disk. It is Raft without what is not needed here: no snapshots, no change of members, and a log for ever.
+"""Lab example: a three-node key-value store over HTTP with a single leader.
 
-    PUT /items/KEY   at the leader; others answer 421
-    GET /items/KEY   at the leader, too: what has been acknowledged by now
-    GET /local/KEY   what this node has
+A write is acknowledged once a majority has it on disk. This is a minimal Raft: it has no snapshots, no membership
+changes and no log compaction.
+
+    PUT /items/KEY   write at the leader; other nodes return 421
+    GET /items/KEY   linearizable read, also at the leader
+    GET /local/KEY   read this node's local value
     GET /status      {"node": "n1", "role": "leader", "ready": true}
 """
 
@@ -24,14 +26,16 @@ REASONS = {200: "OK", 204: "No Content", 404: "Not Found", 421: "Misdirected Req
 
 
 class Disk:
-    """Term, vote and log, in one file that only grows. A line about a place in the log voids what was there, and all
-    behind it."""
+    """The term, vote and log, stored in one append-only file.
+
+    A line for a log index replaces the entry at that index and discards all later entries.
+    """
 
     def __init__(self, file: Path) -> None:
         self.term, self.vote = 0, ""
         self.log: list[list[Any]] = []  # [term, key, value]
         if file.exists():
-            for line in file.read_text().split("\n")[:-1]:  # what follows the last end of a line was never complete
+            for line in file.read_text().split("\n")[:-1]:  # text after the last newline is an incomplete write
                 at, *what = json.loads(line)
                 if at < 0:
                     self.term, self.vote = what
@@ -54,34 +58,34 @@ class Disk:
             self._file.write("".join(json.dumps(line) + "\n" for line in lines))
             self._file.flush()
             os.fsync(self._file.fileno())
-        except OSError as error:  # what the disk has now nobody knows, and another sync would say that all is well
-            print(f"the disk failed: {error}", flush=True)
+        except OSError as error:  # the file's state is now unknown, and a second fsync would report success
+            print(f"disk write failed: {error}", flush=True)
             os._exit(1)
 
 
 class Node:
-    """One member. ``peers``: host and port of the others, by name."""
+    """A cluster member. ``peers`` maps the name of each other member to its host and port."""
 
     def __init__(self, name: str, peers: dict[str, tuple[str, int]], disk: Disk) -> None:
         self.name, self.peers, self.disk = name, peers, disk
         self.role, self.committed, self.items = "follower", 0, dict[str, str]()
         self.heard = time.monotonic()
         self.ready = False
-        self._has: dict[str, int] = {}  # how much of the log each node has, as the leader knows it
+        self._has: dict[str, int] = {}  # log length on each node, as known to the leader
         self._answered: dict[str, float] = {}
-        self._news = asyncio.Condition()
+        self._changed = asyncio.Condition()
 
     async def run(self) -> None:
-        """Stand for election whenever nobody has been heard of for a while; as the leader, give up then."""
+        """Start an election whenever the election timeout expires. A leader steps down first."""
         while True:
-            patience = random.uniform(*ELECTION_S)
-            await asyncio.sleep(max(0.01, self.heard + patience - time.monotonic()))
-            if time.monotonic() - self.heard >= patience:
+            timeout = random.uniform(*ELECTION_S)
+            await asyncio.sleep(max(0.01, self.heard + timeout - time.monotonic()))
+            if time.monotonic() - self.heard >= timeout:
                 if self.role == "leader":
-                    await self._give_up()
-                await self._stand()
+                    await self._step_down()
+                await self._campaign()
 
-    async def _stand(self) -> None:
+    async def _campaign(self) -> None:
         self.heard, self.role = time.monotonic(), "candidate"
         self.disk.set_term(self.disk.term + 1, self.name)
         term, log = self.disk.term, self.disk.log
@@ -90,12 +94,12 @@ class Node:
         votes = 1 + sum(bool(answer and answer["yes"]) for answer in answers)
         if self.disk.term == term and self.role == "candidate" and votes > (len(self.peers) + 1) // 2:
             self.role, self._has, self._answered = "leader", {}, dict.fromkeys(self.peers, time.monotonic())
-            self.disk.put(len(log), [[term, "", ""]])  # what earlier terms left is committed with it
+            self.disk.put(len(log), [[term, "", ""]])  # commits the entries of earlier terms
             for name in self.peers:
                 asyncio.get_running_loop().create_task(self._lead(name, term))
 
     async def _lead(self, peer: str, term: int) -> None:
-        """Bring one follower up to date, and keep it so."""
+        """Replicate the log to one follower for as long as this node leads in ``term``."""
         known = len(self.disk.log)
         while self.role == "leader" and self.disk.term == term:
             log = self.disk.log
@@ -112,10 +116,10 @@ class Node:
                 await self._commit()
             elif answer:
                 known = min(known - 1, answer["length"])
-            async with self._news:
+            async with self._changed:
                 if known >= len(self.disk.log) or not answer:
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(self._news.wait(), HEARTBEAT_S)
+                        await asyncio.wait_for(self._changed.wait(), HEARTBEAT_S)
 
     async def _commit(self) -> None:
         lengths = sorted([len(self.disk.log), *(self._has.get(name, 0) for name in self.peers)], reverse=True)
@@ -126,14 +130,14 @@ class Node:
     async def _apply(self, committed: int) -> None:
         self.items |= {key: value for _, key, value in self.disk.log[self.committed : committed]}
         self.committed, self.ready = max(self.committed, committed), True
-        async with self._news:
-            self._news.notify_all()
+        async with self._changed:
+            self._changed.notify_all()
 
-    async def _give_up(self) -> None:
-        """Without a majority: whoever waits for an answer gets one."""
+    async def _step_down(self) -> None:
+        """Step down after losing the majority, and wake all pending requests."""
         self.role = "candidate"
-        async with self._news:
-            self._news.notify_all()
+        async with self._changed:
+            self._changed.notify_all()
 
     def _follow(self, term: int) -> None:
         self.role = "follower"
@@ -141,18 +145,18 @@ class Node:
             self.disk.set_term(term, "")
 
     async def put(self, key: str, value: str) -> int:
-        """The HTTP status: 500 means that nobody knows what will become of the write."""
+        """Replicate a write and return its HTTP status. 500 means that the outcome is unknown."""
         if self.role != "leader":
             return 421
         term, at = self.disk.term, len(self.disk.log)
         self.disk.put(at, [[term, key, value]])
-        async with self._news:
-            self._news.notify_all()
-            await self._news.wait_for(lambda: self.committed > at or (self.role, self.disk.term) != ("leader", term))
+        async with self._changed:
+            self._changed.notify_all()
+            await self._changed.wait_for(lambda: self.committed > at or (self.role, self.disk.term) != ("leader", term))
         return 204 if self.committed > at and self.disk.term == term else 500
 
     async def answer(self, message: dict[str, Any]) -> dict[str, Any]:
-        """To another member."""
+        """Handle a vote or append request from another member and return the reply."""
         log, term = self.disk.log, message["term"]
         if term > self.disk.term:
             self._follow(term)
@@ -174,7 +178,7 @@ class Node:
 
 
 async def ask(place: tuple[str, int], message: dict[str, Any]) -> dict[str, Any] | None:
-    """The answer of another member; None when there is none in time."""
+    """Send a message to another member and return its reply, or None on failure or timeout."""
     writer = None
     try:
         async with asyncio.timeout(ANSWER_S):
@@ -196,7 +200,7 @@ async def serve_peer(node: Node, reader: asyncio.StreamReader, writer: asyncio.S
 
 
 async def serve_client(node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """HTTP/1.1, as little of it as there can be."""
+    """Serve a client connection with a minimal subset of HTTP/1.1."""
     with contextlib.suppress(OSError, asyncio.IncompleteReadError):
         while True:
             head = (await reader.readuntil(b"\r\n\r\n")).decode().lower().split("\r\n")
@@ -209,7 +213,7 @@ async def serve_client(node: Node, reader: asyncio.StreamReader, writer: asyncio
             elif method == "put":
                 status = await node.put(key, body)
             elif path.startswith("/items/") and (known := await node.put("", "")) != 204:
-                status = known  # it has not led up to here
+                status = known  # this node could not confirm that it is the leader
             else:
                 status, text = (200, node.items[key]) if key in node.items else (404, "")
             writer.write(f"HTTP/1.1 {status} {REASONS[status]}\r\nContent-Length: {len(text)}\r\n\r\n{text}".encode())

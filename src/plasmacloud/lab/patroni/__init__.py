@@ -1,1 +1,1 @@
-"""What users' copies of the Patroni example import. The Patroni target itself is in `lab.targets.patroni`."""
+"""Import path used by users' copies of the Patroni example. The Patroni target is in `lab.targets.patroni`."""

@@ -1,13 +1,13 @@
-"""The canary's server: a small replicated store that is WRONG on purpose. Never use it for anything else.
+"""The canary server: a small replicated store that is deliberately BROKEN. Use it only to test the lab.
 
-It speaks enough of the etcd v3 API for the lab, elects a leader, forwards writes, replicates and recovers, and looks
-healthy in every demonstration. But it acknowledges a write when it is in one process's memory: replication follows up
-to 50 ms later, the disk up to 200 ms later. Kill the leader, or everything, under load, and acknowledged writes are
-gone. A lab that does not find them is broken.
+It implements enough of the etcd v3 API for the lab, elects a leader, forwards writes, replicates and recovers, so it
+looks healthy in a demonstration. But it acknowledges a write that is only in one process's memory: replication follows
+up to 50 ms later, and the disk write up to 200 ms later. Killing the leader or all nodes under load loses acknowledged
+writes. A lab that does not detect this is broken.
 
-With ``--stale-reads`` it has one more defect, and shows it without any fault: a follower answers a linearizable read
-from what it happens to have. Only contended keys tell.
+``--stale-reads`` adds a defect that shows without any fault: a follower serves linearizable reads from its local state.
+Only the contended-keys workload detects it.
 
-With ``--write-through`` it writes to its file before it acknowledges, but never syncs. A single such node survives
-SIGKILL, and only a power cut that drops unsynced data shows the defect.
+With ``--write-through`` the server writes to its file before acknowledging, but never syncs. A single such node
+survives SIGKILL; only a power cut that drops unsynced data exposes the defect.
 """

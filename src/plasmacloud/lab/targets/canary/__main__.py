@@ -18,8 +18,7 @@ async def serve(node: CanaryNode, listen: Address) -> None:
 
 
 def main() -> None:
-    """Parse the command line and serve."""
-    parser = argparse.ArgumentParser(description="A store that is wrong on purpose; for testing the lab only.")
+    parser = argparse.ArgumentParser(description="A deliberately broken store, for testing the lab only.")
     parser.add_argument("--name", required=True)
     parser.add_argument("--data-dir", type=Path, required=True)
     parser.add_argument("--listen", required=True)

@@ -1,4 +1,4 @@
-"""One canary node: leadership by silence, replication behind the acknowledgement. WRONG ON PURPOSE."""
+"""A canary node: takes over when the leader is silent, and replicates after acknowledging. Deliberately BROKEN."""
 
 import asyncio
 from collections.abc import Mapping
@@ -28,7 +28,7 @@ _SYNC = "/plasmacloud.canary/Sync"
 
 
 class Sync(msgspec.Struct, array_like=True):
-    """Leader to follower: I lead this term; here is what is new (or, with ``reset``, everything)."""
+    """A replication message from the leader of ``term``: the new items, or all items if ``reset`` is set."""
 
     term: int
     leader: str
@@ -37,9 +37,9 @@ class Sync(msgspec.Struct, array_like=True):
 
 
 class CanaryNode:
-    """State and behaviour of one node. Terms are unique to a node, so there is at most one leader in each.
+    """A canary node. Each term belongs to one node, so a term has at most one leader.
 
-    ``stale_reads``: a follower answers linearizable reads from what it happens to have.
+    With ``stale_reads``, a follower serves linearizable reads from its local state.
     """
 
     def __init__(self, name: str, addresses: Mapping[str, Address], store: Store, *, stale_reads: bool = False) -> None:
@@ -53,12 +53,12 @@ class CanaryNode:
         self._channels = {
             other: Channel(address.host, address.port) for other, address in addresses.items() if other != name
         }
-        self._sent: dict[str, int] = {}  # by follower: how much of the log it has; absent: needs everything
+        self._sent: dict[str, int] = {}  # log length per follower; a missing follower needs a snapshot
         self._heard_at = 0.0
         self._written_at = 0.0
 
     def services(self) -> ServiceTable:
-        """What the node serves."""
+        """Return the gRPC methods that the node serves."""
         table = ServiceTable()
         table.unary_async(_PUT, self._put)
         table.unary_async(_RANGE, self._range)
@@ -68,7 +68,7 @@ class CanaryNode:
         return table
 
     async def run(self) -> None:
-        """Lead or follow, for ever."""
+        """Run the replication, failover and flush loop until cancelled."""
         loop = asyncio.get_running_loop()
         self._heard_at = loop.time()
         write_at = loop.time()
@@ -164,7 +164,7 @@ class CanaryNode:
         return rpc_pb2.ResponseOp(response_range=self._found(request.request_range))
 
     def _holds(self, condition: rpc_pb2.Compare) -> bool:
-        """Equality, which is all that the lab asks for."""
+        """Evaluate a comparison. Only equality is supported, because the lab uses nothing else."""
         item = self.store.items.get(condition.key.decode())
         match condition.target:
             case rpc_pb2.Compare.VALUE:
@@ -177,7 +177,7 @@ class CanaryNode:
     def _written(self, request: rpc_pb2.PutRequest) -> rpc_pb2.PutResponse:
         self.store.put(request.key.decode(), request.value.decode())
         self._written_at = asyncio.get_running_loop().time()
-        # Acknowledged here: in no file, on no other node.
+        # The defect: the write is acknowledged before it is on disk or on another node.
         return rpc_pb2.PutResponse(header=self._header())
 
     def _found(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:

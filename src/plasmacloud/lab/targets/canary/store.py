@@ -1,4 +1,4 @@
-"""The canary's state: keys in memory, a file that is always behind. WRONG ON PURPOSE."""
+"""The canary's storage: keys in memory and a file that lags behind them. Deliberately BROKEN."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True):
-    """One key. Every write is a new version of it."""
+    """One version of a key."""
 
     key: str
     value: str
@@ -16,9 +16,9 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Store:
-    """Keys, the revision, and what has not been written to the file yet.
+    """The keys, the current revision and the writes that have not been flushed to the file.
 
-    With ``write_through``, every write is in the file before it is acknowledged, though still never synced.
+    With ``write_through``, every write reaches the file before it is acknowledged, but is still never synced.
     """
 
     def __init__(self, path: Path, *, write_through: bool = False) -> None:
@@ -34,10 +34,10 @@ class Store:
                 try:
                     self._take(msgspec.json.decode(line, type=Item))
                 except msgspec.DecodeError:
-                    break  # cut off by the crash
+                    break  # the last line was truncated by a crash
 
     def put(self, key: str, value: str) -> Item:
-        """Write a key, in memory."""
+        """Write a key in memory and return its new version."""
         old = self.items.get(key)
         revision = self.revision + 1
         if old is None:
@@ -48,7 +48,7 @@ class Store:
         return item
 
     def apply(self, item: Item) -> None:
-        """Take a write that another node has numbered."""
+        """Apply a write that already has a revision."""
         self._take(item)
         self.log.append(item)
         self._unwritten.append(item)
@@ -56,7 +56,7 @@ class Store:
             self.write_file()
 
     def reset(self) -> None:
-        """Forget everything: a snapshot follows."""
+        """Discard all state before receiving a snapshot."""
         self.items.clear()
         self.log.clear()
         self._unwritten.clear()
@@ -64,12 +64,12 @@ class Store:
         self._rewrite = True
 
     def range(self, start: str, end: str, limit: int) -> tuple[list[Item], int]:
-        """Items in [start, end), at most ``limit`` of them (0: all), and how many there are."""
+        """Return up to ``limit`` items in [start, end) and the total count. A limit of 0 means no limit."""
         keys = sorted(key for key in self.items if (start <= key < end if end else key == start))
         return [self.items[key] for key in (keys[:limit] if limit else keys)], len(keys)
 
     def write_file(self, keep: int = 0) -> None:
-        """Catch the file up, except for the newest ``keep`` writes. It comes late and is not synced: the defect."""
+        """Flush all but the newest ``keep`` writes to the file. The flush is deliberately late and never synced."""
         count = max(0, len(self._unwritten) - keep)
         mode = "wb" if self._rewrite else "ab"
         with self._path.open(mode) as file:

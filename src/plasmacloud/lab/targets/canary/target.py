@@ -10,7 +10,7 @@ from plasmacloud.lab.engine.target import NodeSpec, Target
 
 
 class Canary(Target):
-    """Acknowledges a write before it is on disk or on another node."""
+    """A store that acknowledges a write before it is on disk or on another node."""
 
     name = "canary"
     describe = "deliberately broken store (acknowledges too early): must FAIL"
@@ -43,10 +43,10 @@ class Canary(Target):
 
 
 class StaleCanary(Canary):
-    """Reads at a follower what the follower has, which is not what has been acknowledged."""
+    """A canary whose followers serve reads from local state, which may lack acknowledged writes."""
 
     name = "canary-stale"
-    describe = "the canary, and its followers answer from memory: must FAIL without any fault"
+    describe = "a canary whose followers serve stale reads: must FAIL without any fault"
 
     def argv(self, node: NodeSpec, cluster: Sequence[NodeSpec]) -> list[str]:
         return [*super().argv(node, cluster), "--stale-reads"]
@@ -62,7 +62,7 @@ class UnsyncedCanary(Canary):
         return (
             None
             if scenario in ("power-loss", "write-replicate-commit")
-            else "needs another target: this one only tests power cuts"
+            else "needs another target: this one only tests power loss"
         )
 
     def adjusted(self, plan: ScenarioPlan) -> ScenarioPlan:

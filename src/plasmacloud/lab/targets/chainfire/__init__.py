@@ -1,1 +1,1 @@
-"""ChainFire as a target of the lab, in this release and in the previous one."""
+"""The ChainFire lab target, for the current and the previous release."""

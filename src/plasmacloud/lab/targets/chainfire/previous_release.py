@@ -1,7 +1,7 @@
-"""The last released program, which members are upgraded from.
+"""Locates the previous release, which upgrade scenarios start from.
 
-Its source is taken from this repository's own history into a folder of the run, and runs with the Python and the
-libraries of today's program. Where the history is not there, as in an installed package, the user names a program.
+Its source is extracted from this repository's Git history into the run directory, and runs with the current Python and
+libraries. Without the history, as in an installed package, the user must pass ``--released``.
 """
 
 import os
@@ -17,16 +17,16 @@ from plasmacloud.base.errors import ConfigError
 
 RELEASE = "0.1.0"
 _COMMIT = "41c2026aac8b5c86ecaa7e075d02538df20f21b2"
-_LIBRARIES = ("structlog",)  # that it needs, and today's program does not
+_LIBRARIES = ("structlog",)  # required by the previous release, but not by the current one
 _GIT_S = 30.0
-NAME_IT = f"--released names it: the `plasma` command of {RELEASE}, or a folder with its source"
+NAME_IT = f"pass --released with the `plasma` executable of {RELEASE} or its source directory"
 
 
 def why_missing(named: Path | None) -> str | None:
-    """Why there is no released program here; None when there is."""
+    """Return why the previous release is unavailable, or None if it is available."""
     if named is not None:
         if _source_below(named) is None and not (named.is_file() and os.access(named, os.X_OK)):
-            return f"{named} is neither a command nor a folder with the source of plasmacloud"
+            return f"{named} is neither an executable nor a plasmacloud source directory"
         return None
     try:
         found = _git("cat-file", "-t", _COMMIT)
@@ -35,19 +35,20 @@ def why_missing(named: Path | None) -> str | None:
     except subprocess.SubprocessError:
         found = b""
     if found.strip() != b"commit":
-        return f"the history of plasmacloud, with its release {RELEASE}, is not here"
+        return f"the Git history of plasmacloud with release {RELEASE} is not available"
     missing = [name for name in _LIBRARIES if find_spec(name) is None]
     return f"release {RELEASE} needs {', '.join(missing)}: pip install {' '.join(missing)}" if missing else None
 
 
 def released_command(named: Path | None, folder: Path) -> list[str]:
-    """The words that run the released `plasma`. ``folder``: where its source may be put, for as long as it runs.
+    """Return the command line that runs the previous release's `plasma`.
 
-    The process that they start is the program itself, not a wrapper. Raises `ConfigError` when there is none.
+    The source may be extracted into ``folder``, which must exist while the program runs. The command starts the program
+    itself, not a wrapper process. Raises `ConfigError` if the release is unavailable.
     """
     problem = why_missing(named)
     if problem is not None:
-        raise ConfigError(f"no released program to upgrade from: {problem}", hint=NAME_IT)
+        raise ConfigError(f"no previous release to upgrade from: {problem}", hint=NAME_IT)
     if named is not None and (source := _source_below(named)) is None:
         return [str(named.absolute())]
     if named is None:
@@ -63,11 +64,11 @@ def released_command(named: Path | None, folder: Path) -> list[str]:
 
 
 def _source_below(folder: Path) -> Path | None:
-    """What has to be on Python's path, when the folder is that, or a checkout."""
+    """Return the PYTHONPATH entry for a source directory or checkout, or None if ``folder`` is neither."""
     return next((path for path in (folder, folder / "src") if (path / "plasmacloud" / "__main__.py").is_file()), None)
 
 
 def _git(*words: str, where: Path | None = None) -> bytes:
-    """The output of git, by default in the folder of this program's source. Raises as `subprocess.run`."""
+    """Run git, by default in the package directory, and return its output. Errors of `subprocess.run` propagate."""
     where = where or Path(plasmacloud.__file__).parent
     return subprocess.run(["git", "-C", str(where), *words], check=True, capture_output=True, timeout=_GIT_S).stdout

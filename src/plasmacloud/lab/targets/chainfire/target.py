@@ -1,4 +1,4 @@
-"""ChainFire, started as an operator starts it."""
+"""The ChainFire target, started with the same commands that an operator uses."""
 
 import importlib.metadata
 import importlib.util
@@ -18,7 +18,7 @@ TOKEN = "plasma-lab"
 
 
 class _Recovery(msgspec.Struct):
-    """What the lab needs from the answer of `plasma chainfire recover`."""
+    """The part of the JSON output of `plasma chainfire recover` that the lab uses."""
 
     commands: list[str]
 
@@ -32,7 +32,7 @@ class ChainFire(Target):
     promotes_by_itself = True
 
     def __init__(self, *settings: str, program: Sequence[str] = PROGRAM) -> None:
-        """``settings``: more flags for every node. ``program``: the words that run `plasma`."""
+        """``settings`` are extra flags for every node. ``program`` is the command line that runs `plasma`."""
         self._settings = settings
         self._program = program
 
@@ -82,14 +82,14 @@ class ChainFire(Target):
         ]
 
     def recovered_argv(self, node: NodeSpec, told: str) -> list[str]:
-        """The first command that the recovery tells the operator to type, word for word."""
+        """Return the first command that `plasma chainfire recover` tells the operator to run."""
         try:
             answer = msgspec.json.decode(told[told.index("{") : told.rindex("}") + 1], type=_Recovery)
             program, *words = shlex.split(answer.commands[0])
         except (ValueError, IndexError) as error:
-            raise ConfigError(f"`plasma chainfire recover` does not say how to go on: {told!r}") from error
+            raise ConfigError(f"`plasma chainfire recover` printed no restart command: {told!r}") from error
         if program != "plasma":
-            raise ConfigError(f"`plasma chainfire recover` says to run {program!r}")
+            raise ConfigError(f"`plasma chainfire recover` printed a command for {program!r} instead of plasma")
         return [*PROGRAM, *words]
 
     def _serve(self, node: NodeSpec) -> list[str]:
@@ -105,6 +105,6 @@ class ChainFire(Target):
             str(node.client),
             "--listen-peer",
             str(node.peer),
-            *(() if is_loopback(node.client.host) else ("--insecure",)),  # a namespace that nobody else reaches
+            *(() if is_loopback(node.client.host) else ("--insecure",)),  # in an isolated network namespace
             *self._settings,
         ]

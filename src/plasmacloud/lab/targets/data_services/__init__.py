@@ -1,1 +1,1 @@
-"""LightningStor and FlareDB as targets. A node is a whole machine: the service, and a member of ChainFire."""
+"""The LightningStor and FlareDB lab targets. Each node is a whole machine: the service plus a ChainFire member."""

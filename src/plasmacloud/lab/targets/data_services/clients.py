@@ -1,4 +1,4 @@
-"""The lab's keys and values as objects and as samples, for `python_class`."""
+"""Clients for `python_class` that store the lab's keys and values as S3 objects or as metric samples."""
 
 import hashlib
 import secrets
@@ -17,7 +17,7 @@ ACCESS_KEY: Final = "lab"
 SECRET_KEY: Final = secrets.token_hex(16)
 _PART_BYTES: Final = 5 << 20
 _SLOWEST_S: Final = 60.0
-"""The caller has a deadline of his own."""
+"""A generous request timeout; the caller enforces its own deadline."""
 
 
 class _Connected:
@@ -46,12 +46,15 @@ class _Connected:
 
 
 class ObjectClient(_Connected):
-    """A value becomes a body of 100 bytes to 5 MiB that follows from it; one in eight is a multipart upload."""
+    """Stores each value as an object of 100 bytes to 5 MiB derived from the value.
+
+    One in eight uploads is multipart.
+    """
 
     most_bytes = _PART_BYTES
 
     async def write(self, key: str, value: str) -> None:
-        """The answers 503 and 507 promise that nothing was written."""
+        """Upload the object. Status 503 or 507 guarantees that nothing was written."""
         path, body = f"/lab/{key}", body_of(value, self.most_bytes)
         if crc32(value.encode()) % 8:
             await self._change("PUT", path, body)
@@ -64,7 +67,7 @@ class ObjectClient(_Connected):
         await self._change("POST", path, document("CompleteMultipartUpload", fields(Part=parts)))
 
     async def read(self, key: str) -> str | None:
-        """A body that is altered in any byte gives a value that nobody has written."""
+        """Return the key's value. An object with any altered byte yields a value that was never written."""
         answer = await self.ask("GET", f"/lab/{key}")
         if answer.status == 404:
             return None
@@ -73,7 +76,7 @@ class ObjectClient(_Connected):
         return value if is_whole else f"altered: {hashlib.sha256(answer.body).hexdigest()}"
 
     async def ask(self, method: str, target: str, body: bytes = b"") -> Answer:
-        """Signed with the hash of its body."""
+        """Send a request whose signature covers the hash of its body."""
         return await self.send(
             method, target, self.signed(signer_at(), method, target, hashlib.sha256(body).hexdigest()), body
         )
@@ -81,7 +84,7 @@ class ObjectClient(_Connected):
     def signed(
         self, signer: Signer, method: str, target: str, payload: str, more: Mapping[str, str] | None = None
     ) -> dict[str, str]:
-        """The headers of a request."""
+        """Return the headers of a signed request."""
         headers = {"host": self.host, "x-amz-date": signer.timestamp, "x-amz-content-sha256": payload, **(more or {})}
         return headers | {"authorization": signer.authorization(ACCESS_KEY, method, target, headers)}
 
@@ -96,22 +99,22 @@ class ObjectClient(_Connected):
 
 
 class SmallObjectClient(ObjectClient):
-    """Forty writes a second fit into 1 Mbit/s; with the large bodies they are sixteen times that."""
+    """Uses small objects, so that 40 writes per second fit into 1 Mbit/s. The default sizes need 16 times as much."""
 
     most_bytes = 4096
 
 
 class SampleClient(_Connected):
-    """A key becomes a series, and each four bytes of its value a sample. A store reads from its own replica."""
+    """Stores each key as a series and each four bytes of its value as a sample. Reads use the node's local replica."""
 
     async def write(self, key: str, value: str) -> None:
-        """In one request."""
+        """Write all samples of the value in one request."""
         data = value.encode()
         lines = [f"lab,key={key} v={int.from_bytes(data[at : at + 4])} {at + 1}\n" for at in range(0, len(data), 4)]
         self.expect(await self.send("POST", "/write?precision=ms", {}, "".join(lines).encode()), 204)
 
     async def read(self, key: str) -> str | None:
-        """A sample that is missing, altered or there twice gives a value that nobody has written."""
+        """Return the key's value. A missing, altered or duplicate sample yields a value that was never written."""
         answer = await self.send(
             "GET", "/api/v1/query?" + urlencode({"query": f'lab_v{{key="{key}"}}[1h]', "time": 3600}), {}
         )
@@ -121,13 +124,13 @@ class SampleClient(_Connected):
 
 
 def signer_at(ahead_s: float = 0.0) -> Signer:
-    """By a clock that is so far ahead."""
+    """Return a signer whose clock is ``ahead_s`` seconds ahead."""
     now = time.strftime(TIME_FORMAT, time.gmtime(time.time() + ahead_s))
     return Signer(SECRET_KEY, now, f"{now[:8]}/us-east-1/s3/aws4_request")
 
 
 def body_of(value: str, most_bytes: int = _PART_BYTES) -> bytes:
-    """Mostly small."""
+    """Return the deterministic object body for a value. Most bodies are small."""
     drawn = crc32(value.encode())
     size = _PART_BYTES if drawn % 256 == 0 else 300_000 if drawn % 11 == 0 else 100 + drawn % 8000
     return value.encode() + b"\n" + hashlib.shake_128(value.encode()).digest(min(size, most_bytes))

@@ -1,4 +1,7 @@
-"""``python -m … STORE... -- SERVICE...``: two commands of `plasma` that end together, the service first."""
+"""Runs two `plasma` commands as one node: ``python -m … STORE... -- SERVICE...``.
+
+When either process exits, both are stopped, the service first.
+"""
 
 import os
 import signal
@@ -11,7 +14,7 @@ _STOP_S = 10.0
 
 
 def main(words: list[str]) -> int:
-    """The exit status of the one that has ended first."""
+    """Run both commands and return the exit status of the one that exits first."""
     at, parent = words.index("--"), os.getpid()
     store, service = (
         subprocess.Popen([sys.executable, "-m", "plasmacloud", *each], preexec_fn=lambda: die_with_parent(parent))

@@ -1,4 +1,4 @@
-"""What only LightningStor and FlareDB are asked. Beside these they run all that any service does."""
+"""Scenarios specific to LightningStor and FlareDB, which also run all generic service scenarios."""
 
 import asyncio
 import shutil
@@ -24,7 +24,7 @@ from plasmacloud.verify.observations import Reading
 
 
 class _MachineFailure(FailoverScenario):
-    """In each trial a machine loses power. It has rejoined when the service says that all copies are there."""
+    """Cuts the power of one machine per trial. The machine has rejoined once the service reports full replication."""
 
     default_trials = 6
     cuts_power = True
@@ -39,7 +39,7 @@ class _MachineFailure(FailoverScenario):
             fault = PowerCut([victim])
             fault_ns = await fault.inject(rig)
             if not await rig.resumed(fault_ns):
-                raise WaitedTooLong("writes did not succeed again after the fault", hint=rig.watcher.describe())
+                raise WaitedTooLong("writes did not resume after the fault", hint=rig.watcher.describe())
             await self.meanwhile(rig, victim, fault_ns)
             await rig.aftermath()
             await rig.end_trial(fault)
@@ -47,29 +47,29 @@ class _MachineFailure(FailoverScenario):
         await rig.finish(KEY_PREFIX)
 
     async def before(self, rig: Rig) -> str:
-        """Returns who is to die."""
-        return await _one_with(rig, "leaders", lambda led: led > 0)
+        """Prepare the trial and return the name of the node to power off."""
+        return await _wait_for_gauge(rig, "leaders", lambda led: led > 0)
 
     async def meanwhile(self, rig: Rig, victim: str, fault_ns: int) -> None:
-        """Every second one comes back with an empty disk."""
+        """Act while the node is down. By default, wipe its disk in every second trial and wait for the loss to show."""
         if rig.trial % 2:
             await asyncio.to_thread(shutil.rmtree, rig.cluster[victim].spec.data_dir / "data")
-        await _one_with(rig, "safe", lambda safe: safe == 0)
+        await _wait_for_gauge(rig, "safe", lambda safe: safe == 0)
         rig.record(Observed, what="loss-noticed", ok=True, text=f"{victim}, after {_since_ms(fault_ns):.0f} ms")
 
     async def afterwards(self, rig: Rig) -> None:
-        """When all is well again."""
+        """Act after the node has rejoined."""
 
     def own_checks(self, case: Case) -> list[Check]:
         return _observations(case)
 
 
 class S3NodeFailure(_MachineFailure):
-    """Each machine in turn."""
+    """Powers off each LightningStor machine in turn."""
 
     name, only_on = "s3-node-failure", "lightningstor"
     must_hold = (
-        "a machine dies under uploads, with or without its disk: no object is lost, altered or torn; it is healed"
+        "a machine fails during uploads, with or without its disk: no object is lost, altered or torn; replicas heal"
     )
 
     async def before(self, rig: Rig) -> str:
@@ -77,7 +77,7 @@ class S3NodeFailure(_MachineFailure):
 
 
 class FlareNodeFailure(_MachineFailure):
-    """The leader of the region."""
+    """Powers off the leader of a FlareDB region."""
 
     name, only_on = "flaredb-node-failure", "flaredb"
     must_hold = (
@@ -86,26 +86,26 @@ class FlareNodeFailure(_MachineFailure):
 
 
 class FlarePlacementFailover(_MachineFailure):
-    """The leader of the placement."""
+    """Powers off FlareDB's placement leader."""
 
     name, only_on = "flaredb-pd-failover", "flaredb"
-    must_hold = "the leader of the placement dies: writes go on, and another one places within 10 s"
+    must_hold = "the placement leader dies: writes continue, and another node takes over placement within 10 s"
     thresholds: ClassVar[Mapping[str, float]] = {**_MachineFailure.thresholds, "placement_max_ms": 10_000}
 
     async def before(self, rig: Rig) -> str:
-        return await _one_with(rig, "places", lambda places: places == 1)
+        return await _wait_for_gauge(rig, "places", lambda places: places == 1)
 
     async def meanwhile(self, rig: Rig, victim: str, fault_ns: int) -> None:
         successor, took_ms = await self.before(rig), _since_ms(fault_ns)
         in_time = took_ms <= rig.plan.threshold("placement_max_ms")
-        rig.record(Observed, what="placement", ok=in_time, text=f"{successor} places after {took_ms:.0f} ms")
+        rig.record(Observed, what="placement", ok=in_time, text=f"{successor} took over after {took_ms:.0f} ms")
 
 
 class FlareRegionSplit(_MachineFailure):
-    """From one region to three and back."""
+    """Splits one region into three and merges them again while machines fail."""
 
     name, only_on = "flaredb-region-split", "flaredb"
-    must_hold = "regions split, move and merge under load while a machine dies: no sample is lost, none is there twice"
+    must_hold = "regions split, move and merge under load while a machine dies: no sample is lost or duplicated"
 
     async def before(self, rig: Rig) -> str:
         await _operate(rig, "tenant", "set", "default", "--regions", str(1 + rig.trial % 2 * 2))
@@ -114,15 +114,15 @@ class FlareRegionSplit(_MachineFailure):
 
     async def afterwards(self, rig: Rig) -> None:
         wanted = 1 + rig.trial % 2 * 2
-        await _one_with(rig, "replicas", lambda count: count == wanted)
-        rig.record(Observed, what="regions", ok=await rig.caught_up(), text=f"there are {wanted}")
+        await _wait_for_gauge(rig, "replicas", lambda count: count == wanted)
+        rig.record(Observed, what="regions", ok=await rig.caught_up(), text=f"region count is {wanted}")
 
 
 class FlareCrossCluster(_MachineFailure):
-    """The second cluster is one machine, which is down whenever one of the first dies."""
+    """Forwards samples to a second, single-machine cluster, which is down whenever a machine of the first fails."""
 
     name, only_on = "flaredb-cross-cluster", "flaredb"
-    must_hold = "both clusters have outages: the lag shows, and in the end the second has every acknowledged sample"
+    must_hold = "both clusters have outages: lag is reported, and the second finally has every acknowledged sample"
     _far: Cluster
 
     async def drive(self, rig: Rig) -> None:
@@ -149,20 +149,20 @@ class FlareCrossCluster(_MachineFailure):
         return await super().before(rig)
 
     async def meanwhile(self, rig: Rig, victim: str, fault_ns: int) -> None:
-        name = await _one_with(rig, "forward_lag_seconds", lambda lag_s: lag_s > 2)
-        rig.record(Observed, what="lag-shown", ok=True, text=f"by {name}")
+        name = await _wait_for_gauge(rig, "forward_lag_seconds", lambda lag_s: lag_s > 2)
+        rig.record(Observed, what="lag-shown", ok=True, text=f"reported by {name}")
         self._far["n1"].start()
 
     async def afterwards(self, rig: Rig) -> None:
         since_ns = time.monotonic_ns()
-        await _one_with(rig, "forward_lag_seconds", lambda lag_s: 0 < lag_s < _since_ms(since_ns) / 1000 - 1)
+        await _wait_for_gauge(rig, "forward_lag_seconds", lambda lag_s: 0 < lag_s < _since_ms(since_ns) / 1000 - 1)
 
 
 class S3SigV4(Scenario):
-    """Each form on each node."""
+    """Sends every valid and forged form of a signed request to each node."""
 
     name, only_on = "s3-sigv4", "lightningstor"
-    must_hold = "every form of signature is accepted; every forged one is refused with S3's code, and stores nothing"
+    must_hold = "every valid signature form is accepted; forged ones get S3's error code and store nothing"
     default_trials = 1
     thresholds: ClassVar[Mapping[str, float]] = {}
 
@@ -195,7 +195,7 @@ def _observations(case: Case) -> list[Check]:
     for what in dict.fromkeys(event.what for event in seen):
         own = [event for event in seen if event.what == what]
         wrong = [event.text for event in own if not event.ok]
-        said = f"{len(own) - len(wrong)} of {len(own)}; the last: {own[-1].text}"
+        said = f"{len(own) - len(wrong)} of {len(own)}; last observation: {own[-1].text}"
         checks.append(Check(what, Verdict.FAIL if wrong else Verdict.PASS, said, "all", shorten(wrong)))
     return checks
 
@@ -210,15 +210,15 @@ async def _operate(rig: Rig, *words: str) -> None:
     await _target(rig).operate(nodes, rig.recorder.directory / LOGS / "operator.log", *words)
 
 
-async def _one_with(rig: Rig, gauge: str, holds: Callable[[float], bool]) -> str:
-    """Wait for a node whose metric is so."""
+async def _wait_for_gauge(rig: Rig, gauge: str, holds: Callable[[float], bool]) -> str:
+    """Wait until the gauge satisfies ``holds`` on some node, and return that node's name."""
     deadline_s = time.monotonic() + rig.plan.recovery_deadline_s
     while time.monotonic() < deadline_s:
         for name in rig.cluster.running():
             if holds(await _target(rig).gauge(rig.cluster[name].spec, gauge)):
                 return name
         await asyncio.sleep(0.1)
-    raise WaitedTooLong(f"the metric {gauge} did not become what it should on any node")
+    raise WaitedTooLong(f"metric {gauge} did not reach the expected value on any node")
 
 
 def _since_ms(at_ns: int) -> float:

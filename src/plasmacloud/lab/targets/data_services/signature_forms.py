@@ -1,4 +1,7 @@
-"""Every way to sign a PUT with version 4, and what somebody on the wire could make of each. Pure but for the clock."""
+"""Every form of a SigV4-signed PUT, and the tampered variants that an attacker on the network could make of each.
+
+The module is pure except for reading the clock.
+"""
 
 import hashlib
 from base64 import b64encode
@@ -18,7 +21,7 @@ _MISMATCH: Final = "SignatureDoesNotMatch"
 
 
 class SignedForm(NamedTuple):
-    """``code``: of the error that it must get; empty: it must store `BODY` at `PATH`."""
+    """A test request. ``code`` is the expected S3 error code; if empty, the request must store `BODY` at `PATH`."""
 
     name: str
     code: str
@@ -28,7 +31,7 @@ class SignedForm(NamedTuple):
 
 
 def all_forms(client: ObjectClient) -> Iterator[SignedForm]:
-    """For the node of this client."""
+    """Yield all valid and forged requests, signed for the client's node."""
     now, digest = signer_at(), hashlib.sha256(BODY).hexdigest()
     good = client.signed(now, "PUT", PATH, digest, {"x-amz-meta-a": "b  c"})
     yield SignedForm("header", "", good)

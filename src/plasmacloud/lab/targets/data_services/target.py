@@ -1,4 +1,4 @@
-"""How their nodes are started, and how they say that all copies are there."""
+"""Starts LightningStor and FlareDB nodes and reads their replication state."""
 
 import re
 import sys
@@ -29,7 +29,7 @@ from plasmacloud.lab.targets.service.target import ServiceTarget
 
 
 class DataService(ServiceTarget):
-    """``command``: the word behind `plasma`, and in the names of its metrics and scenarios."""
+    """Base class of both targets. ``command`` is the `plasma` subcommand, also used in metric and scenario names."""
 
     command: ClassVar[str]
     flags: ClassVar[tuple[str, ...]]
@@ -37,7 +37,7 @@ class DataService(ServiceTarget):
     def __init__(self, name: str, describe: str, client: type[Any], *, linearizable: bool) -> None:
         definition = Definition(
             name=name,
-            start="{python} {host}",  # `argv` has the rest
+            start="{python} {host}",  # `argv` builds the real command line
             nodes=3,
             quorum=True,
             io_uring=False,
@@ -59,7 +59,7 @@ class DataService(ServiceTarget):
     def lacks(self, scenario: str) -> str | None:
         if scenario.startswith(f"{self.command}-") or super().lacks(scenario) is None:
             return None
-        return "needs a store with one leader"
+        return "needs a store with a single leader"
 
     def adjusted(self, plan: ScenarioPlan) -> ScenarioPlan:
         return msgspec.structs.replace(super().adjusted(plan), options=plan.options)
@@ -82,7 +82,7 @@ class DataService(ServiceTarget):
         service = [self.command, "serve", "--data-dir", str(data / "data"), "--copies", str(len(cluster)), *self.flags]
         service += ["--listen", str(node.client), "--listen-peer", str(node.peer), "--timeout", "2s"]
         service += ["--endpoints", ",".join(each[0] for each in members.values())]
-        both = ["--name", node.name, "--insecure"]  # on loopback, or on a network that nobody else reaches
+        both = ["--name", node.name, "--insecure"]  # on loopback or an isolated network
         return [
             sys.executable,
             "-m",
@@ -98,7 +98,7 @@ class DataService(ServiceTarget):
         return await self.gauge(node, "safe") == 1
 
     async def gauge(self, node: NodeSpec, name: str) -> float:
-        """One of its metrics; NaN: it does not answer."""
+        """Return the value of one of the node's metrics, or NaN if the node does not respond."""
         link = HttpLink(*node.client)
         try:
             page = (await link.request("GET", "/metrics", timeout=5)).body.decode()
@@ -110,13 +110,13 @@ class DataService(ServiceTarget):
         return float(found[1] if found else "nan")
 
     async def operate(self, nodes: Sequence[NodeSpec], log: Path, *words: str) -> None:
-        """A command of the operator. Raises `WaitedTooLong` if it fails."""
+        """Run an operator command of the service. Raises `WaitedTooLong` if it fails."""
         endpoints = ",".join(self._store(node)[0] for node in nodes)
         child = ManagedProcess("plasma", [*PROGRAM, self.command, *words, "--endpoints", endpoints], log_path=log)
         child.start()
         try:
             if await child.wait_async(60):
-                raise WaitedTooLong(f"plasma {self.command} {' '.join(words)} has failed: see {log}")
+                raise WaitedTooLong(f"plasma {self.command} {' '.join(words)} failed: see {log}")
         finally:
             child.kill()
 
@@ -127,7 +127,7 @@ class DataService(ServiceTarget):
 
 
 class LightningStor(DataService):
-    """Objects."""
+    """The object store target."""
 
     command, flags = "s3", ()
 
@@ -135,16 +135,16 @@ class LightningStor(DataService):
         super().__init__(
             "lightningstor", "three machines with LightningStor and ChainFire", ObjectClient, linearizable=True
         )
-        self.context.readers = 64  # each read waits for a quorum: on long lines few would fall behind the writers
+        self.context.readers = 64  # reads wait for a quorum; on slow links fewer readers would lag the writers
 
     def fit_load(self, scenario: str) -> str:
         is_narrow = scenario == "rate"
         self.context.client = SmallObjectClient if is_narrow else ObjectClient
-        return "bodies have about 4 KiB at most: the usual ones would not fit through the lines" if is_narrow else ""
+        return "objects are limited to about 4 KiB: the default sizes would saturate the links" if is_narrow else ""
 
 
 class FlareDb(DataService):
-    """Metrics. Checkpoints come often, so that faults hit them."""
+    """The metrics store target. It checkpoints often, so that faults interrupt checkpoints."""
 
     command, flags = "flaredb", ("--no-monitoring", "--seal-every", "3s", "--rebuild-after", "2s")
 

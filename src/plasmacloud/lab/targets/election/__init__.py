@@ -1,1 +1,1 @@
-"""The rig for leader election on PostgreSQL: a server of our own, election servers, fenced writes, watching eyes."""
+"""The rig for leader election on PostgreSQL: a private database, election servers, fenced writes and observers."""

@@ -1,4 +1,4 @@
-"""What an election server says over HTTP, as far as the lab reads it."""
+"""Client for the parts of the election server's HTTP API that the lab uses."""
 
 from typing import TypeVar
 from urllib.parse import quote
@@ -17,8 +17,10 @@ NOT_EXECUTED = "not-executed"
 
 
 class Status(msgspec.Struct, frozen=True):
-    """GET /v1/ha/status: what one server says of itself. ``epoch_number``: of the leader it knows; ``epoch`` is the
-    same as text, TIMELINE.NUMBER."""
+    """The response of GET /v1/ha/status.
+
+    ``epoch_number`` is the epoch of the leader that the server knows. ``epoch`` is its text form, TIMELINE.NUMBER.
+    """
 
     node_id: str
     role: str
@@ -34,7 +36,7 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class Quorum(msgspec.Struct, frozen=True):
-    """GET /v1/ha/quorum: whether the database can be trusted with a write."""
+    """The response of GET /v1/ha/quorum, which says whether the database can safely accept writes."""
 
     quorum_health: str
     write_ready: bool = False
@@ -43,7 +45,7 @@ class Quorum(msgspec.Struct, frozen=True):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """The acknowledgement of a fenced write. ``epoch`` as text: TIMELINE.NUMBER."""
+    """The acknowledgement of a fenced write. ``epoch`` has the form TIMELINE.NUMBER."""
 
     key: str
     value: str
@@ -56,7 +58,7 @@ class Written(msgspec.Struct, frozen=True):
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """RFC 9457, with the one member that a writer must look at."""
+    """An RFC 9457 problem document, with the ``outcome`` extension that a writer must check."""
 
     title: str = ""
     detail: str = ""
@@ -64,31 +66,29 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class ServerApi:
-    """Calls to one election server, one at a time. Timeouts in seconds; every failure is an `AttemptFailed`."""
+    """A client for one election server, one call at a time. Timeouts are in seconds; failures raise `AttemptFailed`."""
 
     def __init__(self, host: str, port: int) -> None:
         self.link = HttpLink(host, port)
 
     async def status(self, *, timeout: float) -> Status:
-        """What the server says of itself."""
         return _decode(await self.link.request("GET", "/v1/ha/status", timeout=timeout), Status)
 
     async def quorum(self, *, timeout: float) -> tuple[Quorum, bytes]:
-        """The state of the quorum, and the answer as it came."""
+        """Return the quorum state and the raw response body."""
         answer = await self.link.request("GET", "/v1/ha/quorum", timeout=timeout)
         return _decode(answer, Quorum), answer.body
 
     async def write(self, key: str, value: str, *, timeout: float) -> Written:
-        """A write fenced by the server's epoch. The error says whether it may have been executed."""
+        """Make a write fenced by the server's epoch. On failure, the error says whether it may have been executed."""
         answer = await self.link.request("PUT", f"/v1/probe/{quote(key, safe='')}", {"value": value}, timeout=timeout)
         return _decode(answer, Written)
 
     async def get(self, path: str, *, timeout: float) -> Answer:
-        """Any other resource; the answer whatever its status code."""
+        """GET any other path and return the response regardless of its status code."""
         return await self.link.request("GET", path, timeout=timeout)
 
     def close(self) -> None:
-        """Close the connection."""
         self.link.drop()
 
 
@@ -101,7 +101,7 @@ def _decode(answer: Answer, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(answer.body, type=kind)
     except msgspec.DecodeError as error:
-        raise AttemptFailed(f"an answer that cannot be read: {error}", Known.UNKNOWN, answered=True) from error
+        raise AttemptFailed(f"cannot parse the response: {error}", Known.UNKNOWN, answered=True) from error
 
 
 def _problem(answer: Answer) -> Problem:

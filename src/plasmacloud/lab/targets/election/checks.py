@@ -1,6 +1,6 @@
-"""Judgements that everything on the election rig shares: what the writers lived through, and who led in which epoch.
+"""Checks shared by all election scenarios: the outages that writers saw, and the leader of each epoch.
 
-Pure; from the record alone. A write's revision is the number of the epoch that fenced it.
+The checks are pure functions of the run's record. A write's revision is the number of the epoch that fenced it.
 """
 
 from collections import defaultdict
@@ -17,19 +17,19 @@ LEADER_FAULTS = ("terminate", "kill")
 
 
 def leader_trials(case: Case, *faults: str) -> list[Trial]:
-    """Trials in which the leader was ended, in one of these ways if given."""
+    """Return the trials that stopped the leader, optionally only those with one of the given faults."""
     wanted = faults or LEADER_FAULTS
     return [trial for trial in case.trials if trial.fault is not None and trial.fault.fault in wanted]
 
 
 def outages_of(case: Case, *faults: str) -> list[Outage]:
-    """What those faults cost the writers."""
+    """Return the write outages in the trials that `leader_trials` selects."""
     numbers = {trial.number for trial in leader_trials(case, *faults)}
     return [outage for outage in case.outages if outage.trial in numbers]
 
 
 def check_client_rto(case: Case) -> Check:
-    """The longest time without an acknowledged fenced write around each end of a leader, against ``rto_max_ms``."""
+    """Check the longest gap between acknowledged fenced writes around each leader failure against ``rto_max_ms``."""
     outages = outages_of(case)
     values = [(outage.trial, outage.gap.length_ms) for outage in outages]
     open_trials = [outage.trial for outage in outages if outage.gap.open]
@@ -37,25 +37,27 @@ def check_client_rto(case: Case) -> Check:
 
 
 def check_one_leader_per_epoch(case: Case) -> Check:
-    """No two servers ever said that they lead in the same epoch, in all status answers."""
+    """Check that no two servers ever reported being the leader of the same epoch."""
     claims: dict[int, set[str]] = defaultdict(set)
     for sample in case.record.statuses:
         if sample.claims_leadership:
             claims[sample.term].add(sample.node)
     verdict, findings = bad_if(
-        f"epoch {epoch}: {', '.join(sorted(nodes))} each say that they lead"
+        f"epoch {epoch}: {', '.join(sorted(nodes))} each claimed leadership"
         for epoch, nodes in sorted(claims.items())
         if len(nodes) > 1
     )
     if not claims:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no server ever said that it leads",)
-    measured = f"{len(claims)} epochs in {len(case.record.statuses)} status answers on record"
+        verdict, findings = Verdict.INCONCLUSIVE, ("no server ever claimed leadership",)
+    measured = f"{len(claims)} epochs in {len(case.record.statuses)} recorded status responses"
     return Check("one-leader-per-epoch", verdict, measured, "at most 1 leader per epoch", findings)
 
 
 def check_fence(case: Case) -> Check:
-    """A write that was sent after another had been acknowledged never carries an older epoch: once a new leader has
-    written, the old one's writes are refused. O(n log n)."""
+    """Check that a write sent after another was acknowledged never carries an older epoch.
+
+    In other words, once a new leader has written, the old leader's writes are rejected. Runs in O(n log n).
+    """
     acked = acknowledged(case.record.history)
     verdict, findings = bad_if(
         f"{op.key}: accepted by {op.node} in epoch {op.revision} after {newer.node} had acknowledged "
@@ -64,28 +66,28 @@ def check_fence(case: Case) -> Check:
     )
     if not acked:
         verdict, findings = Verdict.INCONCLUSIVE, ("no write was acknowledged",)
-    measured = f"{len(findings)} writes of a stale epoch in {len(acked)} acknowledged"
+    measured = f"{len(findings)} of {len(acked)} acknowledged writes had a stale epoch"
     return Check("fence", verdict, measured, "0 stale", findings)
 
 
 def check_clean_stops(case: Case) -> Check:
-    """Servers that were told to end (SIGTERM) ended with the status of a clean stop."""
+    """Check that every server that received SIGTERM exited with a clean status."""
     allowed = case.plan.traits.graceful_statuses
     ends = [end for trial in leader_trials(case, "terminate") for end in trial.ended]
     verdict, findings = bad_if(_unclean(ends, allowed))
     if not ends:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no server was told to end",)
+        verdict, findings = Verdict.INCONCLUSIVE, ("no server received SIGTERM",)
     return Check("clean-stop", verdict, f"{len(ends) - len(findings)} of {len(ends)} clean", "all clean", findings)
 
 
 def _unclean(ends: Iterable[ProcessEnded], allowed: Sequence[int]) -> Iterable[str]:
     for end in ends:
         if end.status not in allowed:
-            yield f"trial {end.trial}: {end.node} (process {end.pid}) ended with status {end.status}"
+            yield f"trial {end.trial}: {end.node} (process {end.pid}) exited with status {end.status}"
 
 
 def outage_distributions(case: Case) -> dict[str, list[float]]:
-    """The writers' view of all ends of a leader, and of each kind of end; and its parts."""
+    """Return the distributions of write outages: overall, by kind of fault, and by phase of the failover."""
     every = outages_of(case)
     found: dict[str, list[float]] = {"rto_ms": [outage.gap.length_ms for outage in every]}
     found["rto_term_ms"] = [outage.gap.length_ms for outage in outages_of(case, "terminate")]

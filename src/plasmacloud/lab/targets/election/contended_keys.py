@@ -1,10 +1,8 @@
-"""Contended keys on election servers: a few clients that write and read the same few keys at the same time.
+"""The contended-keys workload for election servers: a few clients write and read the same keys concurrently.
 
-They run beside the writers of unique keys (`plasmacloud.lab.targets.election.writers`). A write goes to the server
-that last
-took one, and to the next as soon as it does not; a read goes to any server, since what it shows is read from the
-database. The version of a key, which counts its writes, stands for its revision. What they saw is judged for
-linearizability.
+The clients run alongside the unique-key writers (`lab.targets.election.writers`). A write goes to the server that last
+accepted one, and to the next server after a failure. A read goes to any server, because every server reads from the
+database. A key's version, which counts its writes, serves as its revision. The history is checked for linearizability.
 """
 
 import asyncio
@@ -25,18 +23,18 @@ from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.registers import Kind, RegisterOp
 
 PREFIX = "register."
-"""Not below the prefix of the unique keys, which are read back and counted one by one."""
+"""The key prefix. It is outside the prefix of the unique keys, which are read back and counted individually."""
 KEYS = 2
 CLIENTS = 6
 PERIOD_S = 0.12
-"""Each client's turn: 50 attempts a second in all."""
+"""The interval between one client's attempts, which gives 50 attempts per second in total."""
 READ_SHARE = 0.5
 T = TypeVar("T")
 _NOT_FOUND = "urn:plasma:problem:not-found"
 
 
 class Put(msgspec.Struct, frozen=True):
-    """What became of one attempt to write. ``kind``: of the problem, such as ``stale-epoch``."""
+    """The result of one write attempt. ``kind`` is the problem type, such as ``stale-epoch``."""
 
     outcome: Outcome
     epoch: str = ""
@@ -53,7 +51,7 @@ class _Document(msgspec.Struct, frozen=True):
 
 
 async def put(api: ServerApi, key: str, value: str, *, timeout: float) -> Put:
-    """One fenced write, sent once; every failure is an outcome."""
+    """Send one fenced write without retrying. A failure is returned as an outcome, not raised."""
     path = f"/v1/probe/{quote(key, safe='')}"
     try:
         answer = await api.link.request("PUT", path, {"value": value}, timeout=timeout)
@@ -64,7 +62,7 @@ async def put(api: ServerApi, key: str, value: str, *, timeout: float) -> Put:
         try:
             written = msgspec.json.decode(answer.body, type=Written)
         except msgspec.DecodeError as error:
-            return Put(Outcome.INFO, said=f"an answer that cannot be read: {error}")
+            return Put(Outcome.INFO, said=f"cannot parse the response: {error}")
         return Put(Outcome.OK, written.epoch, written.version)
     problem = _decode(answer, Problem, Problem())
     kind = _decode(answer, _Document, _Document()).type.rpartition(":")[2]
@@ -73,7 +71,7 @@ async def put(api: ServerApi, key: str, value: str, *, timeout: float) -> Put:
 
 
 async def look(api: ServerApi, key: str, *, timeout: float) -> Seen:
-    """What is committed under a key. Raises `AttemptFailed`."""
+    """Return the committed value and version of a key. Raises `AttemptFailed`."""
     answer = await api.get(f"/v1/probe/{quote(key, safe='')}", timeout=timeout)
     if answer.status == 404 and _decode(answer, _Document, _Document()).type == _NOT_FOUND:
         return Seen()
@@ -83,15 +81,16 @@ async def look(api: ServerApi, key: str, *, timeout: float) -> Seen:
     try:
         written = msgspec.json.decode(answer.body, type=Written)
     except msgspec.DecodeError as error:
-        raise AttemptFailed(f"an answer that cannot be read: {error}", Known.UNKNOWN, answered=True) from error
+        raise AttemptFailed(f"cannot parse the response: {error}", Known.UNKNOWN, answered=True) from error
     return Seen(written.value, written.version)
 
 
 class ContendedKeys:
-    """All clients. ``reachable``: whether it is worth asking a server; attempts at one that is not running say nothing.
+    """The clients of the contended-keys workload.
 
-    ``trial`` and ``scenario`` are set by the rig: each scenario has keys of its own, so that what is never known of one
-    does not make the others harder to judge.
+    ``reachable`` says whether to send requests to a server, since attempts on a stopped server prove nothing. The rig
+    sets ``trial`` and ``scenario``. Each scenario has its own keys, so that unknown outcomes in one scenario do not
+    make the others harder to check.
     """
 
     def __init__(
@@ -113,11 +112,10 @@ class ContendedKeys:
         self._seed = f"{plan.seed}/{plan.scenario}/contended"
 
     def start(self) -> None:
-        """Begin."""
         self._tasks = [asyncio.create_task(self._run(number)) for number in range(CLIENTS)]
 
     async def stop(self) -> None:
-        """Let the attempts under way finish, then end. A client that broke is a fault of the lab and raised."""
+        """Wait for in-flight attempts, then stop. A client's exception is a bug in the lab and is re-raised."""
         self._stopping = True
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=self._timeout_s + 5.0)
@@ -126,7 +124,7 @@ class ContendedKeys:
                 raise result
 
     async def abort(self) -> list[BaseException | None]:
-        """End now; writes under way are recorded with an unknown outcome."""
+        """Stop immediately. In-flight writes are recorded with an unknown outcome."""
         for task in self._tasks:
             task.cancel()
         return await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -172,7 +170,7 @@ class ContendedKeys:
             else:
                 seen = await look(api, key, timeout=self._timeout_s)
                 done = Put(Outcome.OK)
-        except AttemptFailed as error:  # of a read, which changes nothing whatever became of it
+        except AttemptFailed as error:  # only reads raise, and a read never changes anything
             done = Put(Outcome.FAIL, said=str(error), answered=error.answered)
         finally:
             self._recorder.register(

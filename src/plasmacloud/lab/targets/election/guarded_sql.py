@@ -1,7 +1,7 @@
-"""A guarded write as any other program makes it: the documented statement first, then the write, in one transaction.
+"""Fenced writes as a third-party program makes them: the documented fence query, then the write, in one transaction.
 
-The lab does not use the library that the servers use. What it sends is what `docs/election.md` tells authors of other
-programs to send.
+The lab deliberately does not use the servers' library. It sends the SQL that `docs/election.md` gives to authors of
+other programs.
 """
 
 from typing import Any
@@ -22,12 +22,12 @@ _TIMEOUT_S = 5.0
 
 
 async def write_guarded(database: PostgresServer, epoch: str, key: str, value: str) -> Put:
-    """Write in the name of an epoch, TIMELINE.NUMBER. Refused: the fence returned no row, and all was rolled back."""
+    """Write under ``epoch`` (TIMELINE.NUMBER). If the fence query returns no row, roll back and report a failure."""
     timeline, number = map(int, epoch.split("."))
     try:
         session = await database.connect(timeout=_TIMEOUT_S)
     except PostgresError as error:
-        return Put(Outcome.FAIL, said=f"no session: {error}", answered=False)
+        return Put(Outcome.FAIL, said=f"cannot connect: {error}", answered=False)
     committing = False
     try:
         await session.execute("BEGIN", timeout=_TIMEOUT_S)
@@ -47,9 +47,9 @@ async def write_guarded(database: PostgresServer, epoch: str, key: str, value: s
 
 
 async def raise_epoch_behind(database: PostgresServer, why: str) -> tuple[str, str]:
-    """Raise the epoch as another node would, without the lock and without telling anybody: the old and the new one.
+    """Increment the epoch without taking the lock or notifying the leader, and return the old and new epoch.
 
-    The leader goes on to believe in its own until it looks.
+    The leader keeps using the old epoch until it next reads the database.
     """
     session = await database.connect(timeout=_TIMEOUT_S)
     try:

@@ -1,4 +1,4 @@
-"""Asks every election server for its status, all the time: who says that it leads, in which epoch."""
+"""Continuously polls each election server's status to see which one claims leadership, and in which epoch."""
 
 import asyncio
 import time
@@ -18,9 +18,9 @@ _KEEP_NS = 200_000_000
 
 
 class StatusWatcher:
-    """Polls the servers that run, each in a task of its own. ``latest``: the newest answer of each.
+    """Polls each running server in its own task. ``latest`` holds each server's newest response.
 
-    On record is every answer that differs from the one before, and one in 200 ms otherwise.
+    Every response that differs from the previous one is recorded; unchanged responses are recorded every 200 ms.
     """
 
     def __init__(self, servers: Mapping[str, ElectionServer], recorder: Recorder) -> None:
@@ -29,33 +29,31 @@ class StatusWatcher:
         self._numbers = {server.name: server.number for server in servers.values()}
         self._changes = Changes()
         self._tasks: list[asyncio.Task[None]] = []
-        self.latest: dict[str, tuple[int, Status]] = {}  # when it was asked for (ns), and the answer
+        self.latest: dict[str, tuple[int, Status]] = {}  # request time (ns) and response
 
     def start(self) -> None:
-        """Begin polling."""
         self._tasks = [asyncio.create_task(self._watch(server)) for server in self._servers.values()]
 
     async def stop(self) -> None:
-        """End polling."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def leaders(self) -> list[Status]:
-        """The running servers that said last that they lead."""
+        """Return the statuses of the running servers that currently claim leadership."""
         running = [status for name, (_, status) in self.latest.items() if self._servers[name].running]
         return [status for status in running if status.leads]
 
     async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds; it is evaluated after every answer. Raises `WaitedTooLong`."""
+        """Wait until ``condition`` holds, evaluating it after every response. Raises `WaitedTooLong`."""
         if not await self._changes.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"{what}: not within {timeout:g} s", hint=self.describe())
+            raise WaitedTooLong(f"timed out after {timeout:g} s waiting for: {what}", hint=self.describe())
 
     def describe(self) -> str:
-        """What every server says at present."""
-        said = {name: f"{s.role}, names {s.leader_id or 'nobody'}" for name, (_, s) in self.latest.items()}
+        """Return a one-line summary of every server's latest status."""
+        said = {name: f"{s.role}, leader {s.leader_id or 'unknown'}" for name, (_, s) in self.latest.items()}
         return "; ".join(
-            f"{name}: {said.get(name, 'no answer') if server.running else 'not running'}"
+            f"{name}: {said.get(name, 'no response') if server.running else 'not running'}"
             for name, server in self._servers.items()
         )
 
@@ -66,7 +64,7 @@ class StatusWatcher:
             while True:
                 if server.running:
                     sample = await self._ask(api, server)
-                    if kept is None or _news(kept, sample) or sample.at_ns - kept.at_ns >= _KEEP_NS:
+                    if kept is None or _differs(kept, sample) or sample.at_ns - kept.at_ns >= _KEEP_NS:
                         self._recorder.status(sample)
                         kept = sample
                 else:
@@ -96,7 +94,7 @@ class StatusWatcher:
         )
 
 
-def _news(old: StatusSample, new: StatusSample) -> bool:
+def _differs(old: StatusSample, new: StatusSample) -> bool:
     return (old.incarnation, old.leader, old.term, old.answered) != (
         new.incarnation,
         new.leader,

@@ -1,4 +1,4 @@
-"""A real PgBouncer in transaction mode, where there is one: https://www.pgbouncer.org/config.html."""
+"""Runs a real PgBouncer in transaction mode, if it is installed: https://www.pgbouncer.org/config.html."""
 
 import asyncio
 import shutil
@@ -16,15 +16,15 @@ _POLL_S = 0.02
 
 
 def find_pgbouncer() -> str | None:
-    """The program; None where there is none."""
+    """Return the path of pgbouncer, or None if it is not installed."""
     return shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin:/usr/local/sbin")
 
 
 @asynccontextmanager
 async def pgbouncer(program: str, server: PostgresServer, role: str, directory: Path, log: Path) -> AsyncIterator[str]:
-    """The URL of a pool in front of the role's own database. The role is let in without a password on both sides.
+    """Run PgBouncer in front of the role's database and yield its URL. The role needs no password on either side.
 
-    Sessions are handed out in turn, so that what one client does is spread over them. Raises `ProcessError`.
+    Server connections are assigned round-robin, so one client's statements are spread over them. Raises `ProcessError`.
     """
     (port,) = free_ports(1)
     users, config = directory / "pgbouncer-users.txt", directory / "pgbouncer.ini"
@@ -37,7 +37,7 @@ async def pgbouncer(program: str, server: PostgresServer, role: str, directory: 
     )
     for path in (users, config):
         path.chmod(0o644)
-    prefix = confinement(server.binaries).prefix  # it does not run as root either
+    prefix = confinement(server.binaries).prefix  # like PostgreSQL, it refuses to run as root
     process = ManagedProcess("pgbouncer", [*prefix, program, str(config)], log_path=log)
     process.start()
     try:
@@ -54,7 +54,7 @@ async def _listening(process: ManagedProcess, port: int) -> None:
             _, writer = await asyncio.open_connection("127.0.0.1", port)
         except OSError:
             if not process.running or time.monotonic() >= deadline:
-                raise ProcessError(f"pgbouncer does not listen: see {process.log_path}") from None
+                raise ProcessError(f"pgbouncer did not start listening: see {process.log_path}") from None
             await asyncio.sleep(_POLL_S)
         else:
             writer.transport.abort()
