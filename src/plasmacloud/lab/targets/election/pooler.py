@@ -1,8 +1,8 @@
-"""A connection pooler in transaction mode, as small as one can be: what must not stand between a server and its lock.
+"""A minimal transaction-mode connection pooler, used to test that an election server refuses to run behind one.
 
-It speaks PostgreSQL's protocol, version 3 (https://www.postgresql.org/docs/current/protocol.html), for roles that are
-let in without a password. From the first message of a transaction until the server says that none is open, a client has
-a session of the server; the next transaction gets whichever has been free for longest.
+It speaks version 3 of the PostgreSQL protocol (https://www.postgresql.org/docs/current/protocol.html) and supports only
+roles that need no password. A client keeps a server session from the first message of a transaction until the server
+reports that it is idle. The next transaction gets the session that has been idle the longest.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ _LOOKS = 6
 
 
 class _Session:
-    """One session of the server. ``greeting``: what the server said when it began, which every client is told."""
+    """A server session. ``greeting`` holds the server's startup messages, which are replayed to each client."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -31,7 +31,7 @@ class _Session:
 
 
 class SharingPooler:
-    """Listens on ``port`` and hands statements to the server at ``server_port``. Use as an async context."""
+    """Listens on ``port`` and forwards statements to the server at ``server_port``. Use as an async context manager."""
 
     def __init__(self, server_port: int) -> None:
         self._server_port = server_port
@@ -60,13 +60,13 @@ class SharingPooler:
         except (asyncio.IncompleteReadError, OSError):
             pass
         except asyncio.CancelledError:
-            pass  # the loop ends
+            pass  # the event loop is shutting down
         finally:
             self._writers.discard(writer)
             writer.transport.abort()
 
     async def _startup(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bytes:
-        """The message in which the client says who it is; encryption is declined, cancelling ignored."""
+        """Return the client's startup message. Encryption requests are declined and cancel requests are ignored."""
         while True:
             head = await reader.readexactly(_HEAD.size)
             length, code = _HEAD.unpack(head)
@@ -78,7 +78,7 @@ class SharingPooler:
                 return head + await reader.readexactly(length - _HEAD.size)
 
     async def _take(self, startup: bytes) -> _Session:
-        """The session that has been free for longest; a new one when there are fewer than two."""
+        """Return the longest-idle session, or open a new one if fewer than two are idle."""
         if len(self._free) > 1:
             return self._free.popleft()
         reader, writer = await asyncio.open_connection(HOST, self._server_port)
@@ -89,14 +89,14 @@ class SharingPooler:
             message = await _message(reader)
             session.greeting += message
             if message[:1] == b"E":
-                raise ConnectionRefusedError(f"the server refuses the pooler: {message[5:]!r}")
+                raise ConnectionRefusedError(f"PostgreSQL rejected the pooler's connection: {message[5:]!r}")
             if message[:1] == b"Z":
                 return session
 
     async def _transaction(
         self, first: bytes, startup: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """From a first message to the moment in which no transaction is open."""
+        """Relay messages between the client and one session, from ``first`` until no transaction is open."""
         session = await self._take(startup)
         session.writer.write(first)
         forward = asyncio.create_task(_forward(reader, session.writer))
@@ -111,16 +111,16 @@ class SharingPooler:
 
 
 async def shares_sessions(url: str) -> bool:
-    """Whether statements of one connection run in several sessions of the server: then somebody in between shares them.
+    """Return whether one connection's statements run in several server sessions, which reveals a pooler.
 
-    The simple protocol (one message) is all that gets through such a pooler for sure, so a notice brings the answer.
+    Only the simple query protocol passes reliably through such a pooler, so the backend PID is returned in a notice.
     """
     first, second = await open_session(url, timeout=5.0), await open_session(url, timeout=5.0)
     seen: set[str] = set()
     first.add_log_listener(lambda _connection, message: seen.add(message.message))
     try:
         await first.execute("BEGIN", timeout=5.0)
-        await second.execute("SELECT 1", timeout=5.0)  # while the other one keeps its session to itself
+        await second.execute("SELECT 1", timeout=5.0)  # while the first connection holds its session
         await first.execute("COMMIT", timeout=5.0)
         for _ in range(_LOOKS):
             await first.execute("DO $$ BEGIN RAISE NOTICE 'session %', pg_backend_pid(); END $$", timeout=5.0)

@@ -1,7 +1,7 @@
-"""The rig: a PostgreSQL of our own, election servers that contend in it, fenced writes, and eyes on all of them.
+"""The election rig: a private PostgreSQL, election servers that campaign in it, fenced writes and observers.
 
-VAL13 and whatever goes beyond it are written in its vocabulary. Every wait has a deadline, every process is stopped by
-the PID it was started with, and everything that was made is removed, whatever happened.
+VAL13 and its extension are built on this rig. Every wait has a deadline, every process is stopped by its own PID, and
+everything that the rig created is removed, even after a failure.
 """
 
 import asyncio
@@ -48,9 +48,9 @@ _LEDGER = "SELECT key, value, epoch, version FROM ha_probe WHERE starts_with(key
 
 
 class ElectionRig(ObservedLoad):
-    """One PostgreSQL and its election servers, under fenced writes and under observation.
+    """One PostgreSQL and its election servers, with a fenced write load and a status watcher.
 
-    The caller makes the servers; nothing runs before `start_postgres` and `start_server`.
+    The caller creates the servers. Nothing runs until `start_postgres` and `start_server` are called.
     """
 
     def __init__(
@@ -68,18 +68,18 @@ class ElectionRig(ObservedLoad):
         self.workload: FencedWrites = FencedWrites({s.name: (s.host, s.port) for s in servers}, recorder, plan)
         self.watcher = StatusWatcher(self.servers, recorder)
         self._data = data
-        self._ended_pids: set[int] = set()  # processes that the lab has ended
+        self._ended_pids: set[int] = set()  # processes that the lab stopped on purpose
         self._tasks: list[asyncio.Task[None]] = []
         self._programs = 0
 
     def note(self, text: str) -> None:
-        """Something a reader of the evidence should know."""
+        """Add a note for readers of the evidence."""
         self.record(Note, text=text)
 
     # -- start and stop ----------------------------------------------------------------------------------------
 
     async def start_postgres(self) -> None:
-        """Make the database and start it; observe from here on."""
+        """Create and start the database, and start the observers."""
         self.doing("starting PostgreSQL")
         self._tasks.append(asyncio.create_task(self.watch_stalls()))
         await self.postgres.create()
@@ -89,7 +89,7 @@ class ElectionRig(ObservedLoad):
         self.watcher.start()
 
     def start_server(self, name: str) -> int:
-        """Start a new session of an election server; returns its PID."""
+        """Start a new session of an election server and return its PID."""
         server = self.servers[name]
         old = server.process.pid if server.session >= 0 else None
         pid = server.start()
@@ -99,22 +99,22 @@ class ElectionRig(ObservedLoad):
         return pid
 
     async def answering(self, name: str) -> None:
-        """Wait until a server answers for its status."""
+        """Wait until a server responds to status requests."""
         self.doing(f"waiting for {name}")
 
         def answers() -> bool:
             self.check_running(name)
             return name in self.watcher.latest
 
-        await self.watcher.until(answers, timeout=START_DEADLINE_S, what=f"{name} answers")
+        await self.watcher.until(answers, timeout=START_DEADLINE_S, what=f"{name} responds")
 
     def check_running(self, *names: str) -> None:
-        """Raise `WaitedTooLong` when one of these servers has ended by itself: waiting for it is in vain."""
+        """Raise `WaitedTooLong` if one of these servers has exited, since waiting for it is then pointless."""
         for name in names:
             server = self.servers[name]
             if not server.running:
                 status = server.process.returncode
-                raise WaitedTooLong(f"{name} ended with status {status}", hint=f"see {server.log_path}")
+                raise WaitedTooLong(f"{name} exited with status {status}", hint=f"see {server.log_path}")
 
     async def stop(self) -> None:
         """Stop observers, writes and processes, and remove the database, whatever state they are in."""
@@ -148,7 +148,7 @@ class ElectionRig(ObservedLoad):
     # -- conditions --------------------------------------------------------------------------------------------
 
     async def leader(self, wanted: str | None = None, *, timeout: float | None = None) -> str:
-        """Wait until exactly one running server leads, ``wanted`` if given; returns its name."""
+        """Wait until exactly one running server is the leader (``wanted``, if given) and return its name."""
         self.doing("waiting for a leader")
 
         def led() -> bool:
@@ -156,14 +156,17 @@ class ElectionRig(ObservedLoad):
             return len(leaders) == 1 and wanted in (None, leaders[0].node_id)
 
         deadline = self.plan.recovery_deadline_s if timeout is None else timeout
-        await self.watcher.until(led, timeout=deadline, what=f"{wanted or 'one server'} leads")
+        await self.watcher.until(led, timeout=deadline, what=f"{wanted or 'one server'} is the leader")
         (status,) = self.watcher.leaders()
         number = self.servers[status.node_id].number
         self.record(LeaderSeen, node=status.node_id, member=number, term=status.epoch_number or 0)
         return status.node_id
 
     async def quorum(self, name: str, wanted: str, *, timeout: float) -> tuple[bytes, int, bool]:
-        """Ask a server until its quorum is as wanted: the last answer, when it came (ns), and whether it is that."""
+        """Poll a server until its quorum health is ``wanted`` or the timeout expires.
+
+        Returns the last response body, the time in ns, and whether the state was reached.
+        """
         server = self.servers[name]
         api = ServerApi(server.host, server.port)
         deadline = time.monotonic() + timeout
@@ -182,7 +185,7 @@ class ElectionRig(ObservedLoad):
     # -- trials and faults -------------------------------------------------------------------------------------
 
     async def begin_trial(self, leader: str) -> None:
-        """Begin the next trial: all is well, and writes from here on count for it."""
+        """Begin the next trial on a healthy cluster. Writes from now on belong to that trial."""
         self.trial += 1
         await self.workload.begin_trial(self.trial)
         latest = self.watcher.latest.get(leader)
@@ -193,7 +196,7 @@ class ElectionRig(ObservedLoad):
         await self.traffic(self.plan.min_traffic)
 
     def signal_server(self, name: str, signum: signal.Signals, fault: str) -> int:
-        """Send a signal that ends a server; records the fault. Returns the monotonic time just before it, in ns."""
+        """Send a terminating signal to a server and record the fault. Returns the monotonic time just before, in ns."""
         process = self.servers[name].process
         self._ended_pids.add(process.pid)
         at_ns = time.monotonic_ns()
@@ -202,7 +205,7 @@ class ElectionRig(ObservedLoad):
         return at_ns
 
     async def prove_end(self, name: str, signum: signal.Signals, fault: str) -> bool:
-        """Wait until a server that was told to end has; records how, which is the proof."""
+        """Wait for a signalled server to exit, record its exit status as proof, and return whether the fault landed."""
         process = self.servers[name].process
         try:
             status = await process.wait_async(END_DEADLINE_S)
@@ -222,8 +225,10 @@ class ElectionRig(ObservedLoad):
         return f"/proc state {self.servers[name].process.proc_state()}"
 
     async def stop_postgres(self, mode: StopMode, fault: str) -> int:
-        """Stop PostgreSQL; records the fault and, as its proof, that it ended and that nobody answers there. Returns
-        the monotonic time just before it, in ns."""
+        """Stop PostgreSQL and record the fault. Returns the monotonic time just before the fault, in ns.
+
+        The proof of the fault is that the process exited and that its port refuses connections.
+        """
         postgres = self.postgres
         pid = postgres.process.pid
         at_ns = time.monotonic_ns()
@@ -231,8 +236,8 @@ class ElectionRig(ObservedLoad):
         status = await postgres.stop(mode)
         self.record(ProcessEnded, node=POSTGRES, pid=pid, status=status)
         answers = await self._postgres_answers()
-        text = f"waitpid: postgres (process {pid}) ended with status {status} after {mode.value.name}; port "
-        text += f"{postgres.port} {'still answers' if answers else 'refuses connections'}"
+        text = f"waitpid: postgres (process {pid}) exited with status {status} after {mode.value.name}; port "
+        text += f"{postgres.port} {'still accepts connections' if answers else 'refuses connections'}"
         self.record(FaultProof, fault=fault, landed=not answers, evidence=text)
         return at_ns
 
@@ -244,22 +249,24 @@ class ElectionRig(ObservedLoad):
         return True
 
     async def restart_postgres(self) -> None:
-        """Start PostgreSQL again, on the same directory."""
+        """Restart PostgreSQL on the same data directory."""
         old = self.postgres.process.pid
         pid = await self.postgres.start()
         self.record(NodeRestarted, node=POSTGRES, old_pid=old, new_pid=pid)
 
     async def end_trial(self, *, ok: bool = True) -> None:
-        """Service has resumed: let some writes through, and close the window in which outages are the fault's."""
+        """End the trial: let some writes through, then close the window in which outages are attributed to the
+        fault.
+        """
         await self.traffic(AFTERMATH_OPS)
         self.record(WindowClosed)
         epoch = max((status.epoch_number or 0 for status in self.watcher.leaders()), default=0)
         self.record(CaughtUp, ok=ok, revision=epoch, waited_ms=0.0)
 
-    # -- what an operator would do -----------------------------------------------------------------------------
+    # -- operator commands -------------------------------------------------------------------------------------
 
     async def plasma(self, *arguments: str) -> str:
-        """Run `plasma` as an operator does; returns the command, what it printed, and its exit status."""
+        """Run `plasma` and return a transcript with the command, its output and its exit status."""
         self._programs += 1
         output = self._data / f"program-{self._programs}.out"
         env = {**self.postgres.environment(), "COLUMNS": "100", "NO_COLOR": "1"}
@@ -273,19 +280,19 @@ class ElectionRig(ObservedLoad):
         return f"$ plasma {' '.join(arguments)}\n{printed}\nexit status {status}\n"
 
     async def ha_status(self, name: str) -> str:
-        """`plasma ha status` of one server, as a table for people and as JSON for programs."""
+        """Return the transcripts of `plasma ha status` for one server, as a table and as JSON."""
         asked = "ha", "status", "--server", self.servers[name].url
         return await self.plasma(*asked) + await self.plasma(*asked, "-o", "json")
 
-    # -- the end -----------------------------------------------------------------------------------------------
+    # -- read-back ---------------------------------------------------------------------------------------------
 
     async def finish(self) -> None:
-        """End the writes, and read back what PostgreSQL holds of them."""
+        """Stop the writers and read their keys back from PostgreSQL."""
         self.doing("reading back")
         await self.workload.stop()
         self.trial = 0
         if self.workload.skipped_turns:
-            self.note(f"{self.workload.skipped_turns} turns of the writers were skipped: the lab was late")
+            self.note(f"{self.workload.skipped_turns} scheduled writes were skipped because the lab fell behind")
         began_ns = time.monotonic_ns()
         nodes: dict[str, list[KeyRecord]] = {}
         missing: dict[str, str] = {}

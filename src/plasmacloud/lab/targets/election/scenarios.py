@@ -1,4 +1,4 @@
-"""What the suites on leader election have in common: election servers on a PostgreSQL of the lab's own."""
+"""Base class and report helpers for the suites that run election servers on a private PostgreSQL."""
 
 import importlib.metadata
 from collections.abc import Mapping, Sequence
@@ -21,7 +21,7 @@ CLIENTS = 60
 
 
 class ElectionSuite(Suite):
-    """One validation of two election servers on PostgreSQL."""
+    """A validation suite for two election servers on PostgreSQL."""
 
     target = "election"
     target_is = "leader election on PostgreSQL"
@@ -45,7 +45,7 @@ class ElectionSuite(Suite):
         *,
         shortened: str = "",
     ) -> ScenarioPlan:
-        """What all plans of this kind have in common. ``options``: those of the suite, beside ports and programs."""
+        """Build the plan of an election suite. ``options`` are added to the common options (ports and programs)."""
         version = importlib.metadata.version("plasmacloud")
         return ScenarioPlan(
             target=self.target,
@@ -65,7 +65,7 @@ class ElectionSuite(Suite):
 
 
 def count_writes(judgement: "Judgement") -> dict[str, int]:
-    """What became of the writes."""
+    """Return the number of writes by outcome."""
     return {
         "acknowledged": judgement.acknowledged,
         "refused": judgement.refused,
@@ -75,7 +75,7 @@ def count_writes(judgement: "Judgement") -> dict[str, int]:
 
 
 def times_text(summaries: Mapping[str, Summary], width: int) -> list[str]:
-    """A line for each distribution of milliseconds, for people."""
+    """Format each distribution of milliseconds as one line of text."""
     lines = []
     for name, each in summaries.items():
         star = "*" if each.p99_is_maximum else ""
@@ -87,6 +87,6 @@ def times_text(summaries: Mapping[str, Summary], width: int) -> list[str]:
 
 
 def check_text(check: Check, width: int) -> list[str]:
-    """A check and what was found, for people."""
+    """Format a check and its findings as lines of text."""
     head = f"{check.name:<{width}}  {check.verdict.value:<12}  {check.measured}  ({check.threshold})"
     return [head, *(f"          {finding}" for finding in check.findings)]

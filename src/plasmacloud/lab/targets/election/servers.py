@@ -1,4 +1,4 @@
-"""Election servers as processes: started as an operator starts them, one log file for each session."""
+"""Runs election servers as processes, with an operator's command line and one log file per session."""
 
 import sys
 from collections.abc import Callable, Sequence
@@ -10,9 +10,9 @@ PLASMA = (sys.executable, "-m", "plasmacloud")
 
 
 class ElectionServer:
-    """One `plasma election serve`. ``number`` counts from 1; ``session`` is that of the log being written, from 0.
+    """One `plasma election serve` process. ``number`` counts from 1; ``session`` counts its starts from 0.
 
-    ``log_of`` gives the file of a session: counts of what happened in it are then local to it.
+    ``log_of`` returns the log file of a session, so that log lines can be counted per session.
     """
 
     def __init__(
@@ -46,18 +46,18 @@ class ElectionServer:
 
     @property
     def log_path(self) -> Path:
-        """The log of the current session."""
+        """The log file of the current session."""
         return self.process.log_path
 
     def start(self) -> int:
-        """Start a new session with a log of its own; returns the PID. Must be called on the main thread."""
+        """Start a new session with its own log file and return the PID. Must be called on the main thread."""
         self.session += 1
         self.process.log_path = self._log_of(self.session)
         self.process.start()
         return self.process.pid
 
     def count_in_log(self, words: str) -> int:
-        """How often the current session's log has these words."""
+        """Return how often ``words`` occurs in the current session's log."""
         try:
             return self.log_path.read_bytes().count(words.encode())
         except FileNotFoundError:

@@ -1,9 +1,9 @@
-"""Fenced writes at a fixed cadence: what a client of the elected leader lives through.
+"""Fenced writes at a fixed rate, which measure the outages that a client of the elected leader sees.
 
-Every turn, whatever state the system is in, one fresh write is sent by whichever client is free, and never repeated.
-While writes are acknowledged it goes to the server that acknowledges them; as soon as one is refused, or waits for
-longer than a few turns, the turns alternate between all servers. So an outage is known to within two turns, and a
-server that hangs costs no more than one that refuses.
+At every tick, regardless of the system's state, an idle client sends one new write and never retries it. Writes go to
+the server that last acknowledged one. As soon as a write is refused or waits longer than a few ticks, they alternate
+between all servers. An outage is therefore measured to within two ticks, and a server that hangs costs no more time
+than one that refuses.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ _SUSPICIOUS_TURNS = 5
 
 
 def trial_prefix(trial: int) -> str:
-    """Where the keys of one trial begin."""
+    """Return the key prefix of a trial."""
     return f"{KEY_PREFIX}{trial:04d}."
 
 
@@ -41,10 +41,10 @@ class Writer:
 
 
 class FencedWrites:
-    """All clients, their cadence, and the counters that a scenario waits for.
+    """The write workload: its clients, their schedule, and the counters that scenarios wait on.
 
-    ``servers``: host and port by name. Every server is a candidate for every write; nothing tells the clients who
-    leads but the answers they get.
+    ``servers`` maps names to host and port. The clients learn which server is the leader only from the responses to
+    their writes.
     """
 
     def __init__(self, servers: Mapping[str, tuple[str, int]], recorder: Recorder, plan: ScenarioPlan) -> None:
@@ -68,7 +68,7 @@ class FencedWrites:
             for number in range(plan.clients)
         ]
         self._every = list(self._free)
-        self._target: str | None = None  # who acknowledged last
+        self._target: str | None = None  # the server that last acknowledged a write
         self._waiting_since: dict[int, tuple[str, float]] = {}  # operations in flight at the target, by client
         self._turn = 0
         self._resting = asyncio.Event()
@@ -79,26 +79,24 @@ class FencedWrites:
         self._resting.set()
 
     def start(self) -> None:
-        """Begin to write."""
         self._pace = asyncio.create_task(self._run())
         self._pace.add_done_callback(self._ended)
 
     def pause(self) -> None:
-        """Write nothing more for now; operations under way finish."""
+        """Stop sending new writes. In-flight writes finish."""
         self._resting.clear()
 
     def resume(self) -> None:
-        """Go on writing."""
         self._resting.set()
 
     async def begin_trial(self, trial: int) -> None:
-        """Count from here on for ``trial``; returns when no operation of an earlier trial is under way."""
+        """Attribute new writes to ``trial``, and wait until no write of an earlier trial is in flight."""
         self.trial = trial
         if not await self.wait(lambda: self.under_way.total() == self.under_way[trial], timeout=30.0):
-            raise PlasmaError(f"writes from before trial {trial} did not end within 30 s")
+            raise PlasmaError(f"writes from before trial {trial} did not finish within 30 s")
 
     async def stop(self) -> None:
-        """Let the operations under way finish, then end."""
+        """Wait for in-flight writes, then stop."""
         await self._end_pace()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=self._timeout_s + 5.0)
@@ -107,7 +105,7 @@ class FencedWrites:
             raise self._broken
 
     async def abort(self) -> None:
-        """End now; operations under way are recorded with an unknown outcome."""
+        """Stop immediately. In-flight writes are recorded with an unknown outcome."""
         await self._end_pace()
         for task in self._tasks:
             task.cancel()
@@ -117,11 +115,11 @@ class FencedWrites:
                 api.close()
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until ``condition`` holds; it is evaluated after every operation. False: not within the deadline."""
+        """Wait until ``condition`` holds, evaluating it after every write. Returns False on timeout."""
         return await self._changes.until(lambda: condition() or not self._sound(), timeout=timeout)
 
     def _sound(self) -> bool:
-        """Raises what broke a client of the lab, if one is broken."""
+        """Re-raise the exception of a crashed client, if any; otherwise return True."""
         if self._broken is not None:
             raise self._broken
         return True
@@ -134,7 +132,7 @@ class FencedWrites:
             await self._resting.wait()
             due = max(due + self._turn_s, loop.time())
             if not self._free:
-                self.skipped_turns += 1  # cannot happen while clients >= time limit / turn, unless the lab is late
+                self.skipped_turns += 1  # only if the lab falls behind, given clients >= timeout / tick
                 continue
             task = asyncio.create_task(self._write(self._free.pop(), self._next_server()))
             self._tasks.add(task)
@@ -212,7 +210,7 @@ class FencedWrites:
             await asyncio.gather(self._pace, return_exceptions=True)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        # A client that breaks is a fault of the lab, not of the target: it must not look like an outage.
+        # A crashed client is a bug in the lab, not in the target, and must not look like an outage.
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             self._broken = task.exception()

@@ -1,1 +1,1 @@
-"""etcd as a target of the lab. It is the reference for ChainFire's results."""
+"""The etcd lab target, which is the reference for ChainFire's results."""

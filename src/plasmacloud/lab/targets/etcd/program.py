@@ -1,7 +1,7 @@
-"""Find the etcd program that tests, the lab and the benchmarks compare with, and judge its release.
+"""Finds the etcd binary that tests, the lab and the benchmarks compare against, and checks its version.
 
-Wheels and distributions may put a script in front of etcd that starts it as a child. A signal would hit the script, so
-anything that is not an ELF program is ignored.
+Wheels and distributions may wrap etcd in a script that starts it as a child process. A signal would hit the script
+instead of etcd, so only ELF binaries are accepted.
 """
 
 import importlib.util

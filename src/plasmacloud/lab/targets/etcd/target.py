@@ -1,4 +1,4 @@
-"""Real etcd: the lab's reference, and the comparison for ChainFire's results."""
+"""Starts real etcd, the reference that ChainFire's results are compared with."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -21,7 +21,7 @@ class Etcd(Target):
 
     def missing(self) -> str | None:
         if find_etcd() is None:
-            return f"no etcd program was found: {INSTALL_HINT}"
+            return f"etcd was not found: {INSTALL_HINT}"
         return None
 
     def version(self) -> str:
@@ -32,7 +32,7 @@ class Etcd(Target):
         return Traits(term_lags=True, graceful_statuses=(0, -15), election_timeout_ms=self.election_timeout_ms)
 
     def thresholds(self, scenario: str) -> Mapping[str, float]:
-        # etcd draws each follower's timeout from one to two times the configured one, and ends it on a tick.
+        # etcd randomizes each follower's timeout between one and two times the configured value, in whole ticks.
         return {"rto_max_election_timeouts": 2.5} if scenario == "pause" else {}
 
     def argv(self, node: NodeSpec, cluster: Sequence[NodeSpec]) -> list[str]:
@@ -73,7 +73,7 @@ class Etcd(Target):
 
 
 class EtcdTuned(Etcd):
-    """etcd with timers as short as a local network allows: the fair comparison for a system with short timers."""
+    """etcd with the shortest timers that suit a local network, for a fair comparison with ChainFire's short timers."""
 
     name = "etcd-tuned"
     describe = "real etcd, short timers (heartbeat 20 ms, election timeout 200 ms)"

@@ -1,1 +1,1 @@
-"""Does everybody get in who may, and nobody else, while what identities depend on is away?"""
+"""The IAM failover suite: checks that exactly the authorized callers are admitted while IAM's dependencies fail."""

@@ -1,7 +1,7 @@
-"""Administrators change identities all the time, and write down what they are told about each change.
+"""The administrator workload: continuously changes IAM data and records the outcome of each change.
 
-Each makes a project of its own name, which is there for good when it was acknowledged. A change is tried at one server
-after the other until it may have been executed.
+Each change creates a uniquely named project, which must persist once it is acknowledged. A change is retried on the
+next server only while it has certainly not been executed.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ NAME: Final = "ann"
 
 
 class Administrator:
-    """Who asks whichever server answers. ``login``: of his own, or one that he shares."""
+    """An administrator's client, which uses any server that responds. ``login`` may be shared with other clients."""
 
     def __init__(self, servers: IdentityServers, login: Login, timeout_s: float) -> None:
         self.servers = servers
@@ -30,14 +30,14 @@ class Administrator:
         self._timeout_s = timeout_s
 
     async def ask(self, method: str, path: str, body: object = None) -> object:
-        """What is answered; None: nothing. Raises `AttemptFailed`."""
+        """Send a request and return the JSON response, or None if the body is empty. Raises `AttemptFailed`."""
         token = self._login.token
         if token:
             try:
                 return await self._ask(method, path, body, token)
             except Refused as refused:
                 if refused.status != UNAUTHENTICATED:
-                    raise  # else the keys have been replaced
+                    raise  # a 401 means the signing keys were replaced: renew below
         await self._login.renew(token, timeout=self._timeout_s)
         return await self._ask(method, path, body, self._login.token)
 
@@ -46,12 +46,14 @@ class Administrator:
         return answer.json() if answer.body else None
 
     def close(self) -> None:
-        """Drop the connections."""
         self.servers.close()
 
 
 class Administrators:
-    """All of them, and the counters that a course waits for. ``servers``: makes those of a client."""
+    """All administrator clients, and the counters that the steps wait on.
+
+    ``servers`` creates a client's connections.
+    """
 
     def __init__(
         self, servers: Callable[[], IdentityServers], login: Login, recorder: Recorder, plan: ScenarioPlan
@@ -67,11 +69,10 @@ class Administrators:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        """Begin to change."""
         self._tasks = [asyncio.create_task(self._run(number)) for number in range(len(self._clients))]
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until it holds; it is evaluated after every change. Raises what broke an administrator."""
+        """Wait until ``condition`` holds, evaluating it after every change. Re-raises a crashed client's exception."""
 
         def holds() -> bool:
             for task in self._tasks:
@@ -82,7 +83,7 @@ class Administrators:
         return await self._changes.until(holds, timeout=timeout)
 
     async def stop(self) -> None:
-        """End now; changes under way are recorded with an unknown outcome."""
+        """Stop immediately. In-flight changes are recorded with an unknown outcome."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -138,5 +139,5 @@ class Administrators:
 
 
 def outcome_of(failed: AttemptFailed) -> Outcome:
-    """What is known of a change that did not succeed."""
+    """Return the outcome of a failed change: FAIL if it was certainly not executed, otherwise INFO."""
     return Outcome.FAIL if failed.known is Known.NOT_EXECUTED else Outcome.INFO

@@ -1,4 +1,4 @@
-"""Callers of the service: each holds a token and asks all the time, the next question when the last one is answered."""
+"""The caller workload: each caller holds a token and sends requests to the service, one at a time."""
 
 import asyncio
 import time
@@ -17,7 +17,7 @@ _REFUSALS: Final = (UNAUTHENTICATED, 403)
 
 
 class Caller:
-    """``token``: as it is now. ``login``: renews it when it is refused, once for each request; None: nobody can."""
+    """A client of the service. If ``login`` is given, a rejected token is renewed at most once per request."""
 
     def __init__(self, name: str, token: str = "", login: Login | None = None) -> None:
         self.name = name
@@ -30,7 +30,7 @@ class Caller:
         return self._login.token if self._login is not None else self._token
 
     async def ask(self, link: HttpLink, trial: int) -> ServiceRequest:
-        """One request, as a program makes it that has logged in."""
+        """Send one request. If the token is rejected and can be renewed, renew it and retry."""
         sent_ns = time.monotonic_ns()
         token = self.token
         entry, problem = await _ask(link, token)
@@ -41,13 +41,13 @@ class Caller:
                 await self._login.renew(token, timeout=_TIMEOUT_S)
                 entry, problem = await _ask(link, self.token)
             except AttemptFailed as failed:
-                problem = f"{problem}; not renewed: {failed}"
+                problem = f"{problem}; token renewal failed: {failed}"
         self.newest = ServiceRequest(trial, self.name, sent_ns, time.monotonic_ns(), entry, problem, renewed)
         return self.newest
 
 
 async def _ask(link: HttpLink, token: str) -> tuple[Entry, str]:
-    """How the service takes this token, and what it says beside that."""
+    """Return whether the service admitted the token, and the problem that it reported, if any."""
     headers = {"accept": "application/json", "authorization": f"Bearer {token}"}
     try:
         answer = await link.send("GET", PATH, headers, b"", timeout=_TIMEOUT_S)
@@ -57,13 +57,13 @@ async def _ask(link: HttpLink, token: str) -> tuple[Entry, str]:
         return Entry.LET_IN, ""
     said = read_refusal(answer)
     if said.kind == STORE_AWAY:
-        return Entry.LET_IN, said.kind  # who calls is known; what he asks for is in the store
+        return Entry.LET_IN, said.kind  # authenticated; only the requested data is unavailable
     entry = Entry.REFUSED if answer.status in _REFUSALS or answer.status == 503 else Entry.SILENT
     return entry, f"{answer.status} {said.kind}: {said.detail}"
 
 
 class Callers:
-    """All of them. ``port``: of the service. ``record`` hears of each request."""
+    """All callers of the service at ``port``. ``record`` is called with each finished request."""
 
     def __init__(self, port: int, period_s: float, record: Callable[[ServiceRequest], None]) -> None:
         self.trial = 0
@@ -74,15 +74,18 @@ class Callers:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def add(self, caller: Caller, period_s: float | None = None) -> None:
-        """He begins to ask."""
+        """Start sending the caller's requests."""
         self._tasks[caller.name] = asyncio.create_task(self._run(caller, period_s or self._period_s))
 
     def remove(self, caller: Caller) -> None:
-        """He asks no more."""
+        """Stop sending the caller's requests."""
         self._tasks.pop(caller.name).cancel()
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until it holds; it is evaluated after every answer. Raises what broke a caller."""
+        """Wait until ``condition`` holds, evaluating it after every response.
+
+        Re-raises a crashed caller's exception.
+        """
 
         def holds() -> bool:
             for task in self._tasks.values():
@@ -93,7 +96,7 @@ class Callers:
         return await self._changes.until(holds, timeout=timeout)
 
     async def stop(self) -> None:
-        """Nobody asks any more."""
+        """Stop all callers."""
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)

@@ -1,6 +1,7 @@
-"""A service that is broken on purpose: it asks an identity server about every caller, so it goes down with them.
+"""A deliberately fragile service that checks every token with an identity server, and so fails with those servers.
 
-``python -m plasmacloud.lab.targets.iam.canary_service --listen HOST:PORT --servers HOST:PORT,…``. The lab must fail it.
+Run it as ``python -m plasmacloud.lab.targets.iam.canary_service --listen HOST:PORT --servers HOST:PORT,…``. The lab
+must fail it.
 """
 
 import argparse
@@ -16,8 +17,8 @@ from plasmacloud.lab.engine.http_connection import HttpLink
 _TIMEOUT_S: Final = 1.0
 
 
-async def judge(servers: Sequence[Address], authorization: str) -> HTTPStatus:
-    """What the first server says that answers."""
+async def authenticate(servers: Sequence[Address], authorization: str) -> HTTPStatus:
+    """Return the status that the first responding identity server gives for the token."""
     for server in servers:
         link = HttpLink(server.host, server.port)
         try:
@@ -31,7 +32,7 @@ async def judge(servers: Sequence[Address], authorization: str) -> HTTPStatus:
 
 
 async def serve(listen: Address, servers: Sequence[Address]) -> None:
-    """Until it is killed: one answer on each connection."""
+    """Serve one request per connection until killed."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -39,12 +40,12 @@ async def serve(listen: Address, servers: Sequence[Address]) -> None:
             headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
             status = HTTPStatus.OK
             if " /livez " not in request:
-                status = await judge(servers, headers.get("authorization", ""))
+                status = await authenticate(servers, headers.get("authorization", ""))
             head = f"HTTP/1.1 {status.value} {status.phrase}\r\nconnection: close\r\ncontent-length: 2\r\n\r\n[]"
             writer.write(head.encode())
             await writer.drain()
         except (ConnectionError, asyncio.IncompleteReadError):
-            pass  # he has gone
+            pass  # the client disconnected
         finally:
             writer.close()
 
@@ -53,8 +54,7 @@ async def serve(listen: Address, servers: Sequence[Address]) -> None:
 
 
 def main() -> None:
-    """Read the command line and serve."""
-    parser = argparse.ArgumentParser(description="A service that asks about every caller: broken on purpose.")
+    parser = argparse.ArgumentParser(description="A deliberately fragile service that checks each token with IAM.")
     parser.add_argument("--listen", type=parse_address, required=True)
     parser.add_argument("--servers", required=True)
     arguments = parser.parse_args()

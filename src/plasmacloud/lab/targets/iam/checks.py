@@ -1,4 +1,4 @@
-"""What must hold for those who ask who their callers are. Pure: from the loaded evidence to checks."""
+"""The checks of the IAM failover suite, as pure functions of the evidence."""
 
 from collections.abc import Iterator
 
@@ -10,7 +10,7 @@ from plasmacloud.verify.history import Op, Outcome
 
 
 def good_requests(evidence: Evidence) -> Iterator[ServiceRequest]:
-    """Those with a token that the service must take: from the caller's first entry on, until he is to be disabled."""
+    """Yield the requests that the service must admit: from a caller's first admission until it is disabled."""
     ends: dict[str, int] = {}
     for revocation in evidence.revocations:
         if revocation.outcome is not Outcome.FAIL:
@@ -25,21 +25,21 @@ def good_requests(evidence: Evidence) -> Iterator[ServiceRequest]:
 
 
 def check_let_in(evidence: Evidence) -> Check:
-    """Nobody with a good token is refused, whatever is away."""
+    """Check that no request with a valid token was rejected during any fault."""
     requests = [*good_requests(evidence)]
     away = {state.trial: state.away for state in evidence.states}
     refused = [request for request in requests if request.entry is not Entry.LET_IN]
     verdict, findings = bad_if(
-        f"trial {each.trial} ({away.get(each.trial, 'nothing')} away): {each.caller}: {each.problem}"
+        f"trial {each.trial} (unavailable: {away.get(each.trial, 'nothing')}): {each.caller}: {each.problem}"
         for each in refused
     )
     if verdict is Verdict.PASS and not requests:
         verdict = Verdict.INCONCLUSIVE
-    return Check("let-in", verdict, f"{len(requests) - len(refused)} of {len(requests)} let in", "all", findings)
+    return Check("let-in", verdict, f"{len(requests) - len(refused)} of {len(requests)} admitted", "all", findings)
 
 
 def refused_after_ms(evidence: Evidence) -> Iterator[tuple[Revocation, float | None]]:
-    """For each user who was disabled, how long he was still let in; None: to the end."""
+    """Yield each successful revocation with the time until the user was rejected, or None if they never were."""
     for revocation in evidence.revocations:
         if revocation.outcome is not Outcome.OK:
             continue
@@ -51,7 +51,7 @@ def refused_after_ms(evidence: Evidence) -> Iterator[tuple[Revocation, float | N
 
 
 def heard_revocations(evidence: Evidence) -> list[tuple[int, float | None]]:
-    """The same, with the trial, for those that the service could hear of at once."""
+    """Return (trial, time until rejection) for the revocations made while the service could reach the store."""
     deaf = [(state.began_ns, state.mended_ns) for state in evidence.states if state.service_deaf]
     return [
         (revocation.trial, took)
@@ -61,7 +61,7 @@ def heard_revocations(evidence: Evidence) -> list[tuple[int, float | None]]:
 
 
 def check_revoked(case: Case, evidence: Evidence) -> Check:
-    """Who has been disabled is refused soon, and for good, by services that can hear of it."""
+    """Check that a service which can reach the store rejects a disabled user quickly and permanently."""
     found = heard_revocations(evidence)
     times = [(trial, took) for trial, took in found if took is not None]
     never = [trial for trial, took in found if took is None]
@@ -69,7 +69,7 @@ def check_revoked(case: Case, evidence: Evidence) -> Check:
 
 
 def check_logins(case: Case, evidence: Evidence) -> Check:
-    """Whoever types his password is let in, unless there is nobody to check it."""
+    """Check that password logins succeed whenever an identity server can reach the store."""
     landed = {trial.number: trial.proof.at_ns for trial in case.trials if trial.proof is not None}
     states = [state for state in evidence.states if not state.changes_wait]
     found = [
@@ -81,12 +81,12 @@ def check_logins(case: Case, evidence: Evidence) -> Check:
     failed = [(state, login) for state, login in found if login.problem]
     verdict, findings = bad_if(f"trial {state.trial} (without {state.away}): {one.problem}" for state, one in failed)
     if verdict is Verdict.PASS and not found and states:
-        verdict, findings = Verdict.INCONCLUSIVE, ("nobody tried to log in",)
+        verdict, findings = Verdict.INCONCLUSIVE, ("no login was attempted",)
     return Check("log-ins", verdict, f"{len(found) - len(failed)} of {len(found)} logged in", "all", findings)
 
 
 def waiting_changes(case: Case, evidence: Evidence) -> Iterator[tuple[State, Op]]:
-    """Changes that were sent, and answered, while nobody could take them."""
+    """Yield the changes that were sent and answered while no server could accept changes."""
     landed = {trial.number: trial.proof.at_ns for trial in case.trials if trial.proof is not None}
     for state in evidence.states:
         if state.changes_wait:
@@ -96,7 +96,7 @@ def waiting_changes(case: Case, evidence: Evidence) -> Iterator[tuple[State, Op]
 
 
 def check_refused_clearly(case: Case, evidence: Evidence) -> Check:
-    """Whoever wants to change something while that is impossible is told that it was not done, and soon."""
+    """Check that a change which cannot be made fails quickly and is reported as not executed."""
     limit_ms = case.plan.threshold("refused_max_ms")
     found = [*waiting_changes(case, evidence)]
     times = [(op.return_ns - op.invoke_ns) / 1e6 for _, op in found]
@@ -107,24 +107,24 @@ def check_refused_clearly(case: Case, evidence: Evidence) -> Check:
     ]
     verdict, findings = bad_if(problems)
     if verdict is Verdict.PASS and not found and any(state.changes_wait for state in evidence.states):
-        verdict, findings = Verdict.INCONCLUSIVE, ("nobody tried to change anything",)
+        verdict, findings = Verdict.INCONCLUSIVE, ("no change was attempted",)
     measured = f"{len(found) - len(problems)} of {len(found)}, after {max(times, default=0):.0f} ms at most"
     return Check("refused-clearly", verdict, measured, f"all not executed, <= {limit_ms:g} ms", findings)
 
 
 def taken_again_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:
-    """How long no change was taken, where somebody could all the time."""
+    """Return (trial, outage in ms) for the trials in which some server could still accept changes."""
     waits = {state.trial for state in evidence.states if state.changes_wait}
     return [(outage.trial, outage.gap.length_ms) for outage in case.outages if outage.trial not in waits]
 
 
 def check_rto(case: Case, evidence: Evidence) -> Check:
-    """Where one of several has died, changes go on soon."""
+    """Check that changes resume quickly after one of several redundant processes fails."""
     return check_longest("rto", taken_again_ms(case, evidence), [], case.plan.threshold("rto_max_ms"))
 
 
 def back_ms(case: Case, evidence: Evidence, state: State) -> float | None:
-    """From when the cause was gone until changes, log-ins and answers of the service had worked; None: they had not."""
+    """Return the time from the end of the fault until changes, logins and requests all worked, or None."""
     changes = [op.return_ns for op in case.record.history if _ok(op) and op.invoke_ns > state.mended_ns]
     logins = [each.at_ns for each in evidence.logins if not each.problem and each.sent_ns > state.mended_ns]
     answers = [each.at_ns for each in evidence.requests if _answered(each) and each.sent_ns > state.mended_ns]
@@ -134,7 +134,7 @@ def back_ms(case: Case, evidence: Evidence, state: State) -> float | None:
 
 
 def check_back(case: Case, evidence: Evidence) -> Check:
-    """Once the cause is gone, everything works again without anybody's help."""
+    """Check that everything recovers without intervention after the fault ends."""
     found = [(state.trial, back_ms(case, evidence, state)) for state in evidence.states]
     times = [(trial, took) for trial, took in found if took is not None]
     never = [trial for trial, took in found if took is None]
@@ -142,7 +142,7 @@ def check_back(case: Case, evidence: Evidence) -> Check:
 
 
 def degraded_states(case: Case, evidence: Evidence) -> list[DegradedState]:
-    """What worked in each state, all trials of one kind together."""
+    """Summarize what worked during each kind of fault, over all of its trials."""
     return [
         _summary(case, evidence, [state for state in evidence.states if state.fault == fault])
         for fault in dict.fromkeys(state.fault for state in evidence.states)
@@ -180,5 +180,5 @@ def _ok(op: Op) -> bool:
 
 
 def _answered(request: ServiceRequest) -> bool:
-    """Not only let in."""
+    """Return whether the request was both admitted and served without an error."""
     return request.entry is Entry.LET_IN and not request.problem

@@ -1,7 +1,7 @@
-"""What runs: a store of three members, two identity servers, and a service that asks who its callers are.
+"""The IAM deployment: a three-member store, two identity servers and a service that authenticates its callers.
 
-Each is a host of a network that can be cut, and is started by its command line as an operator starts it. The lab
-reaches all of them, whatever is cut.
+Each runs on its own host in a partitionable network and is started with an operator's command line. The lab can reach
+all of them during any partition.
 """
 
 import os
@@ -23,21 +23,21 @@ MEMBERS: Final = 3
 SERVERS: Final = ("iam1", "iam2")
 SERVICE: Final = "service"
 TIMEOUT_MS: Final = 1000
-"""How long servers and service wait for the store."""
+"""The timeout of the servers and the service for requests to the store."""
 _COMMAND_S: Final = 60.0
 
 
 class Site:
-    """Nothing runs but the network. ``asking``: the service is the broken one (`canary_service`)."""
+    """The processes and their network; initially only the network runs. ``asking`` selects `canary_service`."""
 
     def __init__(self, store: str, data: Path, logs: Path, *, asking: bool = False) -> None:
         self.ports = dict(zip((*SERVERS, SERVICE), free_ports(len(SERVERS) + 1), strict=True))
         beside = {name: (port,) for name, port in self.ports.items()}
         self.store = Cluster(find_target(store), MEMBERS, data / "store", logs, cuttable=True, beside=beside)
-        assert self.store.network is not None, "the suite looks whether there can be one"
+        assert self.store.network is not None, "the suite has checked that network namespaces are available"
         self.network: Network = self.store.network
         self.listening: set[str] = set()
-        """Identity servers that do."""
+        """The names of the identity servers that are currently listening."""
         self.password = secrets.token_urlsafe(24)
         self._data = data
         self._commands = 0
@@ -47,24 +47,26 @@ class Site:
 
     @property
     def endpoints(self) -> list[str]:
-        """Of the store, from outside."""
+        """The store's client addresses, as reached from the lab."""
         return [str(node.spec.client) for node in self.store.nodes.values()]
 
     def servers(self, *names: str) -> IdentityServers:
-        """These, or all, for a client of its own."""
+        """Return new connections to the named identity servers, or to all of them."""
         return IdentityServers({name: self.ports[name] for name in names or SERVERS}, self.listening)
 
     def processes(self) -> Mapping[str, ManagedProcess]:
-        """All of them by name."""
+        """Return all processes by name."""
         return {**{name: node.process for name, node in self.store.nodes.items()}, **self.programs}
 
     def ways_to_store(self, hosts: Sequence[str]) -> tuple[Way, ...]:
-        """Between some hosts and the members of the store."""
+        """Return the network paths between ``hosts`` and the store members, in both directions."""
         return tuple(way for host in hosts for member in self.store.names for way in both(host, member))
 
     async def plasma(self, *arguments: str, password: bool = False) -> tuple[int, str]:
-        """Run `plasma` as an administrator does; returns its exit status and what it printed. ``password``: his own is
-        in the file that ends the command line."""
+        """Run `plasma` as the administrator and return its exit status and output.
+
+        With ``password``, the path of a file with the administrator's password is appended to the arguments.
+        """
         self._commands += 1
         words = list(arguments)
         if password:
@@ -83,17 +85,17 @@ class Site:
         return status, log.read_text(errors="replace").strip()
 
     async def initialize(self) -> tuple[int, str]:
-        """Make the first administrator."""
+        """Create the first administrator."""
         endpoints = ",".join(self.endpoints)
         return await self.plasma("iam", "init", NAME, "--endpoints", endpoints, "--new-password-file", password=True)
 
     async def log_in(self) -> tuple[int, str]:
-        """For the commands of the administrator."""
+        """Log the administrator in, for later `plasma` commands."""
         urls = ",".join(f"http://127.0.0.1:{port}" for port in map(self.ports.__getitem__, SERVERS))
         return await self.plasma("login", NAME, "--server", urls, "--password-file", password=True)
 
     def close(self) -> None:
-        """Kill whatever runs, and remove the network."""
+        """Kill all processes and remove the network."""
         try:
             for process in self.programs.values():
                 process.kill()
@@ -126,7 +128,7 @@ class Site:
         ]
 
     def _listening(self, name: str) -> list[str]:
-        """On a network that nobody else reaches."""
+        """Return the listen flags. ``--insecure`` is safe because the network is isolated."""
         return ["--listen", f"{self.network.listen(name)}:{self.ports[name]}", "--insecure"]
 
     def _storing(self, name: str) -> list[str]:

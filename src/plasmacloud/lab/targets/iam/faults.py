@@ -1,4 +1,4 @@
-"""What is taken away from those who ask who their callers are, one thing at a time; each with proof that it is gone."""
+"""The faults of the IAM failover suite. Each removes one dependency and records proof that it did."""
 
 import asyncio
 import signal
@@ -20,7 +20,7 @@ _LOOK_S: Final = 0.05
 
 
 class IamFault(ABC):
-    """``away``: in words, for people. The rest as in `State`."""
+    """A fault. ``away`` describes what becomes unavailable; the other attributes are described in `State`."""
 
     name: str
     away: str
@@ -29,21 +29,21 @@ class IamFault(ABC):
 
     @abstractmethod
     async def inject(self, rig: IamRig) -> int:
-        """Do it, and record it with its proof; returns the moment just before."""
+        """Inject the fault, record it with its proof, and return the time just before it, in ns."""
 
     async def undo(self, rig: IamRig) -> None:  # noqa: B027 - not every fault has a cause that goes away
-        """Its cause is gone."""
+        """Remove the cause of the fault."""
 
 
 class Killed(IamFault):
-    """Processes end, all at once, and are started again when it is over."""
+    """Kills several processes at once, and restarts them when the fault ends."""
 
     def __init__(self) -> None:
         self._victims: Sequence[str] = ()
 
     @abstractmethod
     async def choose(self, rig: IamRig) -> Sequence[str]:
-        """Whom to kill."""
+        """Return the names of the processes to kill."""
 
     async def inject(self, rig: IamRig) -> int:
         self._victims = await self.choose(rig)
@@ -60,7 +60,7 @@ class Killed(IamFault):
             rig.record(ProcessEnded, node=name, pid=victims[name].pid, status=status)
         said = ", ".join(f"{name} (process {victims[name].pid}) with status {status}" for name, status in ends.items())
         landed = all(status == -signal.SIGKILL for status in ends.values())
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"waitpid: ended {said}")
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"waitpid: reaped {said}")
         return at_ns
 
     async def undo(self, rig: IamRig) -> None:
@@ -68,7 +68,7 @@ class Killed(IamFault):
 
 
 class StoreLeaderKilled(Killed):
-    """The store has another leader soon."""
+    """Kills the store's leader, which forces an election."""
 
     name = "store-leader-killed"
     away = "the store's leader"
@@ -78,7 +78,7 @@ class StoreLeaderKilled(Killed):
 
 
 class ServerKilled(Killed):
-    """The one that clients ask first."""
+    """Kills the identity server that clients try first."""
 
     name = "server-killed"
     away = "one identity server"
@@ -88,7 +88,7 @@ class ServerKilled(Killed):
 
 
 class ServersKilled(Killed):
-    """Nobody can log in or change anything."""
+    """Kills all identity servers, so that logins and changes are impossible."""
 
     name = "servers-killed"
     away = "all identity servers"
@@ -99,7 +99,7 @@ class ServersKilled(Killed):
 
 
 class StoreLost(Killed):
-    """A majority of its members: it serves nobody."""
+    """Kills a majority of the store's members, so that the store loses quorum."""
 
     name = "store-lost"
     away = "the store"
@@ -112,7 +112,7 @@ class StoreLost(Killed):
 
 
 class CutOff(IamFault):
-    """Hosts lose the others; the lab still reaches them."""
+    """Partitions ``hosts`` from the store. The lab can still reach them."""
 
     hosts: tuple[str, ...]
 
@@ -120,7 +120,7 @@ class CutOff(IamFault):
         self._since_ns = 0
 
     def ways(self, rig: IamRig) -> tuple[Way, ...]:
-        """What is cut."""
+        """Return the network paths to cut."""
         return rig.site.ways_to_store(self.hosts)
 
     async def inject(self, rig: IamRig) -> int:
@@ -148,7 +148,7 @@ class CutOff(IamFault):
 
 
 class ServerCutOff(CutOff):
-    """It answers, and can do nothing."""
+    """Partitions one identity server from the store. It still responds, but cannot serve requests."""
 
     name = "server-cut-off"
     away = "the store, for one identity server"
@@ -156,7 +156,7 @@ class ServerCutOff(CutOff):
 
 
 class ServersCutOff(CutOff):
-    """All of them answer, and none can do anything."""
+    """Partitions all identity servers from the store. They still respond, but cannot serve requests."""
 
     name = "servers-cut-off"
     away = "the store, for all identity servers"
@@ -165,7 +165,7 @@ class ServersCutOff(CutOff):
 
 
 class ServiceCutOff(CutOff):
-    """The service has nobody to ask."""
+    """Partitions the service from the store and the identity servers."""
 
     name = "service-cut-off"
     away = "everything, for one service"
@@ -177,13 +177,13 @@ class ServiceCutOff(CutOff):
 
 
 class KeysReplaced(IamFault):
-    """An administrator replaces the keys that sign: every access token is void at once."""
+    """Replaces the signing keys, which immediately invalidates every access token."""
 
     name = "keys-replaced"
-    away = "the keys that sign: replaced"
+    away = "the signing keys (replaced)"
 
     async def inject(self, rig: IamRig) -> int:
-        rig.doing("replacing the keys")
+        rig.doing("replacing the signing keys")
         before = await rig.keys()
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=SERVERS)
@@ -196,13 +196,13 @@ class KeysReplaced(IamFault):
 
 
 class KeysRotated(IamFault):
-    """The keys become a month older, and the servers see to the next one."""
+    """Ages the signing keys by a month, so that the servers rotate them."""
 
     name = "keys-rotated"
-    away = "the key that signs: a month old"
+    away = "the signing key (rotated after a month)"
 
     async def inject(self, rig: IamRig) -> int:
-        rig.doing("waiting for the next key")
+        rig.doing("waiting for key rotation")
         before = await rig.signing_key()
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=SERVERS)
@@ -211,8 +211,8 @@ class KeysRotated(IamFault):
         async def another() -> bool:
             return len(await rig.keys()) > 1
 
-        await rig.poll(another, what="the servers make another key")
-        await rig.age_keys(days=1.1)  # it signs after a day, and tokens count in whole seconds
+        await rig.poll(another, what="the servers create a new signing key")
+        await rig.age_keys(days=1.1)  # a new key signs after one day; token times are whole seconds
         after = await rig.signing_key()
         evidence = f"signed with {before} before, with {after} now; known: {_list(await rig.keys())}"
         rig.record(FaultProof, fault=self.name, landed=before != after, evidence=evidence)
@@ -220,10 +220,10 @@ class KeysRotated(IamFault):
 
 
 class ClockAhead(IamFault):
-    """The service's wall clock jumps by more than an access token lives."""
+    """Moves the service's wall clock forward by more than the lifetime of an access token."""
 
     name = "clock-ahead"
-    away = "the right time, for one service: an hour ahead"
+    away = "correct time on one service (an hour ahead)"
     seconds = 3600
 
     def __init__(self) -> None:
@@ -241,10 +241,10 @@ class ClockAhead(IamFault):
 
 
 class ClockBehind(ClockAhead):
-    """All tokens seem to come from the future."""
+    """Moves the service's wall clock back, so that all tokens appear to be issued in the future."""
 
     name = "clock-behind"
-    away = "the right time, for one service: an hour behind"
+    away = "correct time on one service (an hour behind)"
     seconds = -3600
 
 
@@ -265,9 +265,9 @@ COURSE: Final[tuple[type[IamFault], ...]] = (
     ClockAhead,
     ClockBehind,
 )
-"""The fault of each trial; then from the beginning."""
+"""The fault of each trial, in order. Further trials repeat the sequence."""
 
 
 def course_here() -> list[type[IamFault]]:
-    """Those of `COURSE` that this machine allows."""
+    """Return the faults in `FAULTS` that this machine supports."""
     return [fault for fault in COURSE if not (issubclass(fault, ClockAhead) and clocks_problem())]

@@ -1,4 +1,4 @@
-"""What is observed of a service that asks who its callers are, and the files that it is written to.
+"""The observations of the IAM failover suite, and their evidence files.
 
 Times are CLOCK_MONOTONIC nanoseconds of the lab process.
 """
@@ -19,7 +19,7 @@ STATES: Final = "states.jsonl"
 
 
 class Entry(Enum):
-    """How the service took a caller."""
+    """How the service responded to a caller."""
 
     LET_IN = "let-in"
     REFUSED = "refused"
@@ -27,8 +27,11 @@ class Entry(Enum):
 
 
 class ServiceRequest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One request with a token. ``problem``: in the service's words. ``renewed``: the token was refused at first, and
-    the login brought another one."""
+    """One request with a token.
+
+    ``problem`` is the error that the service reported. ``renewed`` means that the first token was rejected and the
+    caller renewed it.
+    """
 
     trial: int
     caller: str
@@ -40,7 +43,7 @@ class ServiceRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LoginTried(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Somebody has typed his password. ``problem`` empty: he is logged in."""
+    """One password login. ``problem`` is empty if it succeeded."""
 
     trial: int
     sent_ns: int
@@ -49,7 +52,7 @@ class LoginTried(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Revocation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An administrator wanted to disable a user, and what he knows of it. ``problem``: why it was not done."""
+    """An administrator's attempt to disable a user. ``problem`` says why it failed."""
 
     trial: int
     caller: str
@@ -60,9 +63,10 @@ class Revocation(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class State(msgspec.Struct, frozen=True, omit_defaults=True):
-    """From just before a fault until its cause was gone. ``away``: in words, for people.
+    """The period from just before a fault until its cause was removed. ``away`` describes what was unavailable.
 
-    ``changes_wait``: nobody can take changes or passwords. ``service_deaf``: the service hears of no change.
+    ``changes_wait`` means that no server can accept changes or logins. ``service_deaf`` means that the service cannot
+    learn of changes.
     """
 
     trial: int
@@ -75,7 +79,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """All of it."""
+    """All observations of one run."""
 
     requests: list[ServiceRequest]
     logins: list[LoginTried]
@@ -87,7 +91,7 @@ Fact = TypeVar("Fact")
 
 
 def load(directory: Path) -> Evidence:
-    """What is in the directory of a scenario; a run that ended early may lack some. Raises `UnreadableEvidence`."""
+    """Load a scenario's evidence files; missing files count as empty. Raises `UnreadableEvidence`."""
 
     def read(name: str, kind: type[Fact]) -> list[Fact]:
         return read_lines(directory / name, kind) if (directory / name).exists() else []

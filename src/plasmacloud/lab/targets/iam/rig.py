@@ -1,4 +1,4 @@
-"""The rig: the site, callers who hold tokens, administrators, somebody who logs in all the time, and what they see."""
+"""The IAM rig: the deployment, callers with tokens, administrators and a continuous login loop."""
 
 import asyncio
 import time
@@ -38,42 +38,42 @@ from plasmacloud.verify.observations import KeyRecord, Reading
 
 START_S: Final = 60.0
 PEOPLE: Final = 3
-"""Callers that have logged in."""
+"""The number of callers that log in with a password."""
 MACHINES: Final = 3
-"""Callers with an API token."""
+"""The number of callers that use an API token."""
 _CHANGES: Final = "/plasmacloud/iam/v1/public/changes"
 _KEYS: Final = "/plasmacloud/iam/v1/public/keys/"
 _PASSWORD: Final = "as good as any other"
 _PERIOD_S: Final = 0.2
 _LOGIN_PERIOD_S: Final = 1.0
 _LOGIN_S: Final = 15.0
-"""A password takes long to check on purpose, and very long on a busy machine."""
+"""The login timeout. Password hashing is deliberately slow, and much slower on a busy machine."""
 _ASK_S: Final = 5.0
 _POLL_S: Final = 0.05
 
 
 class IamRig(ObservedLoad):
-    """Nothing runs before `start_all`."""
+    """Runs the IAM deployment under load. Nothing runs until `start_all` is called."""
 
     def __init__(self, plan: ScenarioPlan, recorder: Recorder, site: Site) -> None:
         super().__init__(plan, recorder)
         self.site = site
         self._login = Login(site.servers(), NAME, site.password)
         self.workload: Administrators = Administrators(site.servers, self._login, recorder, plan)
-        self.callers = Callers(site.ports[SERVICE], _PERIOD_S, self._heard)
+        self.callers = Callers(site.ports[SERVICE], _PERIOD_S, self._record_request)
         self.known: list[Caller] = []
-        """Those who must be let in."""
+        """The callers that the service must admit."""
         self.administrator = Administrator(site.servers(), self._login, _ASK_S)
         self.client = Client(site.endpoints)
-        self.killed: set[int] = set()  # processes that a fault has ended
-        self.newest_login = LoginTried(0, 0, 0, "nobody has logged in")
-        self._heard_of: list[object] = []
+        self.killed: set[int] = set()  # processes that a fault killed
+        self.newest_login = LoginTried(0, 0, 0, "no login has completed yet")
+        self._unflushed: list[object] = []
         self._tasks: list[asyncio.Task[None]] = []
 
     # -- start and stop ----------------------------------------------------------------------------------------
 
     async def start_all(self) -> None:
-        """The store, the servers, the service, and everybody who asks; returns when all are well."""
+        """Start the store, the servers, the service and all workloads, and wait until everything works."""
         self._tasks.append(asyncio.create_task(self.watch_stalls()))
         self.doing("starting the store")
         for name in self.site.store.names:
@@ -85,7 +85,7 @@ class IamRig(ObservedLoad):
             self.start(name)
         await self.serving(*SERVERS, SERVICE)
         self._must(await self.site.log_in())
-        self.doing("making users")
+        self.doing("creating users")
         for number in range(1, PEOPLE + 1):
             name = f"person-{number}"
             await self.add_user(name, password=_PASSWORD)
@@ -97,11 +97,11 @@ class IamRig(ObservedLoad):
         for caller in self.known:
             self.callers.add(caller)
         self.workload.start()
-        self._tasks.append(asyncio.create_task(self._log_in_again_and_again()))
+        self._tasks.append(asyncio.create_task(self._login_loop()))
         await self.all_well()
 
     def start(self, name: str) -> int:
-        """Start a process; returns its PID."""
+        """Start a process and return its PID."""
         node = self.site.store.nodes.get(name)
         if node is not None:
             node.start()
@@ -113,14 +113,14 @@ class IamRig(ObservedLoad):
         return process.pid
 
     async def restart(self, *names: str) -> None:
-        """Start again what a fault has ended; returns when it listens."""
+        """Restart killed processes, and wait until the identity servers among them listen."""
         for name in names:
             old = self.site.processes()[name].pid
             self.record(NodeRestarted, node=name, old_pid=old, new_pid=self.start(name))
         await self.serving(*(name for name in names if name in SERVERS))
 
     async def stop(self) -> None:
-        """End everybody who asks and all processes, whatever state they are in."""
+        """Stop all workloads and processes, whatever state they are in."""
         for task in self._tasks:
             task.cancel()
         try:
@@ -142,31 +142,31 @@ class IamRig(ObservedLoad):
     def _must(self, done: tuple[int, str]) -> None:
         status, printed = done
         if status:
-            raise WaitedTooLong(f"a command of the administrator ended with status {status}: {printed}")
+            raise WaitedTooLong(f"an administrator command exited with status {status}: {printed}")
 
-    # -- what is observed --------------------------------------------------------------------------------------
+    # -- observations ------------------------------------------------------------------------------------------
 
-    def _heard(self, request: object) -> None:
-        self._heard_of.append(request)
+    def _record_request(self, request: object) -> None:
+        self._unflushed.append(request)
 
     def fact(self, name: str, fact: object) -> None:
-        """Write a fact into a file of its kind."""
+        """Append an observation to the evidence file ``name``."""
         with (self.recorder.directory / name).open("ab") as file:
             file.write(encode_lines([fact]))
 
     def state(self, state: State) -> None:
-        """What was away, and when."""
+        """Record the period of a fault."""
         self.fact(STATES, state)
 
     def flush(self) -> None:
-        """Write what is buffered."""
+        """Write buffered observations to the evidence."""
         with (self.recorder.directory / REQUESTS).open("ab") as file:
-            file.write(encode_lines(self._heard_of))
-        self._heard_of.clear()
+            file.write(encode_lines(self._unflushed))
+        self._unflushed.clear()
         self.recorder.flush()
 
-    async def _log_in_again_and_again(self) -> None:
-        """Somebody types his password once a second."""
+    async def _login_loop(self) -> None:
+        """Log in with a password once per second."""
         servers = self.site.servers()
         loop = asyncio.get_running_loop()
         while True:
@@ -180,22 +180,22 @@ class IamRig(ObservedLoad):
             self.fact(LOGINS, self.newest_login)
             await asyncio.sleep(max(0.0, begun + _LOGIN_PERIOD_S - loop.time()))
 
-    # -- what administrators do --------------------------------------------------------------------------------
+    # -- administration ----------------------------------------------------------------------------------------
 
     async def add_user(self, name: str, *, password: str = "") -> None:
-        """Who may read VMs. Without a password it is a machine."""
+        """Create a user who may read VMs. Without a password, it is a machine user."""
         body = {"password": password} if password else {"machine": True}
         await self.administrator.ask("POST", f"/v1/users/{name}", body)
         await self.administrator.ask("PUT", f"/v1/bindings/default/{name}", {"role": "viewer"})
 
     async def add_machine(self, name: str) -> Caller:
-        """With its API token."""
+        """Create a machine user and return a caller with its API token."""
         await self.add_user(name)
         made = await self.administrator.ask("POST", "/v1/api-tokens", {"user": name})
         return Caller(name, str(msgspec.convert(made, dict[str, object])["token"]))
 
     async def disable(self, caller: Caller) -> bool:
-        """Revoke all that somebody has; whether that was taken."""
+        """Disable the caller's user, record the attempt, and return whether it was acknowledged."""
         sent_ns, outcome, problem = time.monotonic_ns(), Outcome.OK, ""
         try:
             await self.administrator.ask("POST", f"/v1/users/{caller.name}/disable")
@@ -205,19 +205,19 @@ class IamRig(ObservedLoad):
         return outcome is Outcome.OK
 
     async def keys(self) -> frozenset[str]:
-        """The names of those that services check signatures with."""
+        """Return the IDs of the keys that services verify signatures with."""
         answer = await self.administrator.servers.ask("GET", "/.well-known/jwks.json", timeout=_ASK_S)
         return frozenset(key["kid"] for key in answer.json()["keys"])
 
     async def signing_key(self) -> str:
-        """The name of the one that a new token is signed with."""
+        """Return the ID of the key that signs new tokens."""
         login = Login(self.administrator.servers, "person-1", _PASSWORD)
         await login.renew(timeout=_LOGIN_S)
         head = login.token.partition(".")[0]
         return str(msgspec.json.decode(urlsafe_b64decode(head + "=" * (-len(head) % 4)))["kid"])
 
     async def age_keys(self, *, days: float) -> None:
-        """As if they had been there for so much longer. Whoever changes identities writes that he has, and so do we."""
+        """Make the stored keys ``days`` older. Like every IAM change, this also rewrites the change marker key."""
         while True:
             changes = (await self.client.get(_CHANGES)).kvs[0]
             keys = (await self.client.get(_KEYS, prefix=True)).kvs
@@ -227,7 +227,7 @@ class IamRig(ObservedLoad):
                 return
 
     async def read_back(self) -> None:
-        """What the servers say that the store holds."""
+        """Read the workload's projects back through each identity server and record them."""
         began_ns = time.monotonic_ns()
         nodes: dict[str, list[KeyRecord]] = {}
         missing: dict[str, str] = {}
@@ -247,7 +247,7 @@ class IamRig(ObservedLoad):
     # -- conditions --------------------------------------------------------------------------------------------
 
     async def store_leader(self) -> str:
-        """The member that leads the store. Raises `WaitedTooLong` when none does."""
+        """Wait for the store to have a leader and return its name. Raises `WaitedTooLong`."""
         found = ""
 
         async def led() -> bool:
@@ -267,11 +267,11 @@ class IamRig(ObservedLoad):
                     return True
             return False
 
-        await self.poll(led, what="one member leads the store")
+        await self.poll(led, what="the store has a leader")
         return found
 
     async def serving(self, *names: str) -> None:
-        """Wait until these answer."""
+        """Wait until the named processes respond to ``/livez``."""
 
         async def answer() -> bool:
             for name in names:
@@ -286,11 +286,10 @@ class IamRig(ObservedLoad):
                 self.site.listening.add(name)
             return True
 
-        await self.poll(answer, what=f"{', '.join(names)} answer")
+        await self.poll(answer, what=f"{', '.join(names)} to respond")
 
     async def all_well(self) -> None:
-        """Wait until each caller is let in and gets an answer, somebody can log in, and changes are taken: all of it
-        asked from now on."""
+        """Wait until each caller's request, a login and a change, all sent after this call, have succeeded."""
         since_ns = time.monotonic_ns()
 
         def well() -> bool:
@@ -304,24 +303,24 @@ class IamRig(ObservedLoad):
 
         if not await self.callers.wait(well, timeout=self.plan.recovery_deadline_s):
             raise WaitedTooLong(
-                f"not within {self.plan.recovery_deadline_s:g} s: callers, log-ins and changes all work again",
+                f"requests, logins and changes did not all recover within {self.plan.recovery_deadline_s:g} s",
                 hint=self._problems(since_ns),
             )
 
     def _problems(self, since_ns: int) -> str:
         found = [f"{each.name}: {each.newest.problem}" for each in self.known if each.newest and each.newest.problem]
         if self.newest_login.problem:
-            found.append(f"log-in: {self.newest_login.problem}")
+            found.append(f"login: {self.newest_login.problem}")
         if self.workload.newest_invoke_acknowledged_ns <= since_ns:
-            found.append("no change was taken")
+            found.append("no change was acknowledged")
         return "; ".join(found)
 
     async def poll(self, condition: Callable[[], Awaitable[bool]], *, what: str) -> None:
-        """Wait for something that has to be asked for. Raises `WaitedTooLong`."""
+        """Poll until ``condition`` holds. Raises `WaitedTooLong`."""
         deadline = time.monotonic() + START_S
         while not await condition():
             if time.monotonic() > deadline:
-                raise WaitedTooLong(f"not within {START_S:g} s: {what}")
+                raise WaitedTooLong(f"timed out after {START_S:g} s waiting for: {what}")
             await asyncio.sleep(_POLL_S)
 
 

@@ -1,4 +1,4 @@
-"""The suite as the lab runs it, and its own test: the same with a service that is broken on purpose."""
+"""The IAM failover suite, and its self-test against a deliberately fragile service."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -53,14 +53,14 @@ RECOVERY_S = 30.0
 
 
 class IamFailover(Suite):
-    """One after the other, everything that identities depend on goes away, under load."""
+    """Fails each of IAM's dependencies in turn, under load."""
 
     name = "iam-failover"
     target = "iam"
-    target_is = "two identity servers, and a service that lets in whom they know"
+    target_is = "two identity servers, and a service that accepts their tokens"
     must_hold = (
-        "whatever is away, no caller with a good token is refused; who is disabled is refused within a second; changes "
-        "that nobody can take are refused clearly; everything recovers by itself"
+        "no valid token is rejected during any fault; a disabled user is rejected within a second; changes "
+        "that no server can accept fail as not executed; everything recovers automatically"
     )
     default_trials = len(COURSE)
     thresholds: ClassVar[dict[str, float]] = {
@@ -70,7 +70,7 @@ class IamFailover(Suite):
         "back_max_ms": 10_000,
     }
     asking = False
-    """Whether the service is the broken one."""
+    """Whether to run `canary_service` instead of the real service."""
 
     def missing(self) -> str | None:
         return namespaces_problem()
@@ -78,7 +78,7 @@ class IamFailover(Suite):
     def plan(self, request: "RunRequest") -> ScenarioPlan:
         problem = self.missing()
         if problem is not None:
-            raise ConfigError(f"{self.name} cannot run here: no network that can be cut: {problem}")
+            raise ConfigError(f"{self.name} cannot run here: network partitions are unavailable: {problem}")
         store = find_target(STORE)
         return ScenarioPlan(
             target=self.target,
@@ -127,7 +127,7 @@ class IamFailover(Suite):
         ]
 
     def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """PASS only if all pass."""
+        """Return the worst verdict of all checks."""
         return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -143,16 +143,16 @@ class IamFailover(Suite):
         return degraded_states(case, load(directory))
 
     def reports(self, judgement: "Judgement") -> dict[str, bytes]:
-        """The states as a table."""
+        """Return a Markdown table of what worked during each fault."""
         return {STATES_TEXT: render_states(judgement.degraded).encode()}
 
 
 class IamAskingService(IamFailover):
-    """The lab's own test: a service that asks an identity server about every caller. Must FAIL."""
+    """The lab's self-test: a service that checks every token with an identity server. Must FAIL."""
 
     name = "iam-asking-service"
     target = "iam-canary"
-    target_is = "the same with a service that asks them about every caller: must FAIL"
-    must_hold = "nothing can: the service asks an identity server about every caller, and the judge must see it"
+    target_is = "two identity servers, and a service that checks every token with them: must FAIL"
+    must_hold = "must FAIL: the service checks every token with an identity server, and the lab must detect that"
     default_trials = 3
     asking = True

@@ -1,4 +1,4 @@
-"""The identity servers as their clients see them: any of them will do, and a login outlives its tokens."""
+"""The client side of the identity servers: failover between servers, and logins that renew their tokens."""
 
 import asyncio
 from collections.abc import Mapping, Set
@@ -15,7 +15,7 @@ UNAUTHENTICATED: Final = 401
 
 
 class ProblemDocument(msgspec.Struct):
-    """A problem document, as far as clients look at it."""
+    """The fields of an RFC 9457 problem document that clients use."""
 
     type: str = ""
     detail: str = ""
@@ -27,7 +27,7 @@ class ProblemDocument(msgspec.Struct):
 
 
 def read_refusal(answer: Answer) -> ProblemDocument:
-    """What an answer says that is none of success."""
+    """Parse the problem document of an error response."""
     try:
         return msgspec.json.decode(answer.body, type=ProblemDocument)
     except msgspec.DecodeError:
@@ -35,22 +35,22 @@ def read_refusal(answer: Answer) -> ProblemDocument:
 
 
 class IdentityServers:
-    """Of one client, which asks the one that answered last, and then the others.
+    """One client's connections to the identity servers. It tries the last server used first, then the others.
 
-    Another one is only asked where it is certain that nothing was executed, as `plasma` does it.
+    Like `plasma`, it moves to another server only if the request was certainly not executed.
 
-    ``listening``: names of those that do. The way into a host of the lab's network takes connections for any port,
-    where a kernel refuses them if nobody listens.
+    ``listening`` holds the names of the servers that are listening. It is needed because the relay into the lab's
+    network accepts connections for any port, where a kernel would refuse them.
     """
 
     def __init__(self, ports: Mapping[str, int], listening: Set[str]) -> None:
         self._links = {name: HttpLink("127.0.0.1", port) for name, port in ports.items()}
         self._listening = listening
         self.asked = next(iter(ports))
-        """Whoever was asked last."""
+        """The name of the server that was tried last."""
 
     async def ask(self, method: str, path: str, body: object = None, *, token: str = "", timeout: float) -> Answer:
-        """An answer that is a success. Raises `AttemptFailed`."""
+        """Send a request and return the successful response. Raises `AttemptFailed`."""
         problem: AttemptFailed | None = None
         first = [*self._links].index(self.asked)
         for name in [*self._links][first:] + [*self._links][:first]:
@@ -61,7 +61,7 @@ class IdentityServers:
                 problem = failed
                 if failed.known is Known.UNKNOWN or isinstance(failed, Refused):
                     raise
-        assert problem is not None, "there is always a server"
+        assert problem is not None, "at least one server is configured"
         raise problem
 
     async def _ask(self, name: str, method: str, path: str, body: object, token: str, timeout: float) -> Answer:
@@ -86,13 +86,12 @@ class IdentityServers:
         raise AttemptFailed(words, Known.UNKNOWN, answered=True)
 
     def close(self) -> None:
-        """Drop the connections."""
         for link in self._links.values():
             link.drop()
 
 
 class Refused(AttemptFailed):
-    """A server has said no, and the others would."""
+    """A server rejected the request, and the other servers would too."""
 
     def __init__(self, words: str, status: int) -> None:
         super().__init__(words, Known.NOT_EXECUTED, answered=True)
@@ -100,7 +99,7 @@ class Refused(AttemptFailed):
 
 
 class Login:
-    """Of a user who has typed his password once; others may use it, too. ``token``: the newest."""
+    """A user's login session, which several clients may share. ``token`` is the newest access token."""
 
     def __init__(self, servers: IdentityServers, name: str, password: str) -> None:
         self._servers = servers
@@ -109,8 +108,7 @@ class Login:
         self.token = ""
 
     async def renew(self, refused: str = "", *, timeout: float) -> None:
-        """Bring another pair of tokens, unless there is another one than the ``refused`` already. Raises
-        `AttemptFailed`."""
+        """Get new tokens, unless the ``refused`` token has already been replaced. Raises `AttemptFailed`."""
         async with self._renewing:
             if self.token != refused:
                 return

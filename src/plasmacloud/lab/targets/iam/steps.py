@@ -1,4 +1,4 @@
-"""The course: all is well, something goes away for a while, a user is disabled meanwhile, and all is well again."""
+"""The steps of each IAM trial: inject a fault, disable a user during it, undo the fault and wait for recovery."""
 
 import asyncio
 import time
@@ -12,11 +12,11 @@ from plasmacloud.lab.targets.iam.rig import IamRig
 from plasmacloud.verify.events import CaughtUp, ServiceResumed, TrialBegan, WindowClosed
 
 _OFTEN_S: Final = 0.05
-"""Between two questions of somebody who is about to lose his right to ask."""
+"""The request interval of a caller who is about to be disabled."""
 
 
 async def drive(rig: IamRig) -> None:
-    """All trials. Raises `WaitedTooLong` where all is not well again in time."""
+    """Run all trials. Raises `WaitedTooLong` if the system does not recover in time."""
     await rig.start_all()
     outsider = await rig.add_machine("disabled-long-ago")
     rig.callers.add(outsider)
@@ -32,13 +32,13 @@ async def drive(rig: IamRig) -> None:
 
 
 async def _trial(rig: IamRig, number: int) -> None:
-    course = course_here()
-    fault = course[(number - 1) % len(course)]()
+    faults = course_here()
+    fault = faults[(number - 1) % len(faults)]()
     leaver = await rig.add_machine(f"disabled-in-{number}")
     rig.callers.add(leaver, _OFTEN_S)
-    await _is(rig, leaver, Entry.LET_IN)
+    await _wait_for_entry(rig, leaver, Entry.LET_IN)
     rig.record(TrialBegan, leader=await rig.store_leader(), leader_member=0, term=0)
-    rig.doing("asking")
+    rig.doing("sending requests")
     await rig.traffic(rig.plan.min_traffic + 10)
 
     began_ns = await fault.inject(rig)
@@ -50,13 +50,13 @@ async def _trial(rig: IamRig, number: int) -> None:
     rig.state(State(number, fault.name, fault.away, began_ns, mended_ns, fault.changes_wait, fault.service_deaf))
     await fault.undo(rig)
 
-    rig.doing("waiting until all is well")
+    rig.doing("waiting for recovery")
     await rig.all_well()
     rig.record(ServiceResumed, ok=True, waited_ms=(time.monotonic_ns() - mended_ns) / 1e6)
     if not revoked:
         await _disable(rig, leaver)
     else:
-        await _is(rig, leaver, Entry.REFUSED)
+        await _wait_for_entry(rig, leaver, Entry.REFUSED)
     rig.callers.remove(leaver)
     rig.record(WindowClosed)
     rig.record(CaughtUp, ok=True, revision=number, waited_ms=(time.monotonic_ns() - mended_ns) / 1e6)
@@ -64,16 +64,16 @@ async def _trial(rig: IamRig, number: int) -> None:
 
 async def _disable(rig: IamRig, caller: Caller) -> None:
     if not await rig.disable(caller):
-        raise WaitedTooLong(f"{caller.name} cannot be disabled, although all is well")
-    await _is(rig, caller, Entry.REFUSED)
+        raise WaitedTooLong(f"cannot disable {caller.name}, although no fault is active")
+    await _wait_for_entry(rig, caller, Entry.REFUSED)
 
 
-async def _is(rig: IamRig, caller: Caller, entry: Entry) -> None:
-    """Wait until the service takes him so, asked from now on."""
+async def _wait_for_entry(rig: IamRig, caller: Caller, entry: Entry) -> None:
+    """Wait until a request that the caller sends from now on has the result ``entry``."""
     since_ns = time.monotonic_ns()
 
     def taken() -> bool:
         return caller.newest is not None and caller.newest.sent_ns > since_ns and caller.newest.entry is entry
 
     if not await rig.callers.wait(taken, timeout=rig.plan.recovery_deadline_s):
-        raise WaitedTooLong(f"{caller.name} is not {entry.value} by the service")
+        raise WaitedTooLong(f"no request of {caller.name} had the result {entry.value!r} before the deadline")

@@ -1,1 +1,1 @@
-"""Patroni, unmodified, with PostgreSQL on three nodes, and a store of three members to find its leader in."""
+"""The Patroni suite: unmodified Patroni and PostgreSQL on three nodes, with a three-member store as the DCS."""

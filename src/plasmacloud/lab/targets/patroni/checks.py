@@ -1,7 +1,8 @@
-"""What must hold for PostgreSQL under Patroni, from the record alone.
+"""The checks for PostgreSQL under Patroni, as pure functions of the record.
 
-Replication is asynchronous, as it is by default: what a primary acknowledged in the moment before it died may be gone.
-That is counted and said, and bounded. After a switchover, and for everything older, nothing may be missing.
+Replication is asynchronous, which is the default, so rows that a primary acknowledged just before it crashed may be
+lost. Such losses are counted, reported and limited to a time window. No older row may be lost, and a switchover must
+lose nothing.
 """
 
 from collections import defaultdict
@@ -17,19 +18,19 @@ from plasmacloud.verify.history import Op, Outcome
 
 
 class Losses(msgspec.Struct, frozen=True):
-    """Acknowledged rows that are missing somewhere: those that a crash may take, and all others."""
+    """Acknowledged rows missing on some node: ``excused`` ones were written just before a crash, ``lost`` ones not."""
 
     excused: list[Op]
     lost: list[Op]
 
 
 def crash_of(trial: Trial) -> tuple[str, int] | None:
-    """Which node crashed in a trial, and when."""
+    """Return the node that crashed in a trial and the time of the crash, or None."""
     return next(((fault.nodes[0], fault.at_ns) for fault in trial.faults if fault.fault == CRASH), None)
 
 
 def losses(case: Case) -> Losses:
-    """Every acknowledged row that some node does not have."""
+    """Return every acknowledged row that is missing on some node."""
     window_ns = int(case.plan.threshold("unreplicated_max_ms") * 1e6)
     crashes = [crash for crash in map(crash_of, (*case.trials, *case.unfinished)) if crash is not None]
     missing = case.ledger.lost_keys()
@@ -43,7 +44,7 @@ def losses(case: Case) -> Losses:
 
 
 def check_rows(case: Case) -> Check:
-    """Nothing acknowledged is lost, but for what had not left a primary that crashed."""
+    """Check that no acknowledged row is lost, except rows that a crashed primary had not yet replicated."""
     found = losses(case)
     verdict, findings = bad_if(
         f"lost {op.key}, acknowledged by {op.node} in trial {op.trial}, not just before its crash" for op in found.lost
@@ -53,12 +54,12 @@ def check_rows(case: Case) -> Check:
     measured = f"{len(found.lost)} of {case.ledger.acknowledged} acknowledged rows lost"
     if found.excused:
         measured += f", and {len(found.excused)} that had not been replicated when their primary crashed"
-    limit = f"0, but for the last {case.plan.threshold('unreplicated_max_ms'):g} ms before a crash"
+    limit = f"0, except in the last {case.plan.threshold('unreplicated_max_ms'):g} ms before a crash"
     return Check("rpo", verdict, measured, limit, findings)
 
 
 def check_one_primary(case: Case) -> Check:
-    """One node for each timeline, and none takes a write when a later timeline has taken one."""
+    """Check that each timeline has one writer, and that no node accepts a write after a later timeline has."""
     writes = sorted((op for op in case.record.history if op.outcome is Outcome.OK), key=lambda op: op.invoke_ns)
     nodes: dict[int, set[str]] = defaultdict(set)
     for op in writes:
@@ -66,15 +67,17 @@ def check_one_primary(case: Case) -> Check:
     for sample in case.record.statuses:
         if sample.claims_leadership:
             nodes[sample.term].add(sample.node)
-    findings = [f"timeline {n}: {' and '.join(sorted(who))} took writes" for n, who in nodes.items() if len(who) > 1]
-    begun: dict[int, int] = {}  # by timeline: when its first write had been acknowledged
+    findings = [
+        f"timeline {n}: {' and '.join(sorted(who))} accepted writes" for n, who in nodes.items() if len(who) > 1
+    ]
+    begun: dict[int, int] = {}  # time of each timeline's first acknowledged write
     for op in writes:
         timeline = op.revision >> TIMELINE_SHIFT
         begun[timeline] = min(begun.get(timeline, op.return_ns), op.return_ns)
     for op in writes:
         later = [n for n, at_ns in begun.items() if n > op.revision >> TIMELINE_SHIFT and at_ns < op.invoke_ns]
         if later:
-            findings.append(f"{op.node} took {op.key} when timeline {later[0]} had taken writes")
+            findings.append(f"{op.node} accepted {op.key} after timeline {later[0]} had accepted writes")
     verdict, found = bad_if(findings)
     if verdict is Verdict.PASS and len(nodes) < 2:
         verdict, found = Verdict.INCONCLUSIVE, ("the primary never changed",)
@@ -82,13 +85,13 @@ def check_one_primary(case: Case) -> Check:
 
 
 def outages_ms(case: Case, fault: str) -> list[tuple[int, float]]:
-    """The longest time without an acknowledged row around each fault of one kind."""
+    """Return (trial, longest time without an acknowledged row) for each fault of one kind."""
     kinds = {trial.number: trial.fault.fault for trial in case.trials if trial.fault is not None}
     return [(outage.trial, outage.gap.length_ms) for outage in case.outages if kinds[outage.trial] == fault]
 
 
 def time_checks(case: Case) -> list[Check]:
-    """How long until rows were written again, after a crash and after a switchover, as far as there were any."""
+    """Check the write outages of switchovers and, if there were any, of crashes."""
     faults = {trial.number: trial.fault.fault for trial in case.trials if trial.fault is not None}
     checks = []
     for name, fault in (("rto", CRASH), ("switchover", SWITCHOVER)):

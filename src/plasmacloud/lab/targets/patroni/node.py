@@ -1,4 +1,4 @@
-"""One node: Patroni and the PostgreSQL that it starts, with processes of their own, so that they die together."""
+"""One node: Patroni and its PostgreSQL, in their own PID namespace so that they can be killed together."""
 
 import json
 import os
@@ -16,11 +16,11 @@ from plasmacloud.postgres import Binaries
 SCOPE = "lab"
 HOST = "127.0.0.1"
 TTL_S, LOOP_WAIT_S, RETRY_TIMEOUT_S = 20, 1, 3
-"""The shortest that Patroni takes."""
+"""The shortest timers that Patroni accepts."""
 
 
 class NodePlan(msgspec.Struct, frozen=True):
-    """What is decided about a node before it exists. ``password``: the same for all nodes."""
+    """The settings of a node. ``password`` is the same for all nodes."""
 
     name: str
     port: int
@@ -30,7 +30,7 @@ class NodePlan(msgspec.Struct, frozen=True):
 
 
 def configuration(plan: NodePlan, binaries: Binaries, store: Sequence[str]) -> dict[str, object]:
-    """The node's file, as Patroni documents it; nothing in it is special to the store. Pure."""
+    """Return the node's Patroni configuration. It uses only documented settings, none specific to the store."""
     users = {role: {"username": role, "password": plan.password} for role in ("superuser", "replication", "rewind")}
     parameters = {
         "unix_socket_directories": "",
@@ -38,7 +38,7 @@ def configuration(plan: NodePlan, binaries: Binaries, store: Sequence[str]) -> d
         "shared_buffers": "32MB",
         "max_connections": 60,
         "log_line_prefix": "%m [%p] %q%a ",
-        "log_min_error_statement": "panic",  # clients ask replicas all the time
+        "log_min_error_statement": "panic",  # clients constantly try to write to replicas
         "timezone": "UTC",
         "log_timezone": "UTC",
     }
@@ -74,7 +74,7 @@ def configuration(plan: NodePlan, binaries: Binaries, store: Sequence[str]) -> d
 
 
 class PatroniNode:
-    """Nothing is done to the machine before `start`."""
+    """One Patroni node. No process runs until `start` is called."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class PatroniNode:
         self.file = plan.directory / "patroni.yml"
         plan.directory.mkdir(parents=True, mode=0o700)
         self.file.touch(mode=0o600)
-        self.file.write_text(json.dumps(configuration(plan, binaries, store), indent=2))  # which is YAML, too
+        self.file.write_text(json.dumps(configuration(plan, binaries, store), indent=2))  # JSON is valid YAML
         kept = {key: value for key, value in os.environ.items() if not key.startswith(("PG", "PATRONI_"))}
         self.environment = {**kept, "LC_ALL": "C"}
         self.process = ManagedProcess(
@@ -105,12 +105,12 @@ class PatroniNode:
 
     @property
     def url(self) -> str:
-        """Of the database, without the password."""
+        """The database URL, without the password."""
         return f"postgres://superuser@{HOST}:{self.plan.port}/postgres"
 
     def start(self) -> int:
-        """Start Patroni, as a machine does that has been switched on; returns its PID."""
-        # The number in there is of another life, and could belong to anybody in this one.
+        """Start Patroni as after a reboot, and return its PID."""
+        # The PID in this file is from the previous boot, and may now belong to another process.
         (self.plan.directory / "data" / "postmaster.pid").unlink(missing_ok=True)
         self.process.start()
         self.starts += 1

@@ -1,4 +1,4 @@
-"""Asks every PostgreSQL, all the time, whether it takes writes, in which timeline, and how far it is."""
+"""Continuously polls every PostgreSQL for its role, timeline and WAL position."""
 
 import asyncio
 import time
@@ -26,12 +26,12 @@ FROM pg_is_in_recovery() AS r
 
 
 class Primaries:
-    """The newest answer of each node. In the record a primary is a leader, its timeline the term."""
+    """Keeps the newest status of each node. A primary is recorded as the leader, and its timeline as the term."""
 
     def __init__(self, urls: Mapping[str, str], passfile: Path, recorder: Recorder) -> None:
         self.latest: dict[str, StatusSample] = {}
         self.replicas: dict[str, int] = {}
-        """How many stream from a node."""
+        """The number of replicas that stream from each node."""
         self._urls = dict(urls)
         self._passfile = str(passfile)
         self._recorder = recorder
@@ -39,50 +39,48 @@ class Primaries:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        """Begin to ask."""
         self._tasks = [
             asyncio.create_task(self._watch(name, number)) for number, name in enumerate(self._urls, start=1)
         ]
 
     async def stop(self) -> None:
-        """End."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def forget(self, name: str) -> None:
-        """Drop the answer of a node that is about to be hit."""
+        """Discard the status of a node that is about to be killed."""
         self.latest.pop(name, None)
 
     def primary(self) -> StatusSample | None:
-        """The one node that takes writes; None when there is none, or more than one."""
+        """Return the status of the primary, or None unless there is exactly one."""
         found = [sample for sample in self.latest.values() if sample.claims_leadership]
         return found[0] if len(found) == 1 else None
 
     def settled(self) -> bool:
-        """Whether all others stream from one primary."""
+        """Return whether there is one primary and all other nodes stream from it."""
         primary = self.primary()
         everybody = len(self.latest) == len(self._urls)
         return everybody and primary is not None and self.replicas.get(primary.node) == len(self._urls) - 1
 
     async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds; it is evaluated after every answer. Raises `WaitedTooLong`."""
+        """Wait until ``condition`` holds, evaluating it after every response. Raises `WaitedTooLong`."""
         if not await self._changes.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"not within {timeout:g} s: {what}", hint=self.describe())
+            raise WaitedTooLong(f"timed out after {timeout:g} s waiting for: {what}", hint=self.describe())
 
     def describe(self) -> str:
-        """One line about every node."""
+        """Return a one-line summary of every node's role."""
         parts = []
         for name in self._urls:
             sample = self.latest.get(name)
-            role = "does not answer" if sample is None else "takes writes" if sample.leader else "is a replica"
+            role = "does not respond" if sample is None else "is a primary" if sample.leader else "is a replica"
             timeline = f" in timeline {sample.term}" if sample is not None else ""
             parts.append(f"{name} {role}{timeline}")
         return "; ".join(parts)
 
     async def _watch(self, name: str, number: int) -> None:
         session: Any = None
-        quiet = False  # the last question was not answered, and that has been recorded
+        quiet = False  # the last poll failed, and that was already recorded
         try:
             while True:
                 sent_ns = time.monotonic_ns()

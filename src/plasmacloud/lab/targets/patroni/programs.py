@@ -1,4 +1,4 @@
-"""Where Patroni is: beside the lab's own Python (extra ``patroni``), or in PATH from an environment of its own."""
+"""Finds Patroni, either in the lab's own Python environment (extra ``patroni``) or in PATH."""
 
 import shutil
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
 
-INSTALL = "pip install '.[patroni]' in a checkout, or any Patroni with etcd3 and psycopg in PATH"
+INSTALL = "run pip install '.[patroni]' in a checkout, or put a Patroni with etcd3 and psycopg in PATH"
 _ASK_S = 30.0
 
 
@@ -21,12 +21,12 @@ class Patroni:
 
     @property
     def version(self) -> str:
-        """As it says: ``patroni 4.1.5``. Raises `ConfigError` when it does not run."""
+        """The version line, such as ``patroni 4.1.5``. Raises `ConfigError` if Patroni does not run."""
         return _version(self.daemon)
 
 
 def find_patroni() -> Patroni | None:
-    """The first that is there."""
+    """Return the first Patroni installation found, or None."""
     beside = Path(sys.executable).parent
     found = shutil.which("patroni")
     for directory in (beside, *((Path(found).parent,) if found else ())):
@@ -36,10 +36,10 @@ def find_patroni() -> Patroni | None:
 
 
 def patroni_problem() -> str | None:
-    """Why there is no Patroni to be run here; None when there is."""
+    """Return why Patroni cannot run here, or None if it can."""
     patroni = find_patroni()
     if patroni is None:
-        return f"there is no Patroni ({INSTALL})"
+        return f"Patroni is not installed ({INSTALL})"
     try:
         _version(patroni.daemon)
     except ConfigError as error:
@@ -52,5 +52,5 @@ def _version(program: str) -> str:
     try:
         done = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=_ASK_S, check=True)
     except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError(f"{program} does not run: {error}", hint=INSTALL) from error
+        raise ConfigError(f"cannot run {program}: {error}", hint=INSTALL) from error
     return done.stdout.strip()

@@ -1,4 +1,4 @@
-"""The rig: a store of three members, three nodes with Patroni, clients that insert rows, and eyes on every database."""
+"""The Patroni rig: a three-member store, three Patroni nodes, clients that insert rows, and a status poller."""
 
 import asyncio
 import random
@@ -37,13 +37,13 @@ _READ_S = 20.0
 
 
 class PatroniRig(ObservedLoad):
-    """Nothing runs before `start_all`."""
+    """Runs a Patroni cluster under load. Nothing runs until `start_all` is called."""
 
     def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> None:
         super().__init__(plan, recorder)
         patroni = find_patroni()
         if patroni is None:
-            raise ConfigError("there is no Patroni here", hint=INSTALL)
+            raise ConfigError("Patroni is not installed", hint=INSTALL)
         self.patroni = patroni
         self.rng = random.Random(f"{plan.seed}/{plan.scenario}")
         logs = recorder.directory / LOGS
@@ -71,7 +71,7 @@ class PatroniRig(ObservedLoad):
         urls = {name: node.url for name, node in self.nodes.items()}
         self.workload: RowWriters = RowWriters(urls, self.passfile, recorder, plan)
         self.primaries = Primaries(urls, self.passfile, recorder)
-        self.killed: set[int] = set()  # processes that a fault has ended
+        self.killed: set[int] = set()  # processes that a fault killed
         self._data = data
         self._stalls: asyncio.Task[None] | None = None
         self._commands = 0
@@ -79,7 +79,7 @@ class PatroniRig(ObservedLoad):
     # -- start and stop ----------------------------------------------------------------------------------------
 
     async def start_all(self) -> None:
-        """The store, then all nodes at once; returns when two replicas stream from a primary, and clients write."""
+        """Start the store and all nodes, wait until two replicas stream from a primary, and start the clients."""
         self._stalls = asyncio.create_task(self.watch_stalls())
         self.doing("starting the store")
         for name in self.store.names:
@@ -96,19 +96,19 @@ class PatroniRig(ObservedLoad):
         self.workload.start()
 
     def start_member(self, name: str) -> int:
-        """Start a member of the store; returns its PID."""
+        """Start a store member and return its PID."""
         pid = self.store[name].start()
         self.record(NodeStarted, node=name, pid=pid, incarnation=self.store[name].incarnation)
         return pid
 
     def start_node(self, name: str) -> int:
-        """Start Patroni on a node; returns its PID."""
+        """Start Patroni on a node and return its PID."""
         pid = self.nodes[name].start()
         self.record(NodeStarted, node=name, pid=pid, incarnation=self.nodes[name].starts)
         return pid
 
     async def stop(self) -> None:
-        """End observers, clients and processes, whatever state they are in."""
+        """Stop observers, clients and processes, whatever state they are in."""
         if self._stalls is not None:
             self._stalls.cancel()
         try:
@@ -134,7 +134,7 @@ class PatroniRig(ObservedLoad):
     # -- conditions --------------------------------------------------------------------------------------------
 
     async def store_leader(self) -> str:
-        """The member that leads the store. Raises `WaitedTooLong` when none does."""
+        """Wait for the store to have a leader and return its name. Raises `WaitedTooLong`."""
         deadline = time.monotonic() + _STORE_S
         while time.monotonic() < deadline:
             for name in self.store.running():
@@ -149,24 +149,24 @@ class PatroniRig(ObservedLoad):
                 finally:
                     await api.close()
             await asyncio.sleep(_POLL_S)
-        raise WaitedTooLong(f"not within {_STORE_S:g} s: one member leads the store")
+        raise WaitedTooLong(f"the store did not elect a leader within {_STORE_S:g} s")
 
     async def settled(self, *, timeout: float | None = None) -> str:
-        """Wait until all replicas stream from one primary; returns its name."""
+        """Wait until all replicas stream from one primary, and return its name."""
         self.doing("waiting until all replicas stream from one primary")
         within = self.plan.recovery_deadline_s if timeout is None else timeout
         await self.primaries.until(self.primaries.settled, timeout=within, what="all replicas stream from one primary")
         return self._seen()
 
     async def promoted(self, old: str) -> str:
-        """Wait until another node than ``old`` takes writes; returns its name."""
+        """Wait until a node other than ``old`` is the primary, and return its name."""
         self.doing("waiting for a new primary")
 
         def another() -> bool:
             primary = self.primaries.primary()
             return primary is not None and primary.node != old
 
-        what = f"another node than {old} takes writes"
+        what = f"a node other than {old} is the primary"
         await self.primaries.until(another, timeout=self.plan.recovery_deadline_s, what=what)
         return self._seen()
 
@@ -179,7 +179,7 @@ class PatroniRig(ObservedLoad):
     # -- trials ------------------------------------------------------------------------------------------------
 
     async def begin_trial(self, number: int) -> str:
-        """All is well, and rows from here on count for the trial; returns the primary."""
+        """Wait for a healthy cluster, attribute new rows to trial ``number``, and return the primary."""
         name = await self.settled()
         primary = self.primaries.latest[name]
         await self.workload.begin_trial(number)
@@ -190,7 +190,7 @@ class PatroniRig(ObservedLoad):
         return name
 
     async def end_trial(self) -> None:
-        """Wait until every node is back; rows written meanwhile are for no trial."""
+        """Wait until every node has caught up. Rows written meanwhile belong to no trial."""
         await self.workload.begin_trial(0)
         began_ns = time.monotonic_ns()
         name = await self.settled()
@@ -201,16 +201,16 @@ class PatroniRig(ObservedLoad):
         self.recorder.flush()
 
     async def _replayed(self, position: int) -> None:
-        """Wait until every node has everything up to a position of the log."""
+        """Wait until every node has replayed the WAL up to ``position``."""
         latest, everybody = self.primaries.latest, self.nodes.keys()
         await self.primaries.until(
             lambda: latest.keys() == everybody and all(sample.revision >= position for sample in latest.values()),
             timeout=self.plan.recovery_deadline_s,
-            what="every replica has replayed what the primary had",
+            what="every replica has replayed the primary's WAL",
         )
 
     async def patronictl(self, *words: str) -> tuple[int, str]:
-        """What an operator would type; returns the exit status and what was printed."""
+        """Run patronictl and return its exit status and output."""
         self._commands += 1
         node = next(node for node in self.nodes.values() if node.process.running)
         log = self._data / f"patronictl-{self._commands}.out"
@@ -226,13 +226,13 @@ class PatroniRig(ObservedLoad):
         return status, printed
 
     async def switch_to(self, old: str, new: str) -> tuple[int, str]:
-        """Order a switchover."""
+        """Request a switchover with patronictl."""
         return await self.patronictl("switchover", SCOPE, "--leader", old, "--candidate", new, "--force")
 
-    # -- the end -----------------------------------------------------------------------------------------------
+    # -- read-back ---------------------------------------------------------------------------------------------
 
     async def finish(self) -> None:
-        """End the writes, wait until every node has them, and read them back from all."""
+        """Stop the writers, wait for replication, and read the rows back from every node."""
         await self.workload.stop()
         self.trial = 0
         name = await self.settled()

@@ -1,4 +1,4 @@
-"""The suite as the lab runs it: on ChainFire, and the same on etcd, so that one can be held against the other."""
+"""The Patroni suite, which runs on ChainFire and, for comparison, on etcd."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -38,14 +38,14 @@ RECOVERY_S = 120.0
 
 
 class PatroniSuite(Suite):
-    """Switchovers and crashes of a PostgreSQL whose Patroni keeps its state in ChainFire."""
+    """Tests switchovers and crashes of PostgreSQL under Patroni, with ChainFire as the DCS."""
 
     name = "patroni"
     target = "patroni"
     target_is = "three nodes with Patroni and PostgreSQL, on ChainFire and on etcd"
     must_hold = (
         "PostgreSQL under unmodified Patroni: after a switchover no row is lost, after a crash a replica takes over, "
-        "even if the store loses its leader too, and never are there two primaries"
+        "even if the store loses its leader too, and there are never two primaries"
     )
     default_trials = 3
     thresholds: ClassVar[dict[str, float]] = {
@@ -69,7 +69,7 @@ class PatroniSuite(Suite):
         if problem is not None:
             raise ConfigError(f"{self.name} cannot run here: {problem}")
         patroni = find_patroni()
-        assert patroni is not None, "nothing was missing"
+        assert patroni is not None, "missing() has found Patroni"
         store = find_target(self.store)
         return ScenarioPlan(
             target=self.target,
@@ -111,7 +111,7 @@ class PatroniSuite(Suite):
         ]
 
     def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """PASS only if all pass."""
+        """Return the worst verdict of all checks."""
         return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -127,8 +127,8 @@ class PatroniSuite(Suite):
 
 
 class PatroniEtcdSuite(PatroniSuite):
-    """The same on etcd."""
+    """The Patroni suite with etcd as the DCS."""
 
     name = "patroni-etcd"
-    must_hold = "the same on etcd, to compare with"
+    must_hold = "the guarantees of the patroni scenario, on etcd for comparison"
     store = "etcd"

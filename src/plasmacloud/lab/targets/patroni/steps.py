@@ -1,4 +1,4 @@
-"""What is done to the nodes: switchovers by an operator, and crashes, with and without the leader of the store."""
+"""The steps of the Patroni suite: switchovers, and primary crashes with and without a crash of the store's leader."""
 
 import signal
 import time
@@ -11,20 +11,20 @@ from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, 
 SWITCHOVER = "switchover"
 CRASH = "crash"
 STORE_CRASH = "store-crash"
-COURSE = ((SWITCHOVER,), (CRASH, STORE_CRASH), (CRASH,))
-"""The faults of each trial; then from the beginning."""
+FAULTS = ((SWITCHOVER,), (CRASH, STORE_CRASH), (CRASH,))
+"""The faults of each trial, in order. Further trials repeat the sequence."""
 AFTERMATH_ROWS = 50
 
 
 async def drive(rig: PatroniRig) -> None:
-    """All trials, and what is left in every database afterwards."""
+    """Run all trials, then read the rows back from every database."""
     await rig.start_all()
     for number in range(1, rig.plan.trials + 1):
         primary = await rig.begin_trial(number)
-        faults = COURSE[(number - 1) % len(COURSE)]
+        faults = FAULTS[(number - 1) % len(FAULTS)]
         if SWITCHOVER in faults:
             await _switch_over(rig, primary)
-            await _go_on(rig, time.monotonic_ns())
+            await _wait_for_writes(rig, time.monotonic_ns())
         else:
             await _crash(rig, primary, with_store=STORE_CRASH in faults)
         await rig.end_trial()
@@ -32,19 +32,19 @@ async def drive(rig: PatroniRig) -> None:
 
 
 async def _switch_over(rig: PatroniRig, old: str) -> None:
-    """An operator wants another primary."""
+    """Switch over to a randomly chosen replica with patronictl."""
     new = rig.rng.choice([name for name in rig.nodes if name != old])
     rig.doing(f"switching over from {old} to {new}")
     rig.record(FaultInjected, fault=SWITCHOVER, nodes=(old,))
     status, printed = await rig.switch_to(old, new)
     found = await rig.promoted(old)
     said = printed.splitlines()[0] if printed else "nothing"
-    evidence = f"patronictl ended with status {status} and said: {said}; {found} takes writes"
+    evidence = f"patronictl exited with status {status} and printed: {said}; {found} is the primary"
     rig.record(FaultProof, fault=SWITCHOVER, landed=status == 0 and found == new, evidence=evidence)
 
 
 async def _crash(rig: PatroniRig, primary: str, *, with_store: bool) -> None:
-    """The primary's node loses power, and the store's leader with it. Both return when there is a new primary."""
+    """Cut the power of the primary, and optionally of the store's leader. Restart them after the failover."""
     member = await rig.store_leader() if with_store else None
     rig.doing(f"killing {primary}" + (f" and {member}, which leads the store" if member else ""))
     process = rig.nodes[primary].process
@@ -63,10 +63,10 @@ async def _crash(rig: PatroniRig, primary: str, *, with_store: bool) -> None:
     rig.record(FaultProof, fault=CRASH, landed=landed, evidence=evidence)
     if member is not None:
         status = await store.wait_async(10.0)
-        evidence = f"waitpid: {member} ended with status {status}; {await _drop_unsynced(rig, member)}"
+        evidence = f"waitpid: {member} exited with status {status}; {await _drop_unsynced(rig, member)}"
         rig.record(FaultProof, fault=STORE_CRASH, landed=status == -signal.SIGKILL, evidence=evidence)
     await rig.promoted(primary)
-    await _go_on(rig, at_ns)
+    await _wait_for_writes(rig, at_ns)
     if member is not None:
         store_pid = store.pid
         rig.record(NodeRestarted, node=member, old_pid=store_pid, new_pid=rig.start_member(member))
@@ -74,15 +74,15 @@ async def _crash(rig: PatroniRig, primary: str, *, with_store: bool) -> None:
 
 
 async def _drop_unsynced(rig: PatroniRig, node: str) -> str:
-    """Roll the files of a killed node back to their last sync, record the result and return it in words."""
+    """Roll a killed node's files back to their last sync, record the result and return a description."""
     dropped = await rig.power_cuts.drop_unsynced(node)
     rig.record_dropped(node, dropped)
     return describe(dropped)
 
 
-async def _go_on(rig: PatroniRig, after_ns: int) -> None:
-    """Rows are written again; then the time is over in which a pause is put down to the fault."""
-    rig.doing("waiting for writes to succeed again")
+async def _wait_for_writes(rig: PatroniRig, after_ns: int) -> None:
+    """Wait for writes to resume, then close the window in which outages are attributed to the fault."""
+    rig.doing("waiting for writes to resume")
     if await rig.resumed(after_ns):
         await rig.traffic(AFTERMATH_ROWS)
     rig.record(WindowClosed)

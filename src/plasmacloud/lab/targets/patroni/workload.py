@@ -1,9 +1,9 @@
-"""Rows: clients that insert one after the other, each on its own, and write down what they know about every row.
+"""The row workload: independent sequential clients that insert rows and record each outcome.
 
-A client finds the primary as programs do that are given all hosts: it asks them in turn. Whoever is no primary refuses.
+Like a program with a multi-host connection string, a client finds the primary by trying the hosts in turn.
 
-The revision of a row is the timeline of PostgreSQL that it was written in, and the number of its transaction. Both
-grow, so it tells the order of writes across promotions, and under which primary a row was written.
+A row's revision combines its PostgreSQL timeline and its transaction ID. Both increase, so the revision orders writes
+across promotions and identifies the primary that wrote the row.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ TIMELINE_SHIFT = 40
 CREATE = "CREATE TABLE lab_rows (key text PRIMARY KEY, value text NOT NULL, revision bigint NOT NULL)"
 READ = "SELECT key, value, revision FROM lab_rows ORDER BY key"
 _CONNECT_S = 10.0
-"""A new session costs the server a process: who gave up early would only ask for another."""
+"""The connect timeout. It is long because each session costs the server a process, and early retries add load."""
 _INSERT = (
     f"INSERT INTO lab_rows SELECT $1, $2, ({TIMELINE} << {TIMELINE_SHIFT}) + pg_current_xact_id()::text::bigint "
     "RETURNING revision"
@@ -37,7 +37,7 @@ _INSERT = (
 
 
 class RowWriters:
-    """All clients, and the counters that a course waits for. ``urls``: of each node's database, by name."""
+    """All clients, and the counters that the steps wait on. ``urls`` maps node names to database URLs."""
 
     def __init__(self, urls: Mapping[str, str], passfile: Path, recorder: Recorder, plan: ScenarioPlan) -> None:
         self.trial = 0
@@ -56,12 +56,13 @@ class RowWriters:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        """Begin to write."""
         self._tasks = [asyncio.create_task(self._run(number)) for number in range(self._clients)]
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until ``condition`` holds; it is evaluated after every write. False: not within the deadline. Raises
-        what broke a client: that is a fault of the lab."""
+        """Wait until ``condition`` holds, evaluating it after every write. Returns False on timeout.
+
+        A client's exception is a bug in the lab and is re-raised.
+        """
 
         def holds() -> bool:
             for task in self._tasks:
@@ -72,23 +73,23 @@ class RowWriters:
         return await self._changes.until(holds, timeout=timeout)
 
     async def begin_trial(self, trial: int) -> None:
-        """Count from here on for ``trial``; returns when no write of an earlier one is under way."""
+        """Attribute new writes to ``trial``, and wait until no write of an earlier trial is in flight."""
         self.trial = trial
         await self.wait(lambda: self._under_way.total() == self._under_way[trial], timeout=30.0)
 
     async def stop(self) -> None:
-        """Let the writes under way finish, then end."""
+        """Wait for in-flight writes, then stop."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
 
     async def abort(self) -> None:
-        """End now; writes under way are recorded with an unknown outcome."""
+        """Stop immediately. In-flight writes are recorded with an unknown outcome."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _run(self, number: int) -> None:
-        """One client: one row in each turn, at the node that took the last one."""
+        """Run one client, which inserts one row per period at the node that accepted its last row."""
         rng = random.Random(f"{self._seed}/rows/{number}")
         loop = asyncio.get_running_loop()
         due = loop.time() + self._period_s * number / self._clients
@@ -107,8 +108,11 @@ class RowWriters:
                 session.terminate()
 
     async def _write(self, client: int, seq: int, node: str, value: str, sessions: dict[str, Any]) -> bool:
-        """Insert one row; whether it was acknowledged. ``sessions``: of this client, by node; a session that lives is
-        kept, also with a replica, which may be the next primary."""
+        """Insert one row and return whether it was acknowledged.
+
+        ``sessions`` holds this client's sessions by node. Sessions with replicas are kept too, because a replica may
+        become the next primary.
+        """
         trial, invoke_ns = self.trial, time.monotonic_ns()
         key = f"{KEY_PREFIX}{trial:04d}/{client:03d}/{seq:06d}"
         outcome, revision, problem, answered = Outcome.FAIL, 0, "cancelled while connecting", False

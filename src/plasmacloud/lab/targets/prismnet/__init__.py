@@ -1,1 +1,1 @@
-"""PrismNet under test: real OVN on three machines, packets all the time, and a new rule right after each fault."""
+"""The PrismNet suites: real OVN on three machines, continuous traffic, and a new rule right after each fault."""

@@ -1,4 +1,4 @@
-"""The programs on a `Site`, started as an operator starts them: the store, and `plasma network serve` on each host."""
+"""Starts the store and `plasma network serve` on each host of a `Site`, with an operator's command lines."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ _SETTLE_S: Final = 60.0
 
 
 class Cloud(Hosts):
-    """``more``: machines besides three hosts and the outside. Nothing runs before `start`."""
+    """The PrismNet deployment: three hosts, the outside machine and the ``more`` machines. `start` runs each one."""
 
     def __init__(self, more: Sequence[str], data: Path, logs: Path) -> None:
         logs.mkdir(exist_ok=True)
@@ -42,7 +42,7 @@ class Cloud(Hosts):
             self.start_supervisor(host)
 
     def start_supervisor(self, host: str) -> None:
-        """Also again, when it has ended."""
+        """Start or restart `plasma network serve` on a host."""
         flags = {
             "name": host,
             "data-dir": self.directory(host),
@@ -57,23 +57,23 @@ class Cloud(Hosts):
         self._run(host, SUPERVISOR, [*PROGRAM, "network", "serve", "--insecure", *words])
 
     def directory(self, host: str) -> Path:
-        """Of its OVN."""
+        """Return the host's OVN data directory."""
         return self.data / f"{host}-network"
 
     def processes(self, host: str, piece: str) -> tuple[int, ...]:
-        """Of one of OVN's programs, or of the supervisor."""
+        """Return the PIDs of an OVN daemon, or of the supervisor, on a host."""
         return self.running(host, " network serve " if piece == SUPERVISOR else f"--pidfile={piece}.pid")
 
     def close(self) -> None:
-        """OVN's own logs are kept with the others."""
+        """Stop everything, and copy OVN's logs to the run's log directory."""
         super().close()
         for file in self.data.glob("*-network/*.log"):
             (self._logs / f"{file.parent.name}-{file.name}").write_bytes(file.read_bytes())
 
 
 async def settled(client: Client, also: Callable[[NetworkState], object] = lambda _: True) -> NetworkState:
-    """Wait until nothing is wrong and every host obeys. Raises `WaitedTooLong`."""
-    deadline_s, said = time.monotonic() + _SETTLE_S, "the store does not answer"
+    """Wait until no problem is reported and every host has applied the configuration. Raises `WaitedTooLong`."""
+    deadline_s, said = time.monotonic() + _SETTLE_S, "the store does not respond"
     while time.monotonic() < deadline_s:
         with contextlib.suppress(ClientError):
             state = await read_state(client)
@@ -82,4 +82,4 @@ async def settled(client: Client, also: Callable[[NetworkState], object] = lambd
             if state.hosts and not said and also(state):
                 return state
         await asyncio.sleep(0.1)
-    raise WaitedTooLong(f"the networks have not settled within {_SETTLE_S:g} s: {said or 'no host complains'}")
+    raise WaitedTooLong(f"the networks did not settle within {_SETTLE_S:g} s: {said or 'no host reports a problem'}")

@@ -1,4 +1,4 @@
-"""What befalls a host's part in the networks. Each fault leaves proof that it landed."""
+"""The faults of the PrismNet suites. Each records proof that it landed."""
 
 import os
 import signal
@@ -21,43 +21,43 @@ Role = Literal["nb", "sb", "gateway"]
 
 
 class NetworkFault(ABC):
-    """``role``: it hits the host that leads this database, or that is the gateway."""
+    """A fault on one host. ``role`` selects the leader of an OVN database (nb or sb), or the active gateway."""
 
     stops_packets = False
-    """Of that host."""
+    """Whether the fault stops the host's traffic."""
     stops_changes = False
-    """On that host, until it is undone."""
+    """Whether the host cannot apply changes until the fault is undone."""
     stops_store = False
     cuts_power = False
 
     def __init__(self, name: str, role: Role) -> None:
         self.name = name
         self.role = role
-        self._proof = False, "it was not injected"
+        self._proof = False, "the fault was not injected"
 
     def victim(self, state: NetworkState) -> str:
-        """As things are."""
+        """Return the host that currently has the fault's role."""
         return gateways(state)[ROUTER] if self.role == "gateway" else votes(state, self.role)[0]
 
     @abstractmethod
     async def inject(self, rig: NetworkRig, host: str) -> None:
-        """Returns at once."""
+        """Inject the fault without waiting for its effects."""
 
     async def proof(self, rig: NetworkRig) -> tuple[bool, str]:
-        """Before `undo`: whether it landed, and what shows that."""
+        """Return whether the fault landed, and the evidence. Call this before `undo`."""
         return self._proof
 
     @abstractmethod
     async def undo(self, rig: NetworkRig, host: str) -> None:
-        """As far as that is not PrismNet's own job."""
+        """Undo the parts of the fault that PrismNet is not expected to repair itself."""
 
 
 class HitProcess(NetworkFault):
-    """SIGKILL or SIGSTOP. Nobody but the supervisor mends what happens to OVN's processes."""
+    """Sends SIGKILL or SIGSTOP to one process. Only the supervisor repairs OVN's processes; the lab does not."""
 
     def __init__(self, piece: str, role: Role, how: signal.Signals) -> None:
         super().__init__(f"{'kill' if how == signal.SIGKILL else 'freeze'}-{piece}", role)
-        self.stops_packets = piece in ("vswitchd", "conf")  # a switch in user space waits for its database
+        self.stops_packets = piece in ("vswitchd", "conf")  # the userspace switch blocks on its database
         self._piece = piece
         self._how = how
 
@@ -75,7 +75,7 @@ class HitProcess(NetworkFault):
 
 
 class PowerCut(NetworkFault):
-    """With its member of the store."""
+    """Cuts the power of a host, including its store member."""
 
     stops_packets = stops_changes = cuts_power = True
 
@@ -95,7 +95,7 @@ class PowerCut(NetworkFault):
 
 
 class Cut(NetworkFault):
-    """On one network only. ``ways``: what the host sends is lost, or what is sent to it, or both."""
+    """Partitions a host on one network. ``ways`` selects outbound traffic, inbound traffic or both."""
 
     stops_changes = True
 
@@ -114,14 +114,14 @@ class Cut(NetworkFault):
         if not self.stops_packets:
             return await rig.site.proof()
         frames = await rig.site.stopped_data()
-        return frames > 0, f"nft: {frames} frames of the tunnels were stopped"
+        return frames > 0, f"nft: {frames} tunnel frames were dropped"
 
     async def undo(self, rig: NetworkRig, host: str) -> None:
         await (rig.site.cut_data(()) if self.stops_packets else rig.site.heal())
 
 
 class CutLink(Cut):
-    """Two hosts do not hear each other on the management network; the third hears both."""
+    """Cuts the management link between two hosts. The third host still reaches both."""
 
     stops_changes = False
 
@@ -130,11 +130,11 @@ class CutLink(Cut):
         self.name = f"cut-one-link-{role}"
 
     async def inject(self, rig: NetworkRig, host: str) -> None:
-        await rig.site.cut(both(host, max(GUESTS.keys() - {host})))  # changes are entered on the first of the others
+        await rig.site.cut(both(host, max(GUESTS.keys() - {host})))  # changes go through the first of the other hosts
 
 
 class LoseQuorum(NetworkFault):
-    """Two members of the store are killed."""
+    """Kills two of the three store members."""
 
     stops_store = True
 
@@ -145,7 +145,7 @@ class LoseQuorum(NetworkFault):
         for other in GUESTS.keys() - {host}:
             rig.cloud.kill_member(other)
         ends = [rig.cloud.programs[other, MEMBER].returncode for other in GUESTS.keys() - {host}]
-        self._proof = ends == [-signal.SIGKILL] * 2, f"waitpid: two of three members ended with {ends}"
+        self._proof = ends == [-signal.SIGKILL] * 2, f"waitpid: two of three members exited with statuses {ends}"
 
     async def undo(self, rig: NetworkRig, host: str) -> None:
         for other in GUESTS.keys() - {host}:

@@ -1,4 +1,4 @@
-"""The probes of all guests as one load: each echo is an operation in the history, whose node is its flow."""
+"""Combines all guests' probes into one workload. Each echo is recorded as an operation whose node is the flow name."""
 
 import asyncio
 import subprocess
@@ -15,8 +15,10 @@ from plasmacloud.verify.history import NO_REVISION, Op, Outcome
 
 
 class Flows:
-    """A flow is called ``SENDER>RECEIVER``, with ``:PORT`` if a rule has yet to allow it. ``heard_ns``: by flow, when
-    the newest packet was sent that came back."""
+    """The traffic flows, named ``SENDER>RECEIVER``, with ``:PORT`` appended if a new rule must first allow the flow.
+
+    ``heard_ns`` maps each flow to the send time of its newest echoed packet.
+    """
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
@@ -27,7 +29,7 @@ class Flows:
         self.trial = self.acknowledged = self.newest_invoke_acknowledged_ns = 0
 
     async def start(self, machine: str, inside: Sequence[str], program: Sequence[str] = (probe.__file__,)) -> None:
-        """``program``: prints lines as `probe` does."""
+        """Start a probe on a machine. ``program`` must print lines in the format of `probe`."""
         words = (*inside, sys.executable, "-I", "-S", *program)
         process = self._probes[machine] = await asyncio.create_subprocess_exec(
             *words, stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -36,7 +38,7 @@ class Flows:
         self._readers.append(asyncio.create_task(self._read(process.stdout)))
 
     def send(self, flows: dict[str, tuple[str, int]]) -> None:
-        """From now on these, each to its address and port."""
+        """Replace the flows that the probes send. ``flows`` maps each name to a destination address and port."""
         for machine, process in self._probes.items():
             assert process.stdin is not None
             own = {name: to for name, to in flows.items() if name.startswith(f"{machine}>")}
@@ -64,22 +66,22 @@ class Flows:
             )
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Returns whether it held in time."""
+        """Wait until ``condition`` holds. Returns False on timeout."""
         deadline_s = time.monotonic() + timeout
         while not condition():
             for reader in filter(asyncio.Task.done, self._readers):
-                reader.result()  # a defect of the lab must not look like silence
+                reader.result()  # a bug in the lab must not look like packet loss
             if time.monotonic() > deadline_s:
                 return False
             await asyncio.sleep(probe.EVERY_S)
         return True
 
     async def carry(self, flows: Sequence[str], after_ns: int, *, timeout: float) -> bool:
-        """Wait until each has carried a packet that was sent after that time."""
+        """Wait until each flow has echoed a packet sent after ``after_ns``. Returns False on timeout."""
         return await self.wait(lambda: all(self.heard_ns.get(flow, 0) > after_ns for flow in flows), timeout=timeout)
 
     async def stop(self) -> None:
-        """All probes."""
+        """Stop all probes."""
         await cancel_all(*self._readers)
         for process in self._probes.values():
             if process.returncode is None:

@@ -1,4 +1,4 @@
-"""Machines with three networks: management on eth0, tunnels on eth1, the outside on eth2."""
+"""Machines with three networks: management on eth0, tunnels on eth1 and the external network on eth2."""
 
 import asyncio
 import functools
@@ -18,24 +18,24 @@ from plasmacloud.lab.sandbox.network.namespaces import COMMAND_S, SWITCH, enviro
 OUTSIDE: Final = "outside"
 OUTSIDE_ADDRESS: Final = "192.0.2.1"
 GUESTS: Final = {"h1": "a", "h2": "b", "h3": "c"}
-"""By host: machines that have nothing but a cable to their host's switch."""
+"""The guest of each host. A guest is a machine whose only link leads to its host's switch."""
 _TABLE: Final = "plasma_data"
 _PLAIN: Final = "import sys, plasmacloud.common.network_model.interfaces as it; it.switch_off_offloads(sys.argv[1])"
 
 
 class Site(Machines):
-    """`cut` is about the management network, `cut_data` about that of the tunnels."""
+    """The machines and their networks. `cut` partitions the management network and `cut_data` the tunnel network."""
 
     def tunnel_address(self, host: str) -> str:
-        """With its prefix."""
+        """Return the host's tunnel address in CIDR notation."""
         return f"10.78.0.{1 + self.hosts.index(host)}/24"
 
     async def shell(self, machine: str, script: str) -> None:
-        """Raises `ConfigError`."""
+        """Run a shell script on a machine. Raises `ConfigError` if it fails."""
         await asyncio.to_thread(self._run, machine, script)
 
     async def plug(self, guest: str, member: Member, gateway: str) -> None:
-        """Give it a cable to its host, and its address."""
+        """Connect a guest to its host with a veth pair and configure its address."""
         await self.shell(guest, "ip link del eth0 2>/dev/null || true")
         peer = f"peer name eth0 address {member.mac} netns {self.pid(guest)}"
         await self.shell(member.hosts[0], f"ip link add {member.interface} up type veth {peer}")
@@ -47,7 +47,7 @@ class Site(Machines):
         )
 
     async def cut_data(self, ways: Iterable[Way]) -> None:
-        """These ways and no others."""
+        """Cut exactly these paths on the tunnel network, replacing any earlier cut."""
         rules = "".join(
             f'iifname "{self._port(way.src)}.1" oifname "{self._port(way.dst)}.1" counter drop '
             f'comment "{way.src}>{way.dst}"; '
@@ -58,7 +58,7 @@ class Site(Machines):
         await self._nft("-f", "-", script=f"add {table}\ndelete {table}\n{table} {{ {chain}; }}\n")
 
     async def stopped_data(self) -> int:
-        """Frames, since `cut_data`."""
+        """Return the number of frames dropped since `cut_data`."""
         return sum(
             each.packets for each in read_counters(await self._nft("-j", "list", "table", "bridge", _TABLE)).values()
         )
@@ -68,12 +68,12 @@ class Site(Machines):
         if host in GUESTS.values():
             return
         for number in (1, 2):
-            port, card = f"{self._port(host)}.{number}", f"02:00:00:00:{number:02x}:{1 + self.hosts.index(host):02x}"
+            port, mac = f"{self._port(host)}.{number}", f"02:00:00:00:{number:02x}:{1 + self.hosts.index(host):02x}"
             self._run(
                 SWITCH,
                 f"ip link add br{number} up type bridge 2>/dev/null || true; "
                 f"ip link add {port} up master br{number} type veth "
-                f"peer name eth{number} address {card} netns {self.pid(host)}",
+                f"peer name eth{number} address {mac} netns {self.pid(host)}",
             )
         if host == OUTSIDE:
             self._run(
@@ -90,19 +90,19 @@ def _without_offloads(interface: str) -> str:
 
 
 def site_problem() -> str | None:
-    """Why OVN cannot be tried here; None when it can."""
+    """Return why OVN cannot be tested here, or None if it can."""
     if not all(
         shutil.which(each, path=environment()["PATH"]) for each in ("ovs-vswitchd", "ovn-northd", "ovn-controller")
     ):
-        return "there is no OVN (on Debian: apt-get install openvswitch-switch ovn-central ovn-host)"
+        return "OVN is not installed (on Debian: apt-get install openvswitch-switch ovn-central ovn-host)"
     if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
-        return "this user may not open /dev/net/tun"
+        return "the current user cannot open /dev/net/tun"
     return machines_problem()
 
 
 @functools.cache
 def ovn_version() -> str:
-    """Such as ``OVN 23.03.1``."""
+    """Return the OVN version, such as ``OVN 23.03.1``."""
     said = subprocess.run(
         ["ovn-northd", "--version"], capture_output=True, text=True, timeout=COMMAND_S, env=environment()
     )

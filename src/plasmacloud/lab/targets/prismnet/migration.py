@@ -1,6 +1,6 @@
-"""A Linux guest in a security group moves from host to host, with three TCP connections that must last.
+"""Live-migrates a Linux guest in a security group between hosts, with three TCP connections that must survive.
 
-One comes from its own network, one from outside through a floating address, and one it has opened itself.
+One connection comes from the guest's own network, one from outside through a floating IP, and one is outbound.
 """
 
 import os
@@ -45,24 +45,24 @@ _SECOND_NS: Final = 1_000_000_000
 
 
 def linux_image() -> Path:
-    """Where it is looked for."""
+    """Return the expected path of the Linux guest image."""
     return Path(os.environ.get(IMAGE, "build/linux.img")).absolute()
 
 
 class MigrationRig(CloudRig):
-    """The hosts run VMs, too."""
+    """A rig whose hosts also run VMs."""
 
     more = ("a", names.STORAGE)
 
     async def plasma(self, *words: str) -> None:
-        """As an operator enters it. Raises `WaitedTooLong` if it fails."""
+        """Run a `plasma` command. Raises `WaitedTooLong` if it fails."""
         said = await self.cloud.plasma(*words, "--endpoints", ",".join(self.cloud.endpoints))
         self.record(Note, text=said)
         if not said.endswith("exit status 0"):
             raise WaitedTooLong(said)
 
     async def start_all(self) -> NetworkState:
-        """Returns when all three connections carry."""
+        """Start the hosts and the guest, and wait until all three connections carry traffic."""
         (images := self.cloud.disks[0].with_name("images")).mkdir(parents=True)
         shutil.copyfile(linux_image(), images / "linux.raw")
         self.cloud.start(names.STORAGE)
@@ -82,26 +82,24 @@ class MigrationRig(CloudRig):
         if not await self.workload.carry(FLOWS, 0, timeout=_BOOT_S):
             console = self.cloud.console(state.members[VM].hosts[0], VM)[-500:].decode(errors="replace")
             raise WaitedTooLong(
-                f"of the guest's connections only {[*self.workload.heard_ns]} carry; it says: {console}"
+                f"only the guest connections {[*self.workload.heard_ns]} carry traffic; console output: {console}"
             )
         return state
 
 
 class NetworkMigration(NetworkSuite):
-    """Each trial is one `plasma vm migrate`, to the next host."""
+    """Runs one `plasma vm migrate` to the next host in each trial."""
 
     thresholds: ClassVar[dict[str, float]] = {"interruption_max_ms": 1000}
     flows = len(FLOWS)
 
     def __init__(self) -> None:
         super().__init__(
-            "prismnet-migration", "a Linux guest moves while it runs: no TCP connection breaks, or waits for 1 s"
+            "prismnet-migration", "a Linux guest is live-migrated: no TCP connection breaks or stalls for 1 s"
         )
 
     def missing(self) -> str | None:
-        lacks = (
-            f"there is no Linux guest: `tools/make_linux_image build/linux.img` makes one, {IMAGE} names it elsewhere"
-        )
+        lacks = f"no Linux guest image: run `tools/make_linux_image build/linux.img`, or set {IMAGE} to its path"
         return super().missing() or find_qemu()[1] or (None if linux_image().exists() else lacks)
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
@@ -117,7 +115,7 @@ class NetworkMigration(NetworkSuite):
             await rig.workload.carry(FLOWS, began.at_ns + _SECOND_NS, timeout=rig.plan.recovery_deadline_s)
             at_ns = rig.record(FaultInjected, fault=names.MIGRATE, nodes=(host,)).at_ns
             host = hosts[hosts.index(host) - 1]
-            rig.doing(f"moving to {host}")
+            rig.doing(f"migrating to {host}")
             await rig.plasma("vm", "migrate", VM, "--to", host)
             ok = await rig.workload.carry(
                 FLOWS, time.monotonic_ns() + 2 * _SECOND_NS, timeout=rig.plan.recovery_deadline_s

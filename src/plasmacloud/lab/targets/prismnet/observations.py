@@ -1,4 +1,4 @@
-"""From the echoes of each flow to interruptions, and to the time until a rule held. Reads evidence only."""
+"""Computes traffic interruptions and rule activation times from the recorded echoes of each flow."""
 
 from bisect import bisect_left
 from collections import defaultdict
@@ -17,19 +17,25 @@ EXPECTATIONS: Final = "expectations.jsonl"
 
 
 class Expectation(msgspec.Struct, frozen=True):
-    """Written before the fault. Flows that must not notice it, that need another gateway, and that a rule opens."""
+    """The flows to check in a trial, recorded before the fault.
+
+    ``steady`` flows must be unaffected, ``failing_over`` flows need another gateway, and ``opened`` flows are allowed
+    by the new rule.
+    """
 
     trial: int
     steady: list[str]
     failing_over: list[str] = []
     opened: list[str] = []
     own: list[str] = []
-    """Of a host whose switch is hit, and has to come back by itself."""
+    """The flows of a host whose switch is hit by the fault and must recover by itself."""
 
 
 class Measured(NamedTuple):
-    """Of one trial. ``times_ms``: the worst flow of each kind. ``early``: flows that passed before they were
-    allowed."""
+    """The measurements of one trial.
+
+    ``times_ms`` has the worst flow of each kind. ``early`` lists flows that passed before a rule allowed them.
+    """
 
     trial: int
     fault: str
@@ -38,14 +44,14 @@ class Measured(NamedTuple):
 
 
 def longest_silence_ms(echoes_ns: Sequence[int], from_ns: int, to_ns: int) -> float:
-    """Of those that reach into this time; one that has not ended counts as far as it has come."""
+    """Return the longest gap between echoes that overlaps the interval. An open gap counts up to ``to_ns``."""
     first, last = bisect_left(echoes_ns, from_ns), bisect_left(echoes_ns, to_ns)
     moments = [echoes_ns[first - 1] if first else from_ns, *echoes_ns[first:last], to_ns]
     return max(later - earlier for earlier, later in pairwise(moments)) / 1e6
 
 
 def measure(case: Case, directory: Path) -> list[Measured]:
-    """Of each trial that got past its fault."""
+    """Return the measurements of each trial whose fault window was closed."""
     echoes: dict[str, list[int]] = defaultdict(list)
     for op in sorted(case.record.history, key=lambda op: op.return_ns):
         echoes[op.node].append(op.return_ns)
@@ -55,7 +61,7 @@ def measure(case: Case, directory: Path) -> list[Measured]:
 
 
 def measure_trial(trial: Trial, expected: Expectation, echoes: Mapping[str, Sequence[int]]) -> Measured:
-    """``echoes``: by flow, in order. Pure."""
+    """Measure one trial. ``echoes`` maps each flow to its sorted echo times."""
     assert trial.fault is not None
     assert trial.closed_ns is not None
     at_ns, closed_ns = trial.fault.at_ns, trial.closed_ns

@@ -1,7 +1,7 @@
-"""What runs in place of a guest: ``probe.py``, with the standard library only.
+"""A UDP probe that stands in for a guest. It uses only the standard library.
 
-It echoes datagrams on `PORTS`. Each line on its input is a JSON object of the flows that it has to send from then on:
-``{"a>b": ["10.0.1.3", 7000]}``. For each echo that comes back it prints the flow, and when it was sent and received.
+It echoes datagrams on `PORTS`. Each input line is a JSON object with the flows to send from then on: ``{"a>b":
+["10.0.1.3", 7000]}``. For each echo it prints the flow, the send time and the receive time.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ EVERY_S = 0.02
 
 
 def main() -> None:
-    """Until its input ends."""
+    """Send and echo datagrams until standard input is closed."""
     flows: dict[str, tuple[str, int]] = {}
     selector, unread, due_s = selectors.DefaultSelector(), b"", 0.0
     selector.register(sys.stdin, selectors.EVENT_READ)

@@ -1,4 +1,4 @@
-"""The rig: a guest on each host, two networks behind a router with NAT, and a security group around all guests."""
+"""The PrismNet rig: one guest per host, two networks behind a NAT router, and one security group for all guests."""
 
 import asyncio
 import contextlib
@@ -37,7 +37,7 @@ STEADY: Final = {flow: (address, PORTS[0]) for flow, address in (BETWEEN | OUTWA
 
 
 class CloudRig(ObservedLoad):
-    """The machines are open; nothing runs on them before `start_hosts`."""
+    """Base class of the PrismNet rigs. The machines exist, but nothing runs on them until `start_hosts`."""
 
     more: tuple[str, ...] = tuple(GUESTS.values())
 
@@ -50,7 +50,7 @@ class CloudRig(ObservedLoad):
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start_hosts(self) -> None:
-        """Returns when OVN is whole."""
+        """Start the store and OVN on all hosts, and wait until OVN is healthy."""
         self._tasks.append(asyncio.create_task(self.watch_stalls()))
         self.doing("starting the store and OVN")
         for host in GUESTS:
@@ -59,22 +59,22 @@ class CloudRig(ObservedLoad):
         await settled(self.client)
 
     async def plug(self, host: str) -> None:
-        """Its guest."""
+        """Connect the host's guest to the network."""
         member = NetworkState({}, TOPOLOGY).members[GUESTS[host]]
         await self.site.plug(GUESTS[host], member, str(TOPOLOGY.network[member.network].gateway))
 
     def expect(self, expectation: Expectation) -> None:
-        """For the judge."""
+        """Record a trial's expectations for the checks."""
         with (self.recorder.directory / EXPECTATIONS).open("ab") as file:
             file.write(encode_lines([expectation]))
 
     def record_ends(self) -> None:
-        """Between two trials: programs that have ended although nobody told them to."""
+        """Record processes that exited unexpectedly. Call this between trials."""
         for name, process in self.cloud.ended():
             self.record(UnexpectedExit, node=name, pid=process.pid, status=process.returncode or 0)
 
     async def stop(self) -> None:
-        """Whatever state it is in."""
+        """Stop all probes and processes, whatever state they are in."""
         try:
             await cancel_all(*self._tasks)
             await self.workload.stop()
@@ -85,10 +85,10 @@ class CloudRig(ObservedLoad):
 
 
 class NetworkRig(CloudRig):
-    """With `TOPOLOGY`, and the `STEADY` flows."""
+    """A rig with `TOPOLOGY` and the `STEADY` flows."""
 
     async def start_all(self) -> None:
-        """Up to the first packets."""
+        """Start the hosts, connect the guests and start the steady flows."""
         await self.start_hosts()
         await self.allow(PORTS[0], "h1")
         for host in GUESTS:
@@ -98,7 +98,7 @@ class NetworkRig(CloudRig):
         self.workload.send(STEADY)
 
     async def allow(self, port: int, through: str) -> None:
-        """Let guests reach this port too, as an operator does who uses the store's member on one host."""
+        """Allow traffic between guests on ``port``, making the change at the store member on host ``through``."""
         group = SecurityGroup(tuple(GUESTS.values()), (f"udp/{PORTS[0]} from guests", f"udp/{port} from guests"))
         deadline_s = time.monotonic() + self.plan.recovery_deadline_s
         async with Client([f"127.0.0.1:{self.cloud.ports[through]}"]) as client:
@@ -107,11 +107,11 @@ class NetworkRig(CloudRig):
                     await change(client, lambda _: TOPOLOGY.with_one("group", "guests", group))
                     return
                 await asyncio.sleep(0.05)
-        raise WaitedTooLong(f"the store takes no change on {through}")
+        raise WaitedTooLong(f"the store member on {through} did not accept the change before the deadline")
 
     async def whole(self, quiet_s: float = 1.0) -> NetworkState:
-        """Wait until nothing is wrong, and every flow still carries a moment later. Raises `WaitedTooLong`."""
+        """Wait until the networks are healthy and every flow still works ``quiet_s`` later. Raises `WaitedTooLong`."""
         await settled(self.client)
         if not await self.workload.carry([*STEADY], time.monotonic_ns() + int(quiet_s * 1e9), timeout=30.0):
-            raise WaitedTooLong("no host complains, but not every flow carries")
+            raise WaitedTooLong("some flows carry no traffic, although no host reports a problem")
         return await settled(self.client, lambda state: ROUTER in gateways(state))

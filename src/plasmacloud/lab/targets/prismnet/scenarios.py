@@ -1,4 +1,4 @@
-"""PrismNet's suites. Each takes its faults in turn, one for each trial."""
+"""The PrismNet suites. Each cycles through its faults, one per trial."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 
 class NetworkSuite(Suite):
-    """Its distributions are ``MEASURE_ms``, and for each fault ``FAULT:_MEASURE_ms``."""
+    """A PrismNet suite. Its distributions are named ``MEASURE_ms`` overall and ``FAULT:_MEASURE_ms`` per fault."""
 
     target = "prismnet"
-    target_is = "three hosts with OVN, on networks for management, tunnels and the outside"
+    target_is = "three hosts with OVN, on separate management, tunnel and external networks"
     thresholds: ClassVar[dict[str, float]] = {"interruption_max_ms": 300, "change_max_ms": 2000, "gateway_max_ms": 1000}
     flows = len(STEADY)
 
@@ -87,13 +87,13 @@ class NetworkSuite(Suite):
                 checks.append(check_longest(name, values, (), case.plan.threshold(f"{name}_max_ms")))
         wrong = [f"trial {each.trial}: {flow} passed before it was allowed" for each in measured for flow in each.early]
         waits = [wait for trial in case.trials for wait in (trial.resumed, trial.caught_up) if wait is not None]
-        wrong += [f"trial {wait.trial}: an allowed flow did not carry again" for wait in waits if not wait.ok]
+        wrong += [f"trial {wait.trial}: an allowed flow did not resume" for wait in waits if not wait.ok]
         verdict, findings = bad_if(wrong)
-        checks.append(Check("flows", verdict, f"{len(wrong)} wrong", "what is allowed passes, nothing else", findings))
+        checks.append(Check("flows", verdict, f"{len(wrong)} violations", "only allowed flows pass", findings))
         return [*checks, check_fault_landed(case), check_traffic(case), check_completed(case, case.plan.trials)]
 
     def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """PASS only if all pass."""
+        """Return the worst verdict of all checks."""
         return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -113,7 +113,7 @@ class NetworkSuite(Suite):
         return f"{self.name}, at worst: {', '.join(worst)}" if worst else ""
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
-        """Packets are no writes: nothing keeps them."""
+        """Return zero counts, because packets are not durable writes."""
         return WriteCounts(0, 0, 0, 0, 0)
 
     def reports(self, judgement: "Judgement") -> dict[str, bytes]:
@@ -121,7 +121,7 @@ class NetworkSuite(Suite):
 
 
 class LinkSuite(NetworkSuite):
-    """Leaders may be chosen several times, until they hear each other."""
+    """A suite with a longer limit for changes: with one link cut, a stable leader may take several elections."""
 
     thresholds: ClassVar[dict[str, float]] = {"interruption_max_ms": 300, "change_max_ms": 15_000}
 
@@ -133,12 +133,12 @@ def _kill_and_freeze(**pieces: Role) -> list[NetworkFault]:
 NETWORK_SUITES: Final = (
     NetworkSuite(
         "prismnet-ovn-leader",
-        "a leader of OVN's databases is killed, frozen or loses its host: traffic goes on, a new rule holds within 2 s",
+        "an OVN database leader is killed, frozen or loses its host: traffic continues, new rules apply within 2 s",
         [*_kill_and_freeze(nb="nb", sb="sb"), PowerCut("nb"), PowerCut("sb")],
     ),
     NetworkSuite(
         "prismnet-partition",
-        "a host is cut off on the management or the data network, also one way: the others go on, and take new rules",
+        "a host's management or data link is cut, also one-way: other hosts keep forwarding and apply new rules",
         [
             *(Cut("management", "both", "sb"), Cut("data", "both", "gateway")),
             *(Cut("management", "out", "nb"), Cut("data", "out", "gateway")),
@@ -147,22 +147,22 @@ NETWORK_SUITES: Final = (
     ),
     LinkSuite(
         "prismnet-link",
-        "a leader loses half of its links: traffic goes on, and all hosts take new rules",
+        "a leader loses half of its links: traffic continues, and all hosts apply new rules",
         [CutLink("nb"), CutLink("sb")],
     ),
     NetworkSuite(
         "prismnet-gateway",
-        "a router's gateway host is lost: another one leads outside within 1 s",
+        "a router's gateway host is lost: another host routes external traffic within 1 s",
         [PowerCut("gateway")],
     ),
     NetworkSuite(
         "prismnet-processes",
-        "each other process is killed, and frozen: traffic of other hosts goes on, a new rule holds within 2 s",
+        "each remaining daemon is killed and frozen: other hosts' traffic continues, new rules apply within 2 s",
         _kill_and_freeze(northd="sb", controller="gateway", vswitchd="gateway", conf="gateway", supervisor="nb"),
     ),
     NetworkSuite(
         "prismnet-store-lost",
-        "the store has no quorum: traffic goes on, and changes hold once it is back",
+        "the store has no quorum: traffic continues, and changes apply once quorum returns",
         [LoseQuorum()],
     ),
 )

@@ -1,4 +1,4 @@
-"""The course: packets flow, and knock at a closed port; a fault; at once a rule that opens the port; the repair."""
+"""The steps of each PrismNet trial: probe a closed port, inject a fault, immediately open the port, then repair."""
 
 import time
 from collections.abc import Sequence
@@ -14,11 +14,11 @@ from plasmacloud.verify.events import CaughtUp, FaultInjected, FaultProof, Servi
 
 _BEFORE_NS: Final = 500_000_000
 _HELD_NS: Final = 4_000_000_000
-"""Longer than the leases in the store."""
+"""The minimum duration of a fault. It exceeds the leases in the store."""
 
 
 async def drive(rig: NetworkRig, faults: Sequence[NetworkFault]) -> None:
-    """The faults in turn. Raises `WaitedTooLong` when the networks do not become whole again."""
+    """Run the trials, cycling through ``faults``. Raises `WaitedTooLong` if the networks do not recover."""
     await rig.start_all()
     await rig.whole()
     for number in range(1, rig.plan.trials + 1):
@@ -53,7 +53,7 @@ async def _trial(rig: NetworkRig, number: int, fault: NetworkFault) -> None:
     rig.record(ServiceResumed, ok=ok, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)
     closed_ns = rig.record(WindowClosed).at_ns
 
-    rig.doing(f"{host} comes back")
+    rig.doing(f"restoring {host}")
     await fault.undo(rig, host)
     await rig.allow(port, through)
     ok = await flows.carry([*knocking], closed_ns, timeout=2 * deadline_s)
@@ -64,7 +64,7 @@ async def _trial(rig: NetworkRig, number: int, fault: NetworkFault) -> None:
 
 
 def expect(number: int, fault: NetworkFault, host: str, gateway: str, port: int) -> Expectation:
-    """What has to hold when it befalls this host. Pure."""
+    """Return which flows must behave how when ``fault`` hits ``host``."""
 
     def spared(flows: dict[str, str], hit: bool) -> list[str]:
         return [flow for flow in flows if not hit or GUESTS[host] not in flow.split(">")]

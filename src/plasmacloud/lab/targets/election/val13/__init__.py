@@ -1,1 +1,1 @@
-"""VAL13: the validation of leader election's failover, exactly as it is specified (names, ports, timing, evidence)."""
+"""VAL13, the leader election failover validation, exactly as specified (names, ports, timing and evidence)."""

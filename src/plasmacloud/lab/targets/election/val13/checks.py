@@ -1,7 +1,7 @@
-"""VAL13's ten checks, each from the evidence files that it names. Pure.
+"""VAL13's ten checks, each a pure function of its evidence files.
 
-A file that is not there means that the course did not get so far: the check is INCONCLUSIVE, and the course's own end
-says why. A failover whose fault left no proof is INCONCLUSIVE too, however good its time looks.
+A missing file means that the run did not reach that step: the check is INCONCLUSIVE, and the run's end event gives the
+reason. A failover whose fault has no proof is also INCONCLUSIVE, however fast it was.
 """
 
 import re
@@ -19,33 +19,33 @@ _COUNT = re.compile(rf"\S+\.log: (\d+) x '{names.ACQUIRED}'")
 _LED = re.compile(r"stopped=(\S+)  leader=(.+)")
 
 
-class SaidStatus(msgspec.Struct, frozen=True):
-    """What `plasma ha status -o json` says of a server."""
+class ReportedStatus(msgspec.Struct, frozen=True):
+    """One server's entry in the output of `plasma ha status -o json`."""
 
     node_id: str
     leader_id: str
 
 
-class SaidQuorum(msgspec.Struct, frozen=True):
-    """What one server said about the quorum, and how long after the event."""
+class ReportedQuorum(msgspec.Struct, frozen=True):
+    """Whether one server reported the expected quorum health, and how long after the event."""
 
     reached: bool
     after_ms: float
 
 
 class QuorumFile(msgspec.Struct, frozen=True):
-    """``val13-06-quorum-lost.json`` and ``val13-07-quorum-healthy.json``."""
+    """The contents of ``val13-06-quorum-lost.json`` and ``val13-07-quorum-healthy.json``."""
 
     quorum_health: str
-    servers: dict[str, SaidQuorum]
+    servers: dict[str, ReportedQuorum]
 
 
 class Missing(Exception):
-    """A file of the evidence is not there, or not what it should be."""
+    """An evidence file is missing or malformed."""
 
 
 def ten_checks(case: Case, files: Files) -> list[Check]:
-    """All of them, in order. ``files``: the contents of the evidence files that exist, by name."""
+    """Return the ten checks in order. ``files`` maps the name of each existing evidence file to its contents."""
     makers: Sequence[Callable[[Case, Files], Check]] = (
         _baseline,
         _written,
@@ -68,7 +68,7 @@ def ten_checks(case: Case, files: Files) -> list[Check]:
 
 
 def failover_times(files: Files) -> dict[str, list[float]]:
-    """All failover times as VAL13 measures them, by signal, in milliseconds."""
+    """Return all failover times by signal, in milliseconds, measured as VAL13 specifies."""
     text = "".join(
         files.get(name, "") for name in (names.TERM_TIMING, *names.CYCLES, names.KILL_TIMING, names.MORE_TRIALS)
     )
@@ -89,7 +89,7 @@ def _baseline(case: Case, files: Files) -> Check:
     first, second = _text(files, names.NODE1_STATUS), _text(files, names.NODE2_STATUS)
     leader = _status(first, names.NODE1_STATUS).leader_id
     own, other = _count(first, names.NODE1_STATUS), _count(second, names.NODE2_STATUS)
-    findings = [] if leader == NODE1 else [f"node 1's status names {leader or 'nobody'}"]
+    findings = [] if leader == NODE1 else [f"node 1 reports {leader or 'nobody'} as the leader"]
     findings += [] if own else [f"node 1's log has no {names.ACQUIRED!r}"]
     findings += [f"node 2's first session log has {names.ACQUIRED!r} {other} times"] if other else []
     measured = f"{leader or 'nobody'} leads; {names.ACQUIRED!r}: {own} x node 1, {other} x node 2"
@@ -126,7 +126,7 @@ def _no_loss(case: Case, files: Files) -> Check:
 
 def _row(identifier: str, files: Files, file: str) -> Check:
     there = names.NOTE in _text(files, file).splitlines()
-    findings = [] if there else [f"{file}: the row written before the kill is not there"]
+    findings = [] if there else [f"{file}: the row written before the kill is missing"]
     return _check(identifier, names.NOTE if there else "row lost", names.NOTE, findings)
 
 
@@ -141,7 +141,7 @@ def _stable(case: Case, files: Files) -> Check:
 
 def _named(identifier: str, files: Files, file: str, wanted: str, more: str = "") -> Check:
     leader = _status(_text(files, file), file).leader_id
-    findings = [] if leader == wanted else [f"{file} names {leader or 'nobody'}"]
+    findings = [] if leader == wanted else [f"{file} reports {leader or 'nobody'} as the leader"]
     return _check(identifier, f"{leader or 'nobody'} leads{more}", f"{wanted} leads", findings)
 
 
@@ -165,13 +165,13 @@ def _quorum_recovered(case: Case, files: Files) -> Check:
 
 
 def _reached(said: QuorumFile, wanted: str, limit_ms: float) -> tuple[str, list[str]]:
-    """What was measured, and what is wrong with it."""
+    """Return the measurement text and the findings for a quorum file."""
     findings = [] if said.quorum_health == wanted else [f"quorum_health is {said.quorum_health!r}, not {wanted!r}"]
     for name, each in said.servers.items():
         if not each.reached:
-            findings.append(f"{name} did not say {wanted!r} within {each.after_ms:.0f} ms")
+            findings.append(f"{name} did not report {wanted!r} within {each.after_ms:.0f} ms")
         elif each.after_ms > limit_ms:
-            findings.append(f"{name} said {wanted!r} only after {each.after_ms:.0f} ms")
+            findings.append(f"{name} reported {wanted!r} only after {each.after_ms:.0f} ms")
     times = ", ".join(f"{name} after {each.after_ms:.0f} ms" for name, each in said.servers.items())
     return f"{said.quorum_health}: {times}", findings
 
@@ -189,11 +189,11 @@ def _rapid(case: Case, files: Files) -> Check:
         findings += [] if names.NOTE in text.splitlines() else [f"cycle {number}: the row is lost"]
     summary = names.read_summary(_text(files, names.RAPID_SUMMARY))
     if summary is None:
-        raise Missing(f"{names.RAPID_SUMMARY} has no three times")
+        raise Missing(f"{names.RAPID_SUMMARY} does not contain three failover times")
     after = _status(_text(files, names.POST_CYCLE_STATUS), names.POST_CYCLE_STATUS).leader_id
     findings += [] if after == NODE1 else [f"after the cycles {after or 'nobody'} leads, not {NODE1}"]
     findings += _row("VAL13-08", files, names.DATA_AFTER_RAPID).findings
-    measured, threshold = ", ".join(map(_milliseconds, summary)), f"each <= {limit:g} ms, new leader, row there"
+    measured, threshold = ", ".join(map(_milliseconds, summary)), f"each <= {limit:g} ms, new leader, row present"
     if findings:
         return _check("VAL13-08", measured, threshold, findings)
     unproven = [finding for trial in names.CYCLE_TRIALS for finding in _unproven(case, trial)]
@@ -201,7 +201,7 @@ def _rapid(case: Case, files: Files) -> Check:
 
 
 def _unproven(case: Case, number: int) -> list[str]:
-    """Why the fault of a trial counts for nothing; empty when it left its proof."""
+    """Return findings that explain why a trial's fault is unproven, or [] if it is proven."""
     trial = next((trial for trial in case.trials if trial.number == number), None)
     if trial is None or trial.proof is None:
         return [f"trial {number} recorded no proof of its fault"]
@@ -216,7 +216,7 @@ def _text(files: Files, name: str) -> str:
     try:
         return files[name]
     except KeyError:
-        raise Missing(f"there is no {name}") from None
+        raise Missing(f"evidence file {name} is missing") from None
 
 
 def _count(text: str, name: str) -> int:
@@ -226,13 +226,13 @@ def _count(text: str, name: str) -> int:
     return int(match[1])
 
 
-def _status(text: str, name: str) -> SaidStatus:
-    """The JSON document in a status file, in which the command's table comes first."""
+def _status(text: str, name: str) -> ReportedStatus:
+    """Parse the JSON document in a status file, which follows the table output."""
     document = text.partition(" -o json\n")[2].partition("\nexit status")[0]
     try:
-        (said,) = msgspec.json.decode(document, type=list[SaidStatus])
+        (said,) = msgspec.json.decode(document, type=list[ReportedStatus])
     except (msgspec.DecodeError, ValueError):
-        raise Missing(f"{name} has no answer of `plasma ha status -o json`") from None
+        raise Missing(f"{name} does not contain the output of `plasma ha status -o json`") from None
     return said
 
 

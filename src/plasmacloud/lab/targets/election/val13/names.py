@@ -1,6 +1,6 @@
-"""What VAL13 fixes: nodes, ports, flags, checks, and the name and form of every evidence file.
+"""The names that VAL13 specifies: nodes, ports, flags, checks, and the name and format of every evidence file.
 
-People quote these names and scripts look for these files, so they stand in one place and do not change.
+People quote these names and scripts look for these files, so they must not change.
 """
 
 import re
@@ -73,54 +73,54 @@ STEPS = (
     KILL_TIMING,
     FINAL_STATUS,
 )
-"""Written while the suite runs, in this order."""
+"""The files that the steps write, in order."""
 
 EVIDENCE = (*SESSION_LOGS, *STEPS, REPORT_TEXT, REPORT_JSON)
-"""All that a complete run leaves, besides the files that every scenario leaves."""
+"""All files of a complete run, apart from those that every scenario writes."""
 
 MORE_TRIALS = "val13-trials.txt"
-"""With ``--trials``: one line for each further failover."""
+"""The file with one line for each additional failover that ``--trials`` requests."""
 EPOCHS = "val13-leader-epochs.jsonl"
-"""What ``leader_epochs`` held in the end."""
+"""The file with the final contents of ``leader_epochs``."""
 
 TERM_TRIAL, POSTGRES_TRIAL, CYCLE_TRIALS, KILL_TRIAL = 1, 2, (3, 4, 5), 6
-"""Which trial of the record belongs to which check; later ones are repetitions."""
+"""The trial numbers that the checks use. Later trials are repetitions."""
 
 _TIMING = re.compile(r"failover_ms=(\d+)  signal=(TERM|KILL)")
 _SUMMARY = re.compile(r"cycle1_ms=(\d+)  cycle2_ms=(\d+)  cycle3_ms=(\d+)")
 
 
 def check_title(identifier: str) -> str:
-    """``VAL13-01 ha_baseline_two_node``."""
+    """Return a check's full title, such as ``VAL13-01 ha_baseline_two_node``."""
     return f"{identifier} {CHECKS[identifier]}"
 
 
 def session_log(number: int, session: int) -> str:
-    """The log of one session of one node."""
+    """Return the log file name for one session of one node."""
     return f"val13-node{number}-s{session}.log"
 
 
 def timing_line(failover_ms: int, signal: str) -> str:
-    """As VAL13 writes a failover time."""
+    """Format a failover time as VAL13 specifies."""
     return f"failover_ms={failover_ms}  signal={signal}\n"
 
 
 def read_timing(text: str) -> tuple[int, str] | None:
-    """Time and signal of the first timing line; None when there is none."""
+    """Return the time and signal of the first timing line, or None if there is none."""
     return next(iter(read_timings(text)), None)
 
 
 def read_timings(text: str) -> list[tuple[int, str]]:
-    """Time and signal of every timing line."""
+    """Return the time and signal of every timing line."""
     return [(int(took_ms), signal) for took_ms, signal in _TIMING.findall(text)]
 
 
 def summary_line(cycles_ms: Sequence[int]) -> str:
-    """As VAL13 writes the three rapid cycles."""
+    """Format the times of the three rapid cycles as VAL13 specifies."""
     return "  ".join(f"cycle{number}_ms={ms}" for number, ms in enumerate(cycles_ms, 1)) + "\n"
 
 
 def read_summary(text: str) -> tuple[int, ...] | None:
-    """The three times; None when they are not all there."""
+    """Return the times of the three rapid cycles, or None if any is missing."""
     match = _SUMMARY.search(text)
     return tuple(map(int, match.groups())) if match else None

@@ -1,6 +1,6 @@
-"""``val13-report.txt`` and ``val13-report.json``: VAL13's own form of the result, beside the lab's.
+"""Builds ``val13-report.txt`` and ``val13-report.json``, which VAL13 requires in addition to the lab's report.
 
-Both follow from the judgement, and so from the evidence.
+Both are derived from the run's result, and therefore from the evidence.
 """
 
 from typing import TYPE_CHECKING
@@ -20,7 +20,7 @@ _TIMES = ("failover_term_ms", "failover_kill_ms", "rto_term_ms", "rto_kill_ms")
 
 
 class ReportedCheck(msgspec.Struct, frozen=True):
-    """One of the ten."""
+    """The result of one of the ten checks."""
 
     id: str
     name: str
@@ -31,16 +31,19 @@ class ReportedCheck(msgspec.Struct, frozen=True):
 
 
 class GateC(msgspec.Struct, frozen=True):
-    """Gate C reads 03, 09 and 04."""
+    """The result of Gate C, which depends on checks 03, 09 and 04."""
 
     passed: bool
     reads: dict[str, Verdict]
 
 
 class Val13Report(msgspec.Struct, frozen=True):
-    """``verdict``: the rule on the ten checks, or worse where ``also_checked`` says so. Times in milliseconds:
-    ``failover_*`` from the signal to the words in the follower's log, ``rto_*`` as a client's longest time without an
-    acknowledged write."""
+    """The contents of ``val13-report.json``.
+
+    ``verdict`` is the verdict of the ten checks, or that of ``also_checked`` if it is worse. Times are in milliseconds:
+    ``failover_*`` runs from the signal to the line in the follower's log, and ``rto_*`` is a client's longest time
+    without an acknowledged write.
+    """
 
     verdict: Verdict
     verdict_of_the_ten: Verdict
@@ -56,7 +59,6 @@ class Val13Report(msgspec.Struct, frozen=True):
 
 
 def make_report(judgement: "Judgement") -> Val13Report:
-    """Pure."""
     by_title = {check.name: check for check in judgement.checks}
     titles = {identifier: names.check_title(identifier) for identifier in names.CHECKS}
     ten = {identifier: by_title[title] for identifier, title in titles.items()}
@@ -85,7 +87,7 @@ def make_report(judgement: "Judgement") -> Val13Report:
 
 
 def report_text(report: Val13Report) -> str:
-    """For people: a line for each check, Gate C, the times, the verdict."""
+    """Format the report as text: one line per check, the times, Gate C and the verdict."""
     lines = ["VAL13: HA failover validation of leader election", report.target_version, ""]
     for check in report.checks:
         lines.append(f"{check.id}  {check.name:<28}  {check.verdict.value:<12}  {check.measured}  ({check.threshold})")
@@ -108,7 +110,7 @@ def report_text(report: Val13Report) -> str:
 
 
 def reports(judgement: "Judgement") -> dict[str, bytes]:
-    """Both forms, by file name."""
+    """Return the text and JSON reports by file name."""
     report = make_report(judgement)
     return {
         names.REPORT_TEXT: report_text(report).encode(),

@@ -1,4 +1,4 @@
-"""VAL13 as the lab runs it: plan, rig, judgement. What is done is in `drive`, what is checked in `checks`."""
+"""The VAL13 suite: its plan, rig and verdict. The steps are in `steps` and the checks in `checks`."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -51,11 +51,11 @@ _CHECK = re.compile(r"(VAL13-\d\d) ")
 
 
 class Val13(ElectionSuite):
-    """Two election servers, one advisory lock, ten checks."""
+    """Runs ten checks against two election servers that compete for one advisory lock."""
 
     name = "val13"
     must_hold = (
-        "the lock has a new holder within 5 s of SIGTERM and SIGKILL, nothing is lost, a lost database is noticed"
+        "the lock has a new holder within 5 s of SIGTERM and SIGKILL, no data is lost, a database outage is detected"
     )
     default_trials = 1
     thresholds: ClassVar[Mapping[str, float]] = {
@@ -91,7 +91,8 @@ class Val13(ElectionSuite):
 
     async def drive(self, rig: AnyRig) -> None:
         assert isinstance(rig, ElectionRig)
-        check_ports({name: server.port for name, server in rig.servers.items()})  # time has passed since the plan
+        # a port may have been taken since planning
+        check_ports({name: server.port for name, server in rig.servers.items()})
         await drive(rig)
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
@@ -111,7 +112,7 @@ class Val13(ElectionSuite):
         ]
 
     def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """The rule on the ten checks, or what the others say if that is worse: a lost write is a FAIL in any case."""
+        """Return the worse of the ten checks' verdict and the other checks', so that a lost write always fails."""
         ten = {match[1]: check.verdict for check in checks if (match := _CHECK.match(check.name))}
         others = [check.verdict for check in checks if not _CHECK.match(check.name)]
         return combine([rule(ten).verdict, *others])
@@ -128,24 +129,24 @@ class Val13(ElectionSuite):
 
 
 def check_ports(ports: Mapping[str, int]) -> None:
-    """Raise `ConfigError` when a server's port is taken. ``ports``: by server."""
+    """Raise `ConfigError` if a server's port is in use. ``ports`` maps server names to ports."""
     needed = {port: f"{name} of val13" for name, port in ports.items()}
-    check_free(HOST, needed, hint="stop what listens there, or use others: --port-base 28997 takes 28997 and 28998")
+    check_free(HOST, needed, hint="stop the process on that port, or pass --port-base 28997 to use 28997 and 28998")
 
 
 def _files(directory: Path) -> dict[str, str]:
-    """The evidence files that exist, by name."""
+    """Return the contents of the existing evidence files by name."""
     paths = (directory / name for name in (*names.STEPS, names.MORE_TRIALS))
     return {path.name: path.read_text(encoding="utf-8", errors="replace") for path in paths if path.is_file()}
 
 
 def _check_epochs(directory: Path) -> Check:
-    """Durable epochs: one after the other, none left out, each with a holder that exists."""
+    """Check that the stored epochs are consecutive and that each has a known holder."""
     path = directory / names.EPOCHS
     if not path.is_file():
         return Check("epochs", Verdict.INCONCLUSIVE, "not read", "no gap", ("leader_epochs was not read",))
     rows: list[EpochRow] = read_lines(path, EpochRow)
-    wrong = [f"after epoch {a.epoch} comes {b.epoch}" for a, b in pairwise(rows) if b.epoch != a.epoch + 1]
+    wrong = [f"epoch {a.epoch} is followed by {b.epoch}" for a, b in pairwise(rows) if b.epoch != a.epoch + 1]
     wrong += [f"epoch {row.epoch} is held by {row.holder_id!r}" for row in rows if row.holder_id not in names.NODES]
     verdict, findings = bad_if(wrong if rows else ["leader_epochs is empty"])
     return Check("epochs", verdict, f"{len(rows)} epochs", "no gap", findings)

@@ -1,4 +1,4 @@
-"""The course of VAL13: what is done, in order. Every step leaves its evidence file; nothing is judged here."""
+"""The steps of VAL13, in order. Each step writes its evidence file; the checks are in `checks`."""
 
 import asyncio
 import signal
@@ -38,7 +38,7 @@ class EpochRow(msgspec.Struct, frozen=True):
 
 
 async def drive(rig: ElectionRig) -> None:
-    """All of it. Raises `WaitedTooLong` when the system does not get into a state that it must reach."""
+    """Run all steps. Raises `WaitedTooLong` if the system does not reach a required state."""
     await _baseline(rig)
     await _planned_failover(rig)
     await _postgres_crash(rig)
@@ -56,7 +56,7 @@ async def drive(rig: ElectionRig) -> None:
 
 
 async def _baseline(rig: ElectionRig) -> None:
-    """VAL13-01 and 02: node 1 leads, node 2 waits, a row is written."""
+    """Run VAL13-01 and 02: node 1 becomes the leader, node 2 follows, and a row is written."""
     await rig.start_postgres()
     _write(rig, names.TABLE_CREATE, await _sql(rig, CREATE))
     try:
@@ -67,7 +67,7 @@ async def _baseline(rig: ElectionRig) -> None:
         await rig.answering(NODE2)
         rig.workload.start()
         await rig.traffic(BASELINE_WRITES)
-    except WaitedTooLong:  # nobody leads: what the servers say then is the evidence
+    except WaitedTooLong:  # no leader: record the servers' status as evidence
         await _who_leads(rig)
         raise
     await _who_leads(rig)
@@ -81,7 +81,7 @@ async def _who_leads(rig: ElectionRig) -> None:
 
 
 async def _planned_failover(rig: ElectionRig) -> None:
-    """VAL13-03, 04 and 05: SIGTERM of node 1; node 2 leads and the row is there."""
+    """Run VAL13-03, 04 and 05: node 1 gets SIGTERM, node 2 takes over, and the row survives."""
     took_ms = await fail_over(rig, NODE1, NODE2, signal.SIGTERM)
     _write(rig, names.TERM_TIMING, names.timing_line(took_ms, "TERM"))
     _reached(took_ms, NODE2)
@@ -91,9 +91,9 @@ async def _planned_failover(rig: ElectionRig) -> None:
 
 
 async def _postgres_crash(rig: ElectionRig) -> None:
-    """VAL13-06 and 07: PostgreSQL is stopped the hard way, and started again. Leaves node 2 leading.
+    """Run VAL13-06 and 07: stop PostgreSQL in immediate mode and restart it. Node 2 is the leader afterwards.
 
-    Node 1 is down meanwhile: of two, either could win after the restart, and the course goes on from node 2.
+    Node 1 stays down: otherwise either node could win after the restart, and the next steps expect node 2.
     """
     await rig.leader(NODE2)
     await rig.begin_trial(NODE2)
@@ -101,7 +101,7 @@ async def _postgres_crash(rig: ElectionRig) -> None:
     began_ns = await rig.stop_postgres(StopMode.IMMEDIATE, "postgres-stop")
     lost = await _quorums(rig, LOST, rig.plan.threshold("quorum_lost_max_s") + 5, since_ns=began_ns)
     _write(rig, names.QUORUM_LOST, lost)
-    rig.doing("VAL13-07: PostgreSQL started again")
+    rig.doing("VAL13-07: PostgreSQL restarted")
     again_ns = time.monotonic_ns()
     await rig.restart_postgres()
     healthy = await _quorums(rig, HEALTHY, rig.plan.recovery_deadline_s, since_ns=again_ns)
@@ -112,7 +112,7 @@ async def _postgres_crash(rig: ElectionRig) -> None:
 
 
 async def _rapid_cycles(rig: ElectionRig) -> None:
-    """VAL13-08: three times in a row, whoever leads is told to end and comes back. Leaves node 1 leading."""
+    """Run VAL13-08: terminate and restart the leader three times in a row. Node 1 is the leader afterwards."""
     rig.start_server(NODE1)
     await rig.answering(NODE1)
     took: list[int] = []
@@ -131,7 +131,7 @@ async def _rapid_cycles(rig: ElectionRig) -> None:
 
 
 async def _more_trials(rig: ElectionRig) -> None:
-    """The two failovers again, ``trials`` - 1 times; each round begins and ends with node 2 leading alone."""
+    """Repeat both failovers ``trials`` - 1 times. Each round begins and ends with only node 2 running."""
     lines: list[str] = []
     for number in range(2, rig.plan.trials + 1):
         rig.progress.trial = number
@@ -145,8 +145,11 @@ async def _more_trials(rig: ElectionRig) -> None:
 
 
 async def fail_over(rig: ElectionRig, leader: str, follower: str, signum: signal.Signals) -> int:
-    """End the leader and time the follower as VAL13 prescribes: count the words in the follower's current session
-    log, take the start time, send the signal, look every 50 ms until the count has risen. In ms; 99999: never."""
+    """Signal the leader and return the failover time in ms, or 99999 if the follower never takes over.
+
+    The measurement is the one that VAL13 specifies: count the "acquired leadership" lines in the follower's current
+    session log, take the start time, send the signal, and poll every 50 ms until the count rises.
+    """
     await rig.leader(leader)
     await rig.begin_trial(leader)
     fault = "terminate" if signum is signal.SIGTERM else "kill"
@@ -176,8 +179,10 @@ def _reached(took_ms: int, follower: str) -> None:
 
 
 async def _quorums(rig: ElectionRig, wanted: str, timeout: float, *, since_ns: int) -> str:
-    """What the servers that run say about the quorum, each asked until it is as wanted: node 2's answer, and below
-    it what each said and how long after ``since_ns``."""
+    """Poll each running server until its quorum health is ``wanted``, and return the evidence as JSON.
+
+    The document is node 2's response, plus each server's response and its delay after ``since_ns``.
+    """
     servers = [name for name in reversed(names.NODES) if rig.servers[name].running]
     answers = await asyncio.gather(*(rig.quorum(name, wanted, timeout=timeout) for name in servers))
     document: dict[str, object] = {}
@@ -207,7 +212,7 @@ async def _sql(rig: ElectionRig, statement: str) -> str:
 
 
 async def _row(rig: ElectionRig) -> str:
-    """The probe row as PostgreSQL has it now."""
+    """Return a transcript of reading the probe row from PostgreSQL."""
     rows = await rig.postgres.fetch(SELECT)
     return (
         f"{SELECT};\n"

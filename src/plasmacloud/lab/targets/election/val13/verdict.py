@@ -1,8 +1,8 @@
-"""VAL13's verdict and Gate C. Pure: from the verdicts of the ten checks, in so many words.
+"""Computes VAL13's overall verdict and Gate C from the verdicts of the ten checks.
 
-PASS: all ten. FAIL: any of 03, 04 and 09 fails. PARTIAL: 03, 04, 06, 07 and 09 pass. That leaves the cases in which 06
-or 07 does not pass, or something could not be judged. They are not PASS and not PARTIAL either: FAIL when a violation
-was seen, INCONCLUSIVE when not.
+PASS means that all ten pass. FAIL means that 03, 04 or 09 fails. PARTIAL means that 03, 04, 06, 07 and 09 pass. In the
+remaining cases, 06 or 07 did not pass or a check could not be evaluated. The verdict is then FAIL if a violation was
+observed, and INCONCLUSIVE otherwise.
 """
 
 from collections.abc import Mapping
@@ -18,14 +18,14 @@ GATE_C = ("VAL13-03", "VAL13-09", "VAL13-04")
 
 
 class Ruling(msgspec.Struct, frozen=True):
-    """A verdict, and which checks it rests on when it is not PASS."""
+    """An overall verdict and the checks that caused it."""
 
     verdict: Verdict
     reason: str
 
 
 def rule(found: Mapping[str, Verdict]) -> Ruling:
-    """The verdict of the ten checks; one that is not there has not been judged."""
+    """Return the overall verdict of the ten checks. A missing check counts as INCONCLUSIVE."""
     judged = {identifier: found.get(identifier, Verdict.INCONCLUSIVE) for identifier in CHECKS}
     open_ = [identifier for identifier, verdict in judged.items() if verdict is not Verdict.PASS]
     failed = [identifier for identifier, verdict in judged.items() if verdict is Verdict.FAIL]
@@ -41,5 +41,5 @@ def rule(found: Mapping[str, Verdict]) -> Ruling:
 
 
 def gate_c(found: Mapping[str, Verdict]) -> bool:
-    """Gate C: both failovers within 5000 ms, and no data lost."""
+    """Return whether Gate C passes: both failovers took at most 5000 ms and no data was lost."""
     return all(found.get(identifier) is Verdict.PASS for identifier in GATE_C)

@@ -1,1 +1,1 @@
-"""Where VAL13 stops: partitions, frozen leaders, writes during the kill, standbys, poolers and split brain."""
+"""VAL13X extends VAL13 with partitions, frozen leaders, kills under load, standbys, poolers and split brain."""

@@ -1,7 +1,7 @@
-"""The suite's checks, one for each scenario, from the record and the facts. Pure.
+"""VAL13X's checks, one per scenario, as pure functions of the record and the observations.
 
-A scenario is held against three lists: what must not have happened (FAIL), what the evidence does not show although it
-should (INCONCLUSIVE), and whether it came to its end. Every scenario also answers for its own acknowledged writes.
+Each check collects violations (FAIL) and missing evidence (INCONCLUSIVE), and verifies that the scenario ran to
+completion. Each also verifies that the writes acknowledged during its scenario were not lost.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -30,11 +30,11 @@ from plasmacloud.verify.ledger import Disagreement
 from plasmacloud.verify.registers import Kind, RegisterOp
 
 MIN_CLIENTS = 2
-"""Fewer clients at work during a fault are no concurrency."""
+"""The number of clients that must write during a fault for the trial to test concurrency."""
 
 
 class Scenario:
-    """What is known of one scenario, and the lists that judging it fills."""
+    """The evidence of one scenario, and the findings collected while checking it."""
 
     def __init__(self, name: str, case: Case, gathered: Gathered) -> None:
         self.name = name
@@ -56,36 +56,36 @@ class Scenario:
         ]
 
     def of_trial(self, trial: Trial) -> list[AnyFact]:
-        """Facts of one trial."""
+        """Return the observations of one trial."""
         return [fact for fact in self.facts if fact.trial == trial.number]
 
     def check(self, threshold: str) -> Check:
-        """The verdict of the lists."""
+        """Return the check that results from the collected findings."""
         verdict = Verdict.FAIL if self.wrong else Verdict.INCONCLUSIVE if self.missing else Verdict.PASS
         measured = "; ".join(self.measured) or "not reached"
         return Check(names.title(self.name), verdict, measured, threshold, shorten([*self.wrong, *self.missing]))
 
 
 def scenario_checks(case: Case, gathered: Gathered) -> list[Check]:
-    """One check for each scenario of the plan, in order."""
+    """Return one check for each scenario of the plan, in order."""
     found = []
     for name in case.plan.options["scenarios"].split():
         scenario = Scenario(name, case, gathered)
-        _came_to_its_end(scenario)
+        _check_finished(scenario)
         threshold = _JUDGES[name](scenario) if scenario.began else "reached"
         found.append(scenario.check(threshold))
     return found
 
 
-def _came_to_its_end(scenario: Scenario) -> None:
+def _check_finished(scenario: Scenario) -> None:
     if scenario.began is None:
-        scenario.missing.append("the run did not get so far")
+        scenario.missing.append("the run did not reach this scenario")
         return
     if scenario.ended is None:
-        scenario.missing.append("the run ended within it")
+        scenario.missing.append("the run ended during this scenario")
     elif scenario.ended.problem:
         where = scenario.wrong if scenario.ended.cause == "target" else scenario.missing
-        where.append(f"it did not get to its end: {scenario.ended.problem}")
+        where.append(f"the scenario did not finish: {scenario.ended.problem}")
     course = names.COURSES[scenario.name]
     planned = len(course.faults) * (scenario.case.plan.trials if course.repeated else 1)
     done = [trial for trial in scenario.trials if trial.complete]
@@ -98,23 +98,23 @@ def _came_to_its_end(scenario: Scenario) -> None:
         if trial.resumed is not None and not trial.resumed.ok:
             scenario.wrong.append(f"trial {trial.number}: no write was acknowledged within the deadline")
         elif trial.caught_up is not None and not trial.caught_up.ok:
-            scenario.wrong.append(f"trial {trial.number}: at its end no write was acknowledged")
-    _kept_what_it_acknowledged(scenario)
+            scenario.wrong.append(f"trial {trial.number}: no write was acknowledged at the end of the trial")
+    _check_no_lost_writes(scenario)
 
 
-def _kept_what_it_acknowledged(scenario: Scenario) -> None:
+def _check_no_lost_writes(scenario: Scenario) -> None:
     numbers = {trial.number for trial in scenario.trials}
     lost = [f for f in scenario.case.ledger.of_kind(Disagreement.LOST) if f.trial in numbers]
     scenario.wrong += [f"trial {finding.trial}: {finding}" for finding in lost]
     if numbers and (scenario.case.ledger.unread or not scenario.case.record.readings):
-        scenario.missing.append("what the database holds was not read back")
+        scenario.missing.append("the database contents were not read back")
 
 
 # -- leaders -------------------------------------------------------------------------------------------------------
 
 
 def takeover_ms(case: Case, trial: Trial) -> float | None:
-    """From the fault to the first write that was acknowledged in a newer epoch; None: there was none."""
+    """Return the time from the fault to the first write acknowledged in a newer epoch, or None if there was none."""
     if trial.fault is None:
         return None
     at_ns, until_ns = trial.fault.at_ns, trial.closed_ns or case.end_ns
@@ -127,7 +127,7 @@ def takeover_ms(case: Case, trial: Trial) -> float | None:
 
 
 def step_down_ms(case: Case, trial: Trial) -> float | None:
-    """From the fault to the first answer in which the old leader no longer says that it leads; None: it never did."""
+    """Return the time from the fault until the old leader stopped claiming leadership, or None if it never did."""
     if trial.fault is None:
         return None
     at_ns, until_ns = trial.fault.at_ns, trial.closed_ns or case.end_ns
@@ -139,7 +139,7 @@ def step_down_ms(case: Case, trial: Trial) -> float | None:
 
 
 def claim_ms(case: Case, trial: Trial) -> float | None:
-    """From the fault to the first answer in which another server says that it leads, in a newer epoch."""
+    """Return the time from the fault until another server claimed leadership in a newer epoch, or None."""
     if trial.fault is None:
         return None
     at_ns, until_ns = trial.fault.at_ns, trial.closed_ns or case.end_ns
@@ -160,18 +160,18 @@ def _taken_over(scenario: Scenario) -> float:
     for trial in scenario.trials:
         took = takeover_ms(scenario.case, trial)
         if took is None:
-            scenario.wrong.append(f"trial {trial.number}: nobody wrote in a newer epoch")
+            scenario.wrong.append(f"trial {trial.number}: no write was acknowledged in a newer epoch")
             continue
         found.append(took)
         if took > limit:
-            scenario.wrong.append(f"trial {trial.number}: the first write of a new leader came after {took:.0f} ms")
+            scenario.wrong.append(f"trial {trial.number}: the new leader's first write came only after {took:.0f} ms")
     if found:
         scenario.measured.append(f"takeover {_range(found)}")
     return limit
 
 
 def _refused(scenario: Scenario, trial: Trial, *, via: str) -> list[StaleAttempt]:
-    """Attempts under an epoch that was over: none may get through, and there must have been some."""
+    """Return the refused stale-epoch writes, and add a finding if any was accepted or none was refused."""
     tried = [f for f in scenario.of_trial(trial) if isinstance(f, StaleAttempt) and f.via == via and not f.current]
     for each in tried:
         if each.got_through:
@@ -187,9 +187,9 @@ def _refused(scenario: Scenario, trial: Trial, *, via: str) -> list[StaleAttempt
 def _followed(scenario: Scenario, trial: Trial) -> None:
     said = [fact for fact in scenario.of_trial(trial) if isinstance(fact, Followed)]
     if not said:
-        scenario.missing.append(f"trial {trial.number}: nobody asked {trial.leader} whom it follows")
+        scenario.missing.append(f"trial {trial.number}: {trial.leader} was never asked for its leader")
     scenario.wrong += [
-        f"trial {trial.number}: {each.server} followed nobody for {each.after_ms:.0f} ms"
+        f"trial {trial.number}: {each.server} knew no leader for {each.after_ms:.0f} ms"
         for each in said
         if not each.leader
     ]
@@ -203,19 +203,19 @@ def _sigstop(scenario: Scenario) -> str:
         _followed(scenario, trial)
         thawed = trial.thawed
         if thawed is None:
-            scenario.missing.append(f"trial {trial.number}: {trial.leader} was not told to go on")
+            scenario.missing.append(f"trial {trial.number}: {trial.leader} was never resumed")
             continue
         if set(thawed.states_before) != {"T"}:
-            scenario.missing.append(f"trial {trial.number}: it was not frozen to the end ({thawed.states_before})")
+            scenario.missing.append(f"trial {trial.number}: the leader did not stay frozen ({thawed.states_before})")
         scenario.wrong += [
-            f"trial {trial.number}: {sample.node} still said that it leads in epoch {sample.term} after it went on"
+            f"trial {trial.number}: {sample.node} still claimed leadership in epoch {sample.term} after resuming"
             for sample in scenario.case.record.statuses
             if sample.node == trial.leader
             and sample.claims_leadership
             and sample.term <= trial.term
             and thawed.at_ns < sample.at_ns <= (trial.closed_ns or scenario.case.end_ns)
         ]
-    scenario.measured.append(f"{refused} waiting writes refused")
+    scenario.measured.append(f"{refused} queued writes refused")
     return f"a new leader writes within {limit:g} ms; the old one writes nothing more and follows"
 
 
@@ -227,9 +227,9 @@ def _partition(scenario: Scenario) -> str:
         _followed(scenario, trial)
         down, up = step_down_ms(scenario.case, trial), claim_ms(scenario.case, trial)
         if down is None:
-            scenario.wrong.append(f"trial {trial.number}: {trial.leader} never stopped saying that it leads")
+            scenario.wrong.append(f"trial {trial.number}: {trial.leader} never stopped claiming leadership")
         elif up is None:
-            scenario.missing.append(f"trial {trial.number}: nobody else was seen to lead")
+            scenario.missing.append(f"trial {trial.number}: no other server claimed leadership")
         elif down >= up:
             scenario.wrong.append(
                 f"trial {trial.number}: {trial.leader} stepped down after {down:.0f} ms, another led after {up:.0f} ms"
@@ -237,8 +237,8 @@ def _partition(scenario: Scenario) -> str:
         else:
             margins.append(up - down)
     if margins:
-        scenario.measured.append(f"stepped down {_range(margins)} before the next one led")
-    return f"the old leader steps down by itself before another leads; that one writes within {limit:g} ms"
+        scenario.measured.append(f"stepped down {_range(margins)} before the new leader took over")
+    return f"the old leader steps down before the new one takes over, which writes within {limit:g} ms"
 
 
 def _kills(scenario: Scenario) -> str:
@@ -253,10 +253,10 @@ def _kills(scenario: Scenario) -> str:
     for trial in scenario.trials:
         clients = _clients_during(scenario.case, trial)
         if clients < MIN_CLIENTS:
-            scenario.missing.append(f"trial {trial.number}: {clients} clients wrote through the fault")
+            scenario.missing.append(f"trial {trial.number}: only {clients} clients wrote during the fault")
     if found:
-        scenario.measured.append(f"without an acknowledged write for {_range(found)}")
-    return f"<= {limit:g} ms without an acknowledged write, nothing acknowledged is lost"
+        scenario.measured.append(f"no acknowledged write for {_range(found)}")
+    return f"<= {limit:g} ms without an acknowledged write, no acknowledged write is lost"
 
 
 def _clients_during(case: Case, trial: Trial) -> int:
@@ -271,18 +271,18 @@ def _stale(scenario: Scenario) -> str:
     for trial in scenario.trials:
         by_server = _refused(scenario, trial, via="server")
         if by_server and not any(each.kind == "stale-epoch" for each in by_server):
-            scenario.missing.append(f"trial {trial.number}: the leader had stepped down before the fence was tried")
+            scenario.missing.append(f"trial {trial.number}: the leader stepped down before the fence was tested")
         fenced += sum(each.kind == "stale-epoch" for each in by_server)
         by_sql += len(_refused(scenario, trial, via="sql"))
         controls = [f for f in scenario.of_trial(trial) if isinstance(f, StaleAttempt) and f.current]
         if not any(each.outcome is Outcome.OK for each in controls):
-            scenario.missing.append(f"trial {trial.number}: a write in the newest epoch was not accepted either")
+            scenario.missing.append(f"trial {trial.number}: the control write in the current epoch also failed")
     scenario.measured.append(f"{fenced} refused through the stale leader, {by_sql} by SQL")
     return "every write in an old epoch is refused, one in the newest is accepted"
 
 
 def resume_ms(case: Case, trial: Trial) -> float | None:
-    """From the moment in which a database took sessions again to the first acknowledged write; None: there was none."""
+    """Return the time from the database accepting connections again to the first acknowledged write, or None."""
     if not trial.restarts:
         return None
     ready_ns = trial.restarts[0].at_ns
@@ -296,12 +296,13 @@ def resume_ms(case: Case, trial: Trial) -> float | None:
 def _quorum(scenario: Scenario, trial: Trial, wanted: str, limit_ms: float) -> list[QuorumSaid]:
     said = [f for f in scenario.of_trial(trial) if isinstance(f, QuorumSaid) and f.wanted == wanted]
     if {each.server for each in said} != set(names.NODES):
-        scenario.missing.append(f"trial {trial.number}: not every server was asked until the quorum is {wanted}")
+        scenario.missing.append(f"trial {trial.number}: not every server was polled for quorum {wanted}")
     for each in said:
         if not each.reached:
-            scenario.wrong.append(f"trial {trial.number}: {each.server} said {each.health!r}, not {wanted!r}")
+            scenario.wrong.append(f"trial {trial.number}: {each.server} reported {each.health!r}, not {wanted!r}")
         elif each.after_ms > limit_ms:
-            scenario.wrong.append(f"trial {trial.number}: {each.server} said {wanted!r} after {each.after_ms:.0f} ms")
+            late = f"{each.server} reported {wanted!r} only after {each.after_ms:.0f} ms"
+            scenario.wrong.append(f"trial {trial.number}: {late}")
     return said
 
 
@@ -314,8 +315,8 @@ def _database(scenario: Scenario) -> str:
         took = resume_ms(scenario.case, trial)
         resumed += [took] if took is not None else []
     if resumed:
-        scenario.measured.append(f"lost after {_range(lost)}; writes {_range(resumed)} after it took sessions again")
-    return f"quorum lost within {limit_s:g} s, then healthy; a leader; nothing acknowledged is lost"
+        scenario.measured.append(f"quorum lost after {_range(lost)}; writes {_range(resumed)} after the restart")
+    return f"quorum lost within {limit_s:g} s, then healthy; a leader is elected; no acknowledged write is lost"
 
 
 def _standby_lost(scenario: Scenario) -> str:
@@ -325,13 +326,13 @@ def _standby_lost(scenario: Scenario) -> str:
     for trial in scenario.trials:
         for each in _quorum(scenario, trial, "lost", limit_s * 1e3):
             if each.reached and each.write_ready:
-                scenario.wrong.append(f"trial {trial.number}: {each.server} said that it is ready for writes")
+                scenario.wrong.append(f"trial {trial.number}: {each.server} reported write-ready without a standby")
         _quorum(scenario, trial, "healthy", case.plan.recovery_deadline_s * 1e3)
         states = [fact for fact in scenario.of_trial(trial) if isinstance(fact, Standby)]
         if not any(not each.state for each in states):
             scenario.missing.append(f"trial {trial.number}: the primary was not seen without its standby")
         if not trial.ended or not trial.restarts:
-            scenario.missing.append(f"trial {trial.number}: when the standby was away is not on record")
+            scenario.missing.append(f"trial {trial.number}: the standby's downtime was not recorded")
             continue
         gone_ns, back_ns = trial.ended[0].at_ns, trial.restarts[0].at_ns
         contended = [op for op in case.record.registers if op.kind is Kind.WRITE]
@@ -339,17 +340,17 @@ def _standby_lost(scenario: Scenario) -> str:
         within = [op for op in attempts if gone_ns < op.invoke_ns and op.return_ns < back_ns]
         tried += len(within)
         scenario.wrong += [
-            f"trial {trial.number}: {op.key} was acknowledged by {op.node} while no standby had it"
+            f"trial {trial.number}: {op.key} was acknowledged by {op.node} while the standby was down"
             for op in within
             if op.outcome is Outcome.OK
         ]
         if not within:
-            scenario.missing.append(f"trial {trial.number}: nobody tried to write while the standby was away")
+            scenario.missing.append(f"trial {trial.number}: no write was attempted while the standby was down")
         resumed += [trial.resumed.waited_ms] if trial.resumed is not None else []
     if resumed:
         scenario.measured.append(f"0 of {tried} writes acknowledged" if not scenario.wrong else f"{tried} writes tried")
-        scenario.measured.append(f"again {_range(resumed)} after the standby was started")
-    return "quorum lost, no write acknowledged without the standby; all well when it is back"
+        scenario.measured.append(f"writes resumed {_range(resumed)} after the standby was started")
+    return "quorum lost, no write acknowledged without the standby; recovery when it returns"
 
 
 def _sync_failover(scenario: Scenario) -> str:
@@ -358,7 +359,7 @@ def _sync_failover(scenario: Scenario) -> str:
     for trial in scenario.trials:
         promoted = [fact for fact in scenario.of_trial(trial) if isinstance(fact, Promoted)]
         if not promoted:
-            scenario.missing.append(f"trial {trial.number}: no promotion is on record")
+            scenario.missing.append(f"trial {trial.number}: no promotion was recorded")
         for each in promoted:
             took.append(takeover_ms(scenario.case, trial) or 0.0)
             if each.timeline <= each.old_timeline:
@@ -371,14 +372,14 @@ def _sync_failover(scenario: Scenario) -> str:
     else:
         scenario.wrong += backwards([(row.timeline, row.epoch) for row in epochs])
     if took:
-        scenario.measured.append(f"first write {_range(took)} after the loss, with the promotion")
-    return "epochs rise across timelines, nothing acknowledged is lost, the old primary follows"
+        scenario.measured.append(f"first write {_range(took)} after the primary failed, including promotion")
+    return "epochs rise across timelines, no acknowledged write is lost, the old primary follows"
 
 
 def backwards(epochs: Sequence[tuple[int, int]]) -> list[str]:
-    """Where (timeline, number) does not rise. ``epochs``: in the order in which they were raised."""
+    """Return a finding wherever (timeline, number) fails to increase. ``epochs`` is in order of creation."""
     return [
-        f"after epoch {a[0]}.{a[1]} comes {b[0]}.{b[1]}" for a, b in pairwise(epochs) if b[0] < a[0] or b[1] <= a[1]
+        f"epoch {a[0]}.{a[1]} is followed by {b[0]}.{b[1]}" for a, b in pairwise(epochs) if b[0] < a[0] or b[1] <= a[1]
     ]
 
 
@@ -393,13 +394,13 @@ def _pooler(scenario: Scenario) -> str:
         if not each.shared:
             scenario.missing.append(f"{each.pooler} did not share sessions")
         if each.acquired:
-            scenario.wrong.append(f"behind {each.pooler} it acquired leadership {each.acquired} times")
+            scenario.wrong.append(f"the server behind {each.pooler} acquired leadership {each.acquired} times")
         if each.status is None:
-            scenario.wrong.append(f"behind {each.pooler} it went on")
+            scenario.wrong.append(f"the server behind {each.pooler} kept running")
         elif each.status != ExitCode.CONFIG:
-            scenario.wrong.append(f"behind {each.pooler} it ended with status {each.status}")
+            scenario.wrong.append(f"the server behind {each.pooler} exited with status {each.status}")
         if "pooler" not in each.said:
-            scenario.wrong.append(f"behind {each.pooler}, what it said does not name it: {each.said!r}")
+            scenario.wrong.append(f"the error behind {each.pooler} does not mention a pooler: {each.said!r}")
         scenario.measured.append(f"{each.pooler}: exit status {each.status}")
     return f"exit status {ExitCode.CONFIG.value}, an error that names the pooler, no leadership"
 
@@ -421,7 +422,7 @@ def _split_brain(scenario: Scenario) -> str:
     told = [fact for fact in scenario.facts if isinstance(fact, Told)]
     for number, (command, status, finding) in enumerate(_SPLIT_BRAIN):
         if number >= len(told):
-            scenario.missing.append(f"{command}: not asked")
+            scenario.missing.append(f"{command}: was not run")
             continue
         each = told[number]
         if each.command != command or each.status != status:
@@ -432,10 +433,10 @@ def _split_brain(scenario: Scenario) -> str:
     for action in _AUDITED:
         for outcome in ("requested", "done"):
             if (action, outcome) not in rows:
-                scenario.wrong.append(f"the audit has no {action!r} that was {outcome}")
+                scenario.wrong.append(f"the audit log has no {action!r} entry with outcome {outcome}")
     found = sorted({kind for each in told for kind in each.findings})
     scenario.measured.append(f"found {', '.join(found) or 'nothing'}; both strategies, {len(rows)} audited steps")
-    return "both are found, both strategies end it, all of it audited"
+    return "both faults are detected, both recovery strategies work, every step is audited"
 
 
 _JUDGES: dict[str, Callable[[Scenario], str]] = {

@@ -1,4 +1,4 @@
-"""What is done to databases: stopped in the hard way, killed, without their standby, failed over."""
+"""The steps that inject database faults: immediate stop, SIGKILL, loss of the standby, and failover."""
 
 import asyncio
 import time
@@ -13,31 +13,31 @@ from plasmacloud.postgres.standby import standby_name, timeline
 from plasmacloud.verify.events import NodeRestarted
 
 WITHOUT_STANDBY_S = 4.0
-"""So long nobody can acknowledge anything; longer than every time limit of a write."""
+"""How long the standby stays down and writes cannot be acknowledged. It exceeds every write timeout."""
 _STREAMS_S = 20.0
 _POLL_S = 0.02
 _REPLICATION = "SELECT application_name, state, sync_state FROM pg_stat_replication"
 
 
 async def pg_immediate_stop(rig: Val13xRig) -> None:
-    """`stop -m immediate`, quorum lost, start, quorum healthy, a leader, writes."""
+    """Stop PostgreSQL in immediate mode, wait for the quorum to be lost, restart it, and wait for writes."""
     await rig.begin_trial(await rig.leader())
-    rig.doing("PostgreSQL is stopped")
+    rig.doing("stopping PostgreSQL")
     at_ns = await rig.stop_postgres(StopMode.IMMEDIATE, names.STOP_POSTGRES)
     await _lost_and_back(rig, at_ns)
 
 
 async def pg_sigkill(rig: Val13xRig) -> None:
-    """SIGKILL of the postmaster; otherwise the same."""
+    """Like `pg_immediate_stop`, but kill the postmaster with SIGKILL."""
     await rig.begin_trial(await rig.leader())
-    rig.doing("PostgreSQL is killed")
+    rig.doing("killing PostgreSQL")
     at_ns = await rig.kill_database(rig.postgres, names.KILL_POSTGRES)
     await _lost_and_back(rig, at_ns)
 
 
 async def _lost_and_back(rig: Val13xRig, at_ns: int) -> None:
     await rig.quorums(LOST, rig.plan.threshold("quorum_lost_max_s") + 5.0, since_ns=at_ns)
-    rig.doing("PostgreSQL is started")
+    rig.doing("restarting PostgreSQL")
     again_ns = time.monotonic_ns()
     await rig.restart_postgres()
     resumed = await rig.resumed(again_ns)
@@ -47,10 +47,10 @@ async def _lost_and_back(rig: Val13xRig, at_ns: int) -> None:
 
 
 async def with_standby(rig: Val13xRig) -> None:
-    """Make the standby, demand it on the primary and of the servers; nothing happens when that is done already."""
+    """Create the standby and make the primary and the servers require it. Does nothing if it already exists."""
     if rig.standby.data_dir.exists():
         return
-    rig.doing("making a standby")
+    rig.doing("creating a standby")
     await copy_from(rig.postgres, rig.standby)
     await rig.start_database(rig.standby)
     await _demand(rig)
@@ -59,13 +59,13 @@ async def with_standby(rig: Val13xRig) -> None:
 
 
 async def _demand(rig: Val13xRig) -> None:
-    """Every commit on the primary waits for the standby from now on, and the standby streams."""
+    """Make every commit on the primary wait for the standby, and wait until the standby is streaming."""
     await require_synchronous(rig.postgres, rig.standby)
     await streaming(rig)
 
 
 async def streaming(rig: Val13xRig) -> None:
-    """Wait until the primary calls the standby synchronous. Raises `WaitedTooLong`."""
+    """Wait until the primary reports the standby as synchronous. Raises `WaitedTooLong`."""
     deadline = time.monotonic() + _STREAMS_S
     while True:
         found = await _standby(rig)
@@ -78,7 +78,7 @@ async def streaming(rig: Val13xRig) -> None:
 
 
 async def _standby(rig: Val13xRig) -> Standby:
-    """What the primary says about its standby now."""
+    """Return the standby's replication state as the primary reports it."""
     rows = await rig.postgres.fetch(_REPLICATION)
     state, sync = next(((s, y) for name, s, y in rows if name == standby_name(rig.standby)), ("", ""))
     return Standby(
@@ -92,15 +92,15 @@ async def _standby(rig: Val13xRig) -> Standby:
 
 
 async def sync_standby_lost(rig: Val13xRig) -> None:
-    """Kill the synchronous standby: nothing may be acknowledged until it is back; then everything goes on."""
+    """Kill and restart the synchronous standby. No write may be acknowledged while it is down."""
     await with_standby(rig)
     await rig.begin_trial(await rig.leader())
-    rig.doing("the standby is killed")
+    rig.doing("killing the standby")
     at_ns = await rig.kill_database(rig.standby, names.KILL_STANDBY)
     rig.fact(await _standby(rig))
     await rig.quorums(LOST, rig.plan.threshold("quorum_lost_max_s") + 5.0, since_ns=at_ns)
     await asyncio.sleep(max(0.0, WITHOUT_STANDBY_S - (time.monotonic_ns() - at_ns) / 1e9))
-    rig.doing("the standby is back")
+    rig.doing("restarting the standby")
     old = rig.standby.process.pid
     again_ns = time.monotonic_ns()
     pid = rig.standby.spawn()
@@ -114,15 +114,15 @@ async def sync_standby_lost(rig: Val13xRig) -> None:
 
 
 async def sync_failover(rig: Val13xRig) -> None:
-    """Kill the primary, promote the standby, rewind the old primary and let it follow. Servers know both addresses."""
+    """Kill the primary, promote the standby, and rewind the old primary to follow it. Servers know both addresses."""
     await with_standby(rig)
     await streaming(rig)
     await rig.begin_trial(await rig.leader())
     before = await timeline(rig.postgres)
     old, new = rig.postgres, rig.standby
-    rig.doing("the primary is killed")
+    rig.doing("killing the primary")
     at_ns = await rig.kill_database(old, names.KILL_PRIMARY)
-    rig.doing("the standby is promoted")
+    rig.doing("promoting the standby")
     await promote(new)
     rig.postgres, rig.standby = new, old
     promoted_ns = time.monotonic_ns()
@@ -138,7 +138,7 @@ async def sync_failover(rig: Val13xRig) -> None:
         )
     )
     resumed = await rig.resumed(promoted_ns)
-    rig.doing("the old primary is rewound")
+    rig.doing("rewinding the old primary")
     try:
         await rewind_to(old, new)
     except PostgresError as error:
@@ -147,7 +147,7 @@ async def sync_failover(rig: Val13xRig) -> None:
     pid = await old.start()
     rig.record(NodeRestarted, node=old.name, old_pid=pid_before, new_pid=pid)
     await _demand(rig)
-    await rig.restart_servers()  # what they find when they start is a standby first, or second
+    await rig.restart_servers()  # they must find the primary at either position in their URL
     again_ns = time.monotonic_ns()
     await rig.quorums(HEALTHY, rig.plan.recovery_deadline_s, since_ns=again_ns)
     served = await rig.served(again_ns)

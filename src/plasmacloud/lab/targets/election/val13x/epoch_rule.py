@@ -1,4 +1,4 @@
-"""The epoch rule, over the whole run: one holder for each epoch, no gap, no two leaders at the same time. Pure."""
+"""Whole-run checks of the epoch rule: one holder per epoch, no gaps, and never two leaders at once."""
 
 from collections import defaultdict
 from itertools import combinations, pairwise
@@ -11,20 +11,20 @@ from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.history import acknowledged
 
 _BY_OPERATOR = "raised by "
-"""How the notes of an epoch begin that an operator raised to fence everybody: it has no holder, on purpose."""
+"""The notes prefix of an epoch that an operator raised to fence all servers. Such an epoch has no holder."""
 
 
 def check_epochs(gathered: Gathered) -> Check:
-    """Durable epochs, in ``leader_epochs``: each number once, none left out, timelines never back, holders that are."""
+    """Check that ``leader_epochs`` has consecutive numbers, timelines that never decrease, and known holders."""
     rows = gathered.epochs
     if rows is None:
         return Check("epochs", Verdict.INCONCLUSIVE, "not read", "no gap", ("leader_epochs was not read",))
-    wrong = [f"after epoch {a.epoch} comes {b.epoch}" for a, b in pairwise(rows) if b.epoch != a.epoch + 1]
+    wrong = [f"epoch {a.epoch} is followed by {b.epoch}" for a, b in pairwise(rows) if b.epoch != a.epoch + 1]
     wrong += backwards([(row.timeline, row.epoch) for row in rows])
     wrong += [f"epoch {row.epoch} is held by {row.holder_id!r}" for row in rows if not _holder_is_known(row)]
     verdict, findings = bad_if(wrong if rows else ["leader_epochs is empty"])
     timelines = len({row.timeline for row in rows})
-    return Check("epochs", verdict, f"{len(rows)} epochs on {timelines} timelines", "no gap, never back", findings)
+    return Check("epochs", verdict, f"{len(rows)} epochs on {timelines} timelines", "no gap, no decrease", findings)
 
 
 def _holder_is_known(row: EpochRow) -> bool:
@@ -34,7 +34,7 @@ def _holder_is_known(row: EpochRow) -> bool:
 
 
 def check_one_writer_per_epoch(case: Case, gathered: Gathered) -> Check:
-    """Acknowledged writes of one epoch come from one server, the one that ``leader_epochs`` names for it."""
+    """Check that each epoch's writes were acknowledged only by its holder in ``leader_epochs``."""
     writers: dict[int, set[str]] = defaultdict(set)
     acked = acknowledged(case.record.history)
     for op in acked:
@@ -46,23 +46,23 @@ def check_one_writer_per_epoch(case: Case, gathered: Gathered) -> Check:
         if len(nodes) > 1
     ]
     wrong += [
-        f"epoch {epoch}: {node} acknowledged a write, and it belongs to {holders.get(epoch) or 'nobody'}"
+        f"epoch {epoch}: {node} acknowledged a write, but the holder is {holders.get(epoch) or 'nobody'}"
         for epoch, nodes in sorted(writers.items())
         for node in sorted(nodes)
         if gathered.epochs is not None and holders.get(epoch) != node
     ]
     verdict, findings = bad_if(wrong)
     if verdict is Verdict.PASS and (not acked or gathered.epochs is None):
-        verdict, findings = Verdict.INCONCLUSIVE, ("there is nothing to compare",)
+        verdict, findings = Verdict.INCONCLUSIVE, ("no acknowledged writes or no epochs to compare",)
     measured = f"{len(acked)} acknowledged writes in {len(writers)} epochs"
     return Check("one-writer-per-epoch", verdict, measured, "each epoch's writes by its holder", findings)
 
 
 def check_never_two_leaders(case: Case) -> Check:
-    """No server said that it leads while another certainly did.
+    """Check that no two servers claimed leadership at the same time.
 
-    A server leads for certain from the first answer in which it said so, in an epoch, to the moment in which the last
-    such answer was asked for. Two such times must not overlap.
+    A server certainly claims an epoch from the arrival of its first such response until the request for its last one
+    was sent. These intervals must not overlap between servers.
     """
     times: dict[tuple[str, int, int], tuple[int, int]] = {}
     for sample in case.record.statuses:
@@ -74,8 +74,10 @@ def check_never_two_leaders(case: Case) -> Check:
     for (one, a), (two, b) in combinations(sorted(times.items()), 2):
         overlap_ns = min(a[1], b[1]) - max(a[0], b[0])
         if one[0] != two[0] and overlap_ns > 0:
-            wrong.append(f"{one[0]} (epoch {one[2]}) and {two[0]} (epoch {two[2]}) for {overlap_ns / 1e6:.0f} ms")
+            wrong.append(
+                f"{one[0]} (epoch {one[2]}) and {two[0]} (epoch {two[2]}) both led for {overlap_ns / 1e6:.0f} ms"
+            )
     verdict, findings = bad_if(wrong)
     if not times:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no server ever said that it leads",)
-    return Check("never-two-leaders", verdict, f"{len(times)} leaderships seen", "no overlap", findings)
+        verdict, findings = Verdict.INCONCLUSIVE, ("no server ever claimed leadership",)
+    return Check("never-two-leaders", verdict, f"{len(times)} leadership periods", "no overlap", findings)

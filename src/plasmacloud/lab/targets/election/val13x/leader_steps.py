@@ -1,4 +1,4 @@
-"""What is done to leaders: frozen, cut off, ended, overtaken. Effects only; nothing is judged here."""
+"""The steps that inject leader faults: freeze, partition, kill, and an epoch raised without the leader's knowledge."""
 
 import asyncio
 import signal
@@ -12,11 +12,11 @@ from plasmacloud.lab.targets.election.val13x.rig import Val13xRig
 from plasmacloud.verify.history import Outcome
 
 WAITING_WRITES = 4
-"""So many writes sit in the sockets of a frozen leader when it wakes up."""
+"""The number of writes queued in a frozen leader's sockets when it resumes."""
 FROZEN_S = 3.0
-"""At least; longer than every timer of an election."""
+"""The minimum duration of a freeze. It exceeds every election timer."""
 CUT_S = 2.5
-"""At least; longer than the server's timeout for a silent session, which then has something to say."""
+"""The minimum duration of a partition. It exceeds the server's timeout for a silent session, so that fires."""
 _ANSWER_S = 15.0
 _BURST = 150
 _PAUSE_S = 0.01
@@ -24,14 +24,14 @@ _SQL_ATTEMPTS = 3
 
 
 async def sigstop_leader(rig: Val13xRig) -> None:
-    """SIGSTOP; the other one takes over; SIGCONT; what waited at the old leader is answered, and must be refused."""
+    """Freeze the leader until the other server takes over, then resume it. Its queued writes must be refused."""
     leader = await rig.leader()
     await rig.begin_trial(leader)
     epoch = rig.epoch_of(leader)
     server = rig.servers[leader]
     apis = [ServerApi(server.host, server.port) for _ in range(WAITING_WRITES)]
     try:
-        await asyncio.gather(*(api.status(timeout=_ANSWER_S) for api in apis))  # connected while all is well
+        await asyncio.gather(*(api.status(timeout=_ANSWER_S) for api in apis))  # connect before the fault
         at_ns = await rig.freeze(leader)
         rig.doing(f"{leader} is frozen")
         waiting = [asyncio.create_task(rig.attempt(leader, epoch, api, timeout=FROZEN_S + _ANSWER_S)) for api in apis]
@@ -39,7 +39,7 @@ async def sigstop_leader(rig: Val13xRig) -> None:
         resumed = await rig.resumed(at_ns)
         await asyncio.sleep(max(0.0, FROZEN_S - (time.monotonic_ns() - at_ns) / 1e9))
         thawed_ns = await rig.thaw(leader)
-        rig.doing(f"{leader} goes on")
+        rig.doing(f"{leader} has resumed")
         await asyncio.gather(*waiting)
         await rig.follows(leader, thawed_ns)
     finally:
@@ -49,7 +49,10 @@ async def sigstop_leader(rig: Val13xRig) -> None:
 
 
 async def partition_leader(rig: Val13xRig) -> None:
-    """Cut the leader from the database, both ways. Clients still reach it, and must be refused; then heal."""
+    """Partition the leader from the database in both directions, then heal.
+
+    Clients can still reach the leader, which must refuse their writes.
+    """
     leader = await rig.leader()
     await rig.begin_trial(leader)
     epoch = rig.epoch_of(leader)
@@ -57,13 +60,13 @@ async def partition_leader(rig: Val13xRig) -> None:
     api = ServerApi(server.host, server.port)
     try:
         at_ns = await rig.cut(leader, both(names.HOSTS[leader], names.DATABASE_HOST))
-        rig.doing(f"{leader} is cut off")
+        rig.doing(f"{leader} is partitioned")
         await rig.leader(rig.other(leader))
         resumed = await rig.resumed(at_ns)
         await rig.attempt(leader, epoch, api, timeout=_ANSWER_S)
         await asyncio.sleep(max(0.0, CUT_S - (time.monotonic_ns() - at_ns) / 1e9))
         healed_ns = await rig.heal()
-        rig.doing(f"{leader} is back")
+        rig.doing(f"{leader} is reconnected")
         await rig.follows(leader, healed_ns)
     finally:
         api.close()
@@ -71,7 +74,7 @@ async def partition_leader(rig: Val13xRig) -> None:
 
 
 async def writes_through_kills(rig: Val13xRig) -> None:
-    """SIGTERM of the leader, which comes back; then SIGKILL of the next one, which comes back."""
+    """Send SIGTERM to the leader and restart it, then send SIGKILL to the next leader and restart it."""
     for signum, fault in ((signal.SIGTERM, names.TERM), (signal.SIGKILL, names.KILL)):
         leader = await rig.leader()
         await rig.begin_trial(leader)
@@ -85,7 +88,7 @@ async def writes_through_kills(rig: Val13xRig) -> None:
 
 
 async def stale_leader_write_refused(rig: Val13xRig) -> None:
-    """Raise the epoch behind the leader's back, and write through it at once, while it believes in its own."""
+    """Raise the epoch without the leader's knowledge, and immediately write through that leader."""
     leader = await rig.leader()
     await rig.begin_trial(leader)
     server = rig.servers[leader]
@@ -94,7 +97,7 @@ async def stale_leader_write_refused(rig: Val13xRig) -> None:
         await api.status(timeout=_ANSWER_S)
         at_ns = time.monotonic_ns()
         rig.record_overtaking(at_ns, leader)
-        old, new = await raise_epoch_behind(rig.postgres, f"raised by {names.OPERATOR}: behind the leader's back")
+        old, new = await raise_epoch_behind(rig.postgres, f"raised by {names.OPERATOR}: without notifying the leader")
         for _ in range(_BURST):
             done = await rig.attempt(leader, old, api, timeout=_ANSWER_S)
             if done.kind == "not-leader":
@@ -114,7 +117,7 @@ async def stale_leader_write_refused(rig: Val13xRig) -> None:
 
 
 async def _control(rig: Val13xRig) -> None:
-    """The same attempts in the name of the newest epoch, which must succeed: or being refused would prove nothing."""
+    """Make a control write in the current epoch. It must succeed, or the refusals would prove nothing."""
     for _ in range(_SQL_ATTEMPTS):
         leader = await rig.leader()
         epoch = rig.epoch_of(leader)

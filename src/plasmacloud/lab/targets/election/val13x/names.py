@@ -1,4 +1,4 @@
-"""What this suite is called and calls its parts: checks, nodes, faults, and files of evidence."""
+"""The names of VAL13X's checks, nodes, faults and evidence files."""
 
 import msgspec
 
@@ -7,7 +7,7 @@ from plasmacloud.base.errors import ConfigError
 NODE1, NODE2 = "cp-val13x-node1", "cp-val13x-node2"
 NODES = (NODE1, NODE2)
 DATABASES = ("postgres", "postgres-2")
-"""The first one begins as the primary. After a failover the names stay and the roles change."""
+"""The database names. The first starts as the primary; a failover swaps the roles but not the names."""
 HOSTS = {NODE1: "n1", NODE2: "n2"}
 DATABASE_HOST = "db"
 INTRUDER = "cp-val13x-intruder"
@@ -26,8 +26,11 @@ SPLIT_BRAIN = "split_brain_detect_recover"
 
 
 class Course(msgspec.Struct, frozen=True):
-    """One scenario. ``faults``: what its faults are called, in order, each of them once in each trial; ``repeated``:
-    whether ``--trials`` repeats it."""
+    """The definition of one scenario.
+
+    ``faults`` names the faults that each repetition injects, in order. ``repeated`` says whether ``--trials`` repeats
+    the scenario.
+    """
 
     identifier: str
     faults: tuple[str, ...]
@@ -51,7 +54,7 @@ COURSES = {
     POOLER: Course("VAL13X-09", (), repeated=False),
     SPLIT_BRAIN: Course("VAL13X-10", (FORGE_HOLDER, STEAL_LOCK), repeated=False),
 }
-"""In the order in which they are run: what needs a standby comes after what does not."""
+"""The scenarios in execution order. Those that need a standby run after those that do not."""
 WITH_STANDBY = (STANDBY_LOST, SYNC_FAILOVER)
 CUT_POWER = (PG_KILL, STANDBY_LOST, SYNC_FAILOVER)
 """The scenarios in which a database is killed and loses its unsynced writes."""
@@ -67,25 +70,27 @@ REPORT_JSON = "val13x-report.json"
 
 
 def title(name: str) -> str:
-    """``VAL13X-01 sigstop_leader``."""
+    """Return a scenario's full title, such as ``VAL13X-01 sigstop_leader``."""
     return f"{COURSES[name].identifier} {name}"
 
 
 def session_log(number: int, session: int) -> str:
-    """The log of one session of one election server."""
+    """Return the log file name for one session of one election server."""
     return f"val13x-node{number}-s{session}.log"
 
 
 def chosen(only: tuple[str, ...]) -> tuple[str, ...]:
-    """Scenarios by name or identifier, in the order in which they run; all when none is named. Raises `ConfigError`."""
+    """Return the scenarios selected by name or identifier (default: all) in execution order. Raises `ConfigError`."""
     by_identifier = {course.identifier: name for name, course in COURSES.items()}
     wanted = {by_identifier.get(each.upper(), each) for each in only}
     unknown = wanted - COURSES.keys()
     if unknown:
-        raise ConfigError(f"val13x has no scenario {', '.join(sorted(unknown))}", hint=f"it has {', '.join(COURSES)}")
+        raise ConfigError(
+            f"val13x has no scenario {', '.join(sorted(unknown))}", hint=f"choose from: {', '.join(COURSES)}"
+        )
     return tuple(name for name in COURSES if not wanted or name in wanted)
 
 
 def planned_trials(names: tuple[str, ...], trials: int) -> int:
-    """How many faults a complete run of these scenarios injects."""
+    """Return the number of faults that a complete run of these scenarios injects."""
     return sum(len(COURSES[name].faults) * (trials if COURSES[name].repeated else 1) for name in names)

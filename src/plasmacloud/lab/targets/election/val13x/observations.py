@@ -1,5 +1,7 @@
-"""Facts that the common record has no place for: attempts to get past the fence, what was said of the quorum, how a
-pooler was refused, and what an operator was told. One line each in `names.FACTS`; the judge reads nothing else.
+"""Observations specific to VAL13X, which the common record has no place for.
+
+They cover stale write attempts, quorum reports, pooler refusals and the results of operator commands. Each is one line
+in `names.FACTS`, from which the checks read them.
 """
 
 from pathlib import Path
@@ -12,22 +14,21 @@ from plasmacloud.verify.history import Outcome
 
 
 class Fact(msgspec.Struct, frozen=True, tag_field="fact", kw_only=True):
-    """Base of all. ``trial`` 0: outside of any trial."""
+    """Base class of all observations. ``trial`` is 0 outside any trial."""
 
     at_ns: int
     trial: int = 0
 
 
 class Begun(Fact, frozen=True, tag="begun"):
-    """A scenario begins; its trials are those from ``first_trial`` on."""
+    """The start of a scenario, whose trials are numbered from ``first_trial``."""
 
     scenario: str
     first_trial: int
 
 
 class Ended(Fact, frozen=True, tag="ended"):
-    """A scenario has ended; ``problem``: why before its end. ``cause``: whose problem that was, the target's or the
-    lab's."""
+    """The end of a scenario. If it ended early, ``problem`` says why and ``cause`` blames the target or the lab."""
 
     scenario: str
     last_trial: int
@@ -36,11 +37,11 @@ class Ended(Fact, frozen=True, tag="ended"):
 
 
 class StaleAttempt(Fact, frozen=True, tag="stale-attempt"):
-    """A write in the name of an epoch. ``via``: ``server``, or ``sql`` for a guarded transaction of our own.
-    ``accepted``: the epoch under which it was written, if it was.
+    """A write attempted under a given epoch.
 
-    ``current``: the attempt names the newest epoch and must succeed; otherwise it names an older one and must not.
-    ``kind``: of the problem that the server gave, such as ``stale-epoch``.
+    ``via`` is ``server``, or ``sql`` for the lab's own fenced transaction. ``accepted`` is the epoch under which the
+    write was accepted, if any. If ``current`` is set, the attempt uses the current epoch and must succeed; otherwise it
+    must fail. ``kind`` is the problem type that the server returned, such as ``stale-epoch``.
     """
 
     via: str
@@ -54,12 +55,12 @@ class StaleAttempt(Fact, frozen=True, tag="stale-attempt"):
 
     @property
     def got_through(self) -> bool:
-        """Accepted under the very epoch that was over. (A former leader may lead again, under a newer one.)"""
+        """Whether the write was accepted under the stale epoch itself, not under a newer epoch of the same server."""
         return self.outcome is Outcome.OK and self.accepted == self.epoch and not self.current
 
 
 class QuorumSaid(Fact, frozen=True, tag="quorum"):
-    """What one server said about the quorum when it was asked until it said so, and how long that took."""
+    """The quorum health that a server last reported while being polled for ``wanted``, and how long that took."""
 
     server: str
     wanted: str
@@ -73,7 +74,7 @@ class QuorumSaid(Fact, frozen=True, tag="quorum"):
 
 
 class Followed(Fact, frozen=True, tag="followed"):
-    """A former leader that could be heard again said whom it follows; or, with nobody named, did not in time."""
+    """The leader that a former leader reported after it returned. ``leader`` is empty if it reported none in time."""
 
     server: str
     leader: str
@@ -81,7 +82,7 @@ class Followed(Fact, frozen=True, tag="followed"):
 
 
 class Standby(Fact, frozen=True, tag="standby"):
-    """What the primary said about its standby. ``state`` is empty: it has none."""
+    """The standby's replication state as reported by the primary. ``state`` is empty if no standby is connected."""
 
     primary: str
     standby: str
@@ -90,7 +91,7 @@ class Standby(Fact, frozen=True, tag="standby"):
 
 
 class Promoted(Fact, frozen=True, tag="promoted"):
-    """A standby takes writes: on which timeline, how long after the loss of the primary."""
+    """The promotion of a standby: its new timeline and the time since the primary failed."""
 
     server: str
     old_timeline: int
@@ -99,9 +100,10 @@ class Promoted(Fact, frozen=True, tag="promoted"):
 
 
 class PoolerTried(Fact, frozen=True, tag="pooler"):
-    """An election server behind a pooler in transaction mode: how it ended (None: it did not), and what it said last.
+    """The result of running an election server behind a transaction-mode pooler.
 
-    ``shared``: through this pooler, two statements of one client did run in different sessions of the server.
+    ``status`` is its exit status (None if it kept running) and ``said`` is its error message. ``shared`` says whether
+    the pooler really ran one client's statements in different server sessions.
     """
 
     pooler: str
@@ -112,7 +114,7 @@ class PoolerTried(Fact, frozen=True, tag="pooler"):
 
 
 class Told(Fact, frozen=True, tag="told"):
-    """What `plasma` answered: its exit status, and kinds of findings or actions taken, as far as there were any."""
+    """The result of a `plasma` command: its exit status, and the kinds of findings or the actions that it reported."""
 
     command: str
     status: int
@@ -146,7 +148,7 @@ class AuditRow(msgspec.Struct, frozen=True):
 
 
 class Gathered(msgspec.Struct, frozen=True):
-    """All files of the suite's own, loaded. ``epochs`` is None when the run did not get so far."""
+    """The contents of VAL13X's evidence files. ``epochs`` is None if the run ended before reading them."""
 
     facts: list[AnyFact]
     epochs: list[EpochRow] | None
@@ -154,13 +156,13 @@ class Gathered(msgspec.Struct, frozen=True):
 
 
 def append_fact(directory: Path, fact: AnyFact) -> None:
-    """Write a fact down, at once."""
+    """Append an observation to the evidence file immediately."""
     with (directory / names.FACTS).open("ab") as file:
         file.write(encode_lines([fact]))
 
 
 def gather(directory: Path) -> Gathered:
-    """Load. Raises `UnreadableEvidence`."""
+    """Load VAL13X's evidence files. Raises `UnreadableEvidence`."""
 
     def read(name: str, kind: object) -> list[object] | None:
         return read_lines(directory / name, kind) if (directory / name).exists() else None

@@ -1,4 +1,4 @@
-"""A pooler in transaction mode under an election server: it must be refused. Effects only; nothing is judged here."""
+"""The steps that start an election server behind a transaction-mode pooler, which the server must refuse."""
 
 import asyncio
 import contextlib
@@ -24,13 +24,13 @@ _END_S = 20.0
 
 
 async def pooler_refused(rig: Val13xRig) -> None:
-    """Put an election server behind a pooler: the lab's own, and PgBouncer where there is one."""
+    """Start an election server behind the lab's own pooler, and behind PgBouncer if it is installed."""
     await let_in_without_password(rig.postgres)
     async with SharingPooler(rig.postgres.port) as pooler:
         await _try(rig, "the lab's own pooler", f"postgres://{ROLE}@127.0.0.1:{pooler.port}/{ROLE}")
     program = find_pgbouncer()
     if program is None:
-        rig.note("there is no pgbouncer here")
+        rig.note("pgbouncer is not installed; only the lab's own pooler was tested")
         return
     log = rig.directory / LOGS / "pgbouncer.log"
     async with pgbouncer(program, rig.postgres, ROLE, rig.postgres.data_dir.parent, log) as url:
@@ -38,8 +38,8 @@ async def pooler_refused(rig: Val13xRig) -> None:
 
 
 async def _try(rig: Val13xRig, pooler: str, url: str) -> None:
-    """One election server behind it, until it ends or has gone on for too long."""
-    rig.doing(f"a server behind {pooler}")
+    """Run one election server behind the pooler until it exits or times out, and record the result."""
+    rig.doing(f"starting a server behind {pooler}")
     shared = await shares_sessions(url)
     (port,) = free_ports(1)
     number = len(rig.also)
@@ -61,7 +61,7 @@ async def _try(rig: Val13xRig, pooler: str, url: str) -> None:
     lines = [line for line in text.splitlines() if line.startswith("error: ")] or text.strip().splitlines() or [""]
     with (rig.directory / names.POOLER_FILE).open("a", encoding="utf-8") as file:
         file.write(
-            f"{pooler}: statements of one connection ran in several sessions of the server: {shared}\n"
+            f"{pooler}: one connection's statements ran in several server sessions: {shared}\n"
             f"$ plasma {' '.join(server.process.argv[3:])}\n{text.rstrip()}\nexit status {status}\n\n"
         )
     rig.fact(
@@ -78,15 +78,17 @@ async def _try(rig: Val13xRig, pooler: str, url: str) -> None:
 
 
 async def let_in_without_password(database: PostgresServer) -> None:
-    """A role with a database of its own, the only thing that it may use, and only from loopback: for poolers, which
-    here know no passwords."""
+    """Create a role without a password for the poolers, which are not configured with passwords.
+
+    The role may connect only to its own database, and only from loopback.
+    """
     for statement in (f"CREATE ROLE {ROLE} LOGIN", f"CREATE DATABASE {ROLE} OWNER {ROLE}"):
         await database.execute(statement, timeout=30.0)
     rules = database.data_dir / "pg_hba.conf"
     rules.write_text(f"host {ROLE} {ROLE} 127.0.0.1/32 trust\n" + rules.read_text())
     await database.execute("SELECT pg_reload_conf()")
     await _eventually(
-        lambda: _opens(f"postgres://{ROLE}@127.0.0.1:{database.port}/{ROLE}"), "the pooled role is let in"
+        lambda: _opens(f"postgres://{ROLE}@127.0.0.1:{database.port}/{ROLE}"), "the pooled role can connect"
     )
 
 
@@ -102,5 +104,5 @@ async def _eventually(holds: Callable[[], Awaitable[Any]], what: str) -> None:
     deadline = time.monotonic() + 10.0
     while not await holds():
         if time.monotonic() >= deadline:
-            raise WaitedTooLong(f"{what}: not within 10 s")
+            raise WaitedTooLong(f"timed out after 10 s waiting for: {what}")
         await asyncio.sleep(0.05)

@@ -1,4 +1,4 @@
-"""``val13x-report.txt`` and ``val13x-report.json``: the suite's own form of the result, beside the lab's. Pure."""
+"""Builds ``val13x-report.txt`` and ``val13x-report.json``, which supplement the lab's report."""
 
 from typing import TYPE_CHECKING
 
@@ -14,10 +14,14 @@ if TYPE_CHECKING:
 
 
 class Val13xReport(msgspec.Struct, frozen=True):
-    """``times``: in milliseconds. ``rto_*``: a client's longest time without an acknowledged write; ``takeover_*``:
-    from the fault to the first write of a newer epoch; ``step_down_ms``: until a leader that was cut off had given up;
-    ``resume_pg_*``: from when the database took sessions again to the first acknowledged write; ``resume_standby_ms``:
-    from the start of the lost standby; ``resume_promoted_ms``: from the promotion."""
+    """The contents of ``val13x-report.json``. The ``times`` are in milliseconds:
+
+    - ``rto_*``: a client's longest time without an acknowledged write.
+    - ``takeover_*``: from the fault to the first write in a newer epoch.
+    - ``step_down_ms``: from a partition until the leader stepped down.
+    - ``resume_pg_*``: from the database accepting connections again to the first acknowledged write.
+    - ``resume_standby_ms`` and ``resume_promoted_ms``: the same, from the standby's restart or promotion.
+    """
 
     verdict: Verdict
     interrupted: bool
@@ -30,7 +34,6 @@ class Val13xReport(msgspec.Struct, frozen=True):
 
 
 def make_report(judgement: "Judgement") -> Val13xReport:
-    """From the judgement, and so from the evidence."""
     titles = {names.title(name) for name in names.COURSES}
     times = {name: values for name, values in judgement.distributions.items() if values and name != "write_ms"}
     return Val13xReport(
@@ -46,8 +49,8 @@ def make_report(judgement: "Judgement") -> Val13xReport:
 
 
 def report_text(report: Val13xReport) -> str:
-    """For people."""
-    lines = ["VAL13X: where VAL13 stops", report.target_version, ""]
+    """Format the report as text."""
+    lines = ["VAL13X: extended validation of leader election", report.target_version, ""]
     for check in report.scenarios:
         lines += check_text(check, 38)
     lines += ["", "over the whole run:"]
@@ -62,7 +65,7 @@ def report_text(report: Val13xReport) -> str:
 
 
 def reports(judgement: "Judgement") -> dict[str, bytes]:
-    """Both forms, by file name."""
+    """Return the text and JSON reports by file name."""
     report = make_report(judgement)
     return {
         names.REPORT_TEXT: report_text(report).encode(),

@@ -1,7 +1,7 @@
-"""The rig of this suite: that of elections, with hosts whose network can be cut, a standby, and contended keys.
+"""The VAL13X rig: the election rig plus a partitionable network, a standby and contended keys.
 
-The two election servers and the databases are on hosts of their own; the lab reaches each through a port on loopback
-that no cut closes. Both databases share a host: what is cut is the way between a server and the database.
+Each election server has its own host, and the lab reaches each host through a loopback port that partitions do not
+affect. Both databases share a host, so a partition separates a server from both.
 """
 
 import asyncio
@@ -42,7 +42,10 @@ MIN_SYNC = "--min-sync-replicas"
 
 
 class Val13xRig(ElectionRig):
-    """See `ElectionRig`. ``postgres`` is the primary of the moment, ``standby`` the other one; ``network`` is open."""
+    """An `ElectionRig` in which ``postgres`` is the current primary and ``standby`` is the other database.
+
+    ``network`` must already be open.
+    """
 
     def __init__(
         self,
@@ -60,15 +63,15 @@ class Val13xRig(ElectionRig):
         addresses = {server.name: (server.host, server.port) for server in servers}
         self.contended = ContendedKeys(addresses, recorder, plan, self._worth_asking)
         self.also: list[ManagedProcess] = []
-        """Processes that a scenario started besides; they end with the rig."""
+        """Additional processes that scenarios started. They are killed when the rig stops."""
         self._frozen_ns: dict[str, int] = {}
         self._attempts = 0
         self._power_cuts = PowerCuts(recorder.directory / LOGS)
 
-    # -- life --------------------------------------------------------------------------------------------------
+    # -- start and stop ----------------------------------------------------------------------------------------
 
     async def start_all(self) -> None:
-        """The database, both servers, and everybody who writes."""
+        """Start the network, the database, both servers and all workloads."""
         await self.network.start()
         if set(self.plan.options["scenarios"].split()) & set(names.CUT_POWER):
             self._power_cuts.enable()
@@ -76,7 +79,7 @@ class Val13xRig(ElectionRig):
                 database.wrapper = self._power_cuts.inside(database.name, database.data_dir)
                 database.process.pass_fds = self._power_cuts.pass_fds
         await self.start_postgres()
-        self.note(f"network: {self.network.kind}; {self.plan.options['network_why'] or 'the best that there is'}")
+        self.note(f"network: {self.network.kind}; {self.plan.options['network_why'] or 'the preferred mechanism'}")
         for name in self.servers:
             self.start_server(name)
             await self.answering(name)
@@ -85,12 +88,12 @@ class Val13xRig(ElectionRig):
         self.contended.start()
 
     async def finish(self) -> None:
-        """End the load, and read back what the database holds."""
+        """Stop the workloads and read the keys back from the database."""
         await self.contended.stop()
         await super().finish()
 
     async def stop(self) -> None:
-        """As `ElectionRig.stop`; the standby, the network and whatever a scenario started go as well."""
+        """Extend `ElectionRig.stop` to the standby, the network and the processes that scenarios started."""
         try:
             await self.contended.abort()
             for name in list(self._frozen_ns):
@@ -105,7 +108,7 @@ class Val13xRig(ElectionRig):
             self.network.close()
 
     def fact(self, fact: AnyFact) -> None:
-        """Write a fact down."""
+        """Record an observation."""
         append_fact(self.directory, fact)
 
     async def begin_trial(self, leader: str) -> None:
@@ -113,18 +116,18 @@ class Val13xRig(ElectionRig):
         self.contended.trial = self.trial
 
     def other(self, name: str) -> str:
-        """The other server."""
+        """Return the name of the other server."""
         (other,) = (each for each in self.servers if each != name)
         return other
 
     def _worth_asking(self, name: str) -> bool:
-        """Whether the server runs and has answered in this session, or is silent by our own doing."""
+        """Return whether the server is running and either responds or has been frozen by the lab."""
         return self.servers[name].running and (name in self.watcher.latest or name in self._frozen_ns)
 
     # -- servers -----------------------------------------------------------------------------------------------
 
     async def retire(self, name: str) -> None:
-        """End a server in good order, as no fault."""
+        """Stop a server gracefully, without recording a fault."""
         process = self.servers[name].process
         self._ended_pids.add(process.pid)
         process.signal(signal.SIGTERM)
@@ -132,7 +135,7 @@ class Val13xRig(ElectionRig):
         self.record(ProcessEnded, node=name, pid=process.pid, status=status)
 
     async def demand_sync(self, count: int) -> None:
-        """Have both servers run with so many synchronous replicas demanded."""
+        """Restart both servers with ``--min-sync-replicas`` set to ``count``, unless it already is."""
         if count == self.min_sync:
             return
         for server in self.servers.values():
@@ -142,7 +145,7 @@ class Val13xRig(ElectionRig):
         self.min_sync = count
 
     async def restart_servers(self) -> None:
-        """Both of them one after the other, in good order, the leader last."""
+        """Gracefully restart both servers, the leader last."""
         leader = await self.leader()
         for name in (self.other(leader), leader):
             await self.retire(name)
@@ -151,13 +154,13 @@ class Val13xRig(ElectionRig):
         await self.leader()
 
     async def served(self, after_ns: int) -> bool:
-        """Wait until a write that was sent after that was acknowledged, in a trial that has resumed already."""
+        """Wait until a write sent after ``after_ns`` is acknowledged. For trials that have already resumed once."""
         return await self.workload.wait(
             lambda: self.workload.newest_invoke_acknowledged_ns > after_ns, timeout=self.plan.recovery_deadline_s
         )
 
     async def quorums(self, wanted: str, timeout: float, *, since_ns: int) -> None:
-        """Ask every server until it says so; what each says goes on record, in time or not."""
+        """Poll every server until it reports quorum health ``wanted``. The result is recorded even on timeout."""
         asked = [name for name, server in self.servers.items() if server.running]
         await asyncio.gather(*(self._quorum_of(name, wanted, timeout, since_ns) for name in asked))
 
@@ -191,11 +194,11 @@ class Val13xRig(ElectionRig):
         )
 
     async def healthy(self, since_ns: int) -> None:
-        """Both servers say that all is well. Raises `WaitedTooLong` with what they say otherwise."""
+        """Wait until both servers report a healthy quorum, and record what they report."""
         await self.quorums(HEALTHY, self.plan.recovery_deadline_s, since_ns=since_ns)
 
     async def follows(self, name: str, since_ns: int, *, timeout: float = 10.0) -> None:
-        """Wait until a former leader says that another one leads; on record either way."""
+        """Wait until a former leader reports another server as the leader. The result is recorded even on timeout."""
 
         def led_by() -> str:
             latest = self.watcher.latest.get(name)
@@ -204,7 +207,7 @@ class Val13xRig(ElectionRig):
             return latest[1].leader_id if latest[1].leader_id != name else ""
 
         with contextlib.suppress(WaitedTooLong):
-            await self.watcher.until(lambda: bool(led_by()), timeout=timeout, what=f"{name} follows")
+            await self.watcher.until(lambda: bool(led_by()), timeout=timeout, what=f"{name} follows the new leader")
         now_ns = time.monotonic_ns()
         after_ms = round((now_ns - since_ns) / 1e6, 1)
         self.fact(Followed(at_ns=now_ns, trial=self.trial, server=name, leader=led_by(), after_ms=after_ms))
@@ -212,7 +215,7 @@ class Val13xRig(ElectionRig):
     # -- faults ------------------------------------------------------------------------------------------------
 
     async def freeze(self, name: str) -> int:
-        """SIGSTOP; the proof is the state of every thread. Returns the time just before it, in ns."""
+        """Send SIGSTOP and record the thread states as proof. Returns the time just before the signal, in ns."""
         process = self.servers[name].process
         at_ns = time.monotonic_ns()
         self.record(FaultInjected, at_ns=at_ns, fault=names.FREEZE, nodes=(name,))
@@ -224,7 +227,7 @@ class Val13xRig(ElectionRig):
         return at_ns
 
     async def thaw(self, name: str) -> int:
-        """SIGCONT. Returns the time just before it, in ns."""
+        """Send SIGCONT and return the time just before the signal, in ns."""
         process = self.servers[name].process
         before = thread_states(process.pid)
         at_ns = time.monotonic_ns()
@@ -243,25 +246,25 @@ class Val13xRig(ElectionRig):
         return at_ns
 
     async def cut(self, name: str, ways: Iterable[Way]) -> int:
-        """Cut these ways of a server; the proof comes with `heal`. Returns the time just before it, in ns."""
+        """Cut the given network paths and return the time just before, in ns. `heal` records the proof."""
         at_ns = time.monotonic_ns()
         self.record(FaultInjected, at_ns=at_ns, fault=names.CUT, nodes=(name,))
         await self.network.cut(ways)
         return at_ns
 
     async def heal(self) -> int:
-        """Read the counters, which are the proof, and let everything through again. Returns when."""
+        """Record the packet counters as proof, heal the partition, and return the time just before healing, in ns."""
         landed, text = await self.network.proof()
         self.record(FaultProof, fault=names.CUT, landed=landed, evidence=text)
         at_ns = time.monotonic_ns()
         await self.network.heal()
-        self.note("the network is whole again")
+        self.note("the partition was healed")
         return at_ns
 
     async def kill_database(self, database: PostgresServer, fault: str) -> int:
         """Kill a postmaster and drop the database's unsynced writes, as a power cut does.
 
-        The proof is how the postmaster ended, and that nobody answers on its port.
+        The proof is the postmaster's exit status and that its port refuses connections.
         """
         pid = database.process.pid
         at_ns = time.monotonic_ns()
@@ -271,22 +274,25 @@ class Val13xRig(ElectionRig):
         dropped = await self._power_cuts.drop_unsynced(database.name)
         self.record_dropped(database.name, dropped)
         answers = await _answers(database)
-        text = f"waitpid: {database.name} (process {pid}) ended with status {status} after SIGKILL; port "
-        text += f"{database.port} {'still answers' if answers else 'gives no session'}; {describe(dropped)}"
+        text = f"waitpid: {database.name} (process {pid}) exited with status {status} after SIGKILL; port "
+        text += f"{database.port} {'still accepts' if answers else 'refuses'} connections; {describe(dropped)}"
         self.record(FaultProof, fault=fault, landed=status == -signal.SIGKILL and not answers, evidence=text)
         return at_ns
 
     async def start_database(self, database: PostgresServer) -> None:
-        """Start a database that is not the one of `start_postgres`."""
+        """Start a database other than the one that `start_postgres` starts."""
         pid = await database.start()
         self.record(NodeStarted, node=database.name, pid=pid, incarnation=1)
 
     def record_overtaking(self, at_ns: int, leader: str) -> None:
-        """The epoch is about to be raised behind the leader's back."""
+        """Record that the epoch is about to be raised without the leader's knowledge."""
         self.record(FaultInjected, at_ns=at_ns, fault=names.OVERTAKE, nodes=(leader,))
 
     def prove_overtaking(self, epoch: str, stored: list[tuple[int, int]]) -> None:
-        """``stored``: what the database says of its newest epoch, as rows of timeline and number."""
+        """Record proof that the epoch was raised.
+
+        ``stored`` has the (timeline, number) rows of ``leadership_state``.
+        """
         timeline, number = map(int, epoch.split("."))
         text = f"leadership_state has {stored} after the epoch was raised to {epoch}"
         self.record(FaultProof, fault=names.OVERTAKE, landed=stored >= [(timeline, number)], evidence=text)
@@ -294,13 +300,13 @@ class Val13xRig(ElectionRig):
     # -- attempts ----------------------------------------------------------------------------------------------
 
     async def attempt(self, name: str, epoch: str, api: ServerApi, *, timeout: float, current: bool = False) -> Put:
-        """One write through a server that was led by ``epoch`` once; on record."""
+        """Attempt one write through a server that was the leader of ``epoch``, and record the result."""
         done = await put(api, self.stale_key(), "stale", timeout=timeout)
         self.tried("server", name, epoch, done, current=current)
         return done
 
     def tried(self, via: str, target: str, epoch: str, done: Put, *, current: bool = False) -> None:
-        """Write an attempt down."""
+        """Record a write attempt."""
         self.fact(
             StaleAttempt(
                 at_ns=time.monotonic_ns(),
@@ -317,31 +323,31 @@ class Val13xRig(ElectionRig):
         )
 
     def stale_key(self) -> str:
-        """A key that nobody has written yet."""
+        """Return a key that has not been written yet."""
         self._attempts += 1
         return f"{STALE_PREFIX}{self.trial:04d}.{self._attempts:04d}"
 
     def epoch_of(self, name: str) -> str:
-        """TIMELINE.NUMBER that a server said last; raises `WaitedTooLong` when it said none."""
+        """Return the epoch (TIMELINE.NUMBER) that a server last reported. Raises `WaitedTooLong` if there is none."""
         latest = self.watcher.latest.get(name)
         if latest is None or not latest[1].epoch:
-            raise WaitedTooLong(f"{name} has told no epoch")
+            raise WaitedTooLong(f"{name} has not reported an epoch")
         return latest[1].epoch
 
     async def leader_after(self, epoch: str) -> None:
-        """Wait until somebody leads in a newer epoch. Raises `WaitedTooLong`."""
+        """Wait until a server is the leader of an epoch newer than ``epoch``. Raises `WaitedTooLong`."""
         number = int(epoch.rpartition(".")[2])
         await self.watcher.until(
             lambda: any((status.epoch_number or 0) > number for status in self.watcher.leaders()),
             timeout=self.plan.recovery_deadline_s,
-            what=f"somebody leads in an epoch after {epoch}",
+            what=f"a server is the leader of an epoch after {epoch}",
         )
 
-    # -- back to where all is well -----------------------------------------------------------------------------
+    # -- recovery ----------------------------------------------------------------------------------------------
 
     async def restore(self) -> None:
-        """After a scenario that did not get to its end: everything whole and running. Raises `WaitedTooLong`."""
-        self.doing("restoring")
+        """Undo all faults and restart the servers after an aborted scenario. Raises `WaitedTooLong`."""
+        self.doing("restoring the cluster")
         for name in list(self._frozen_ns):
             await self.thaw(name)
         await self.network.heal()

@@ -1,4 +1,4 @@
-"""The suite as the lab runs it: plan, rig, judgement. What is done is in the courses, what is checked in `checks`."""
+"""The VAL13X suite: its plan, rig and verdict. The steps are in `steps` and the checks in `checks`."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -59,17 +59,17 @@ _RTO_OF = {
     "rto_primary_lost_ms": (names.KILL_PRIMARY,),
 }
 _RESUME_OF = {"resume_pg_stop_ms": names.STOP_POSTGRES, "resume_pg_kill_ms": names.KILL_POSTGRES}
-"""From the moment in which the database takes sessions again."""
+"""The faults whose resume time is measured from when the database accepts connections again."""
 _WAITED_OF = {"resume_standby_ms": names.KILL_STANDBY, "resume_promoted_ms": names.KILL_PRIMARY}
-"""From the start of the standby, and from its promotion."""
+"""The faults whose resume time is measured from the standby's restart or promotion."""
 
 
 class Val13x(ElectionSuite):
-    """Two election servers, two databases, and a network between them that can be cut."""
+    """Tests two election servers and two databases on a network that can be partitioned."""
 
     name = "val13x"
     must_hold = (
-        "frozen, cut off, killed, overtaken or without its database: no two leaders write, nothing acknowledged is lost"
+        "leader frozen, partitioned, killed, stale or without its database: one writer, no acknowledged write is lost"
     )
     default_trials = 3
     thresholds: ClassVar[dict[str, float]] = {
@@ -149,7 +149,7 @@ class Val13x(ElectionSuite):
         return checks + ([check_fault_landed(case), check_traffic(case)] if planned else [])
 
     def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """PASS only if all pass."""
+        """Return the worst verdict of all checks."""
         return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -186,7 +186,7 @@ def _server(
     first: PostgresServer,
     second: PostgresServer,
 ) -> ElectionServer:
-    """One election server on its host. It knows both databases and takes whichever is the primary."""
+    """Create an election server on its host. It has both database addresses and uses whichever is the primary."""
     host = names.HOSTS[node]
     ways = [network.reach(host, names.DATABASE_HOST, each.port) for each in (first, second)]
     where = ",".join(f"{address}:{at}" for address, at in ways)
@@ -210,7 +210,7 @@ def _server(
 
 
 def _ports(base: int | None) -> list[int]:
-    """Two for the servers, two for the databases. Raises `ConfigError` when one that was asked for is taken."""
+    """Return two server ports and two database ports. Raises `ConfigError` if a requested port is in use."""
     if base is None:
         return free_ports(PORTS)
     ports = list(range(base, base + PORTS))
@@ -218,12 +218,12 @@ def _ports(base: int | None) -> list[int]:
     check_free(
         LOOPBACK,
         {port: f"{name} of val13x" for port, name in zip(ports, what, strict=True)},
-        hint=f"stop what listens there, or use others: --port-base takes {PORTS} ports in a row",
+        hint=f"stop the process on that port, or pass --port-base with the first of {PORTS} free consecutive ports",
     )
     return ports
 
 
 def _split(plan: ScenarioPlan) -> tuple[dict[str, int], tuple[int, ...]]:
-    """The servers' ports by name, and those of the databases."""
+    """Return the servers' ports by name, and the databases' ports."""
     ports = [int(port) for port in plan.options["ports"].split()]
     return dict(zip(names.NODES, ports[:2], strict=True)), tuple(ports[2:])

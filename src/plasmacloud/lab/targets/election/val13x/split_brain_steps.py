@@ -1,4 +1,4 @@
-"""A split brain, found and ended by `plasma ha`. Effects only; nothing is judged here."""
+"""The steps that create a split brain, then detect and resolve it with `plasma ha`."""
 
 import asyncio
 import contextlib
@@ -21,18 +21,18 @@ _HELD_BY = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted AND
 
 
 async def split_brain_detect_recover(rig: Val13xRig) -> None:
-    """A second claimed holder, ended by `promote-leader`, and a stolen lock, ended by `manual-reconcile`."""
-    book = rig.directory / names.SPLIT_BRAIN_FILE
-    await ask(rig, book, "detect")
-    await _forged_holder(rig, book)
-    await _stolen_lock(rig, book)
+    """Resolve a forged lock holder with `promote-leader`, then a stolen lock with `manual-reconcile`."""
+    transcript = rig.directory / names.SPLIT_BRAIN_FILE
+    await run_command(rig, transcript, "detect")
+    await _forged_holder(rig, transcript)
+    await _stolen_lock(rig, transcript)
 
 
-async def _forged_holder(rig: Val13xRig, book: Path) -> None:
-    """The election's row names somebody who does not hold the lock."""
+async def _forged_holder(rig: Val13xRig, transcript: Path) -> None:
+    """Make the election's row name a holder that does not hold the lock, then recover."""
     leader = await rig.leader()
     await rig.begin_trial(leader)
-    rig.doing("a forged holder")
+    rig.doing("forging the lock holder")
     at_ns = time.monotonic_ns()
     rig.record(FaultInjected, at_ns=at_ns, fault=names.FORGE_HOLDER, nodes=(leader,))
     rows = await rig.postgres.fetch(
@@ -40,19 +40,19 @@ async def _forged_holder(rig: Val13xRig, book: Path) -> None:
     )
     text = f"UPDATE leadership_state: holder_id is now {rows}, and {leader} holds the lock"
     rig.record(FaultProof, fault=names.FORGE_HOLDER, landed=rows == [(names.INTRUDER,)], evidence=text)
-    await ask(rig, book, "detect")
-    await order(rig, book, "recover", "--strategy", "promote-leader", "--reason", "a forged holder")
+    await run_command(rig, transcript, "detect")
+    await run_as_operator(rig, transcript, "recover", "--strategy", "promote-leader", "--reason", "a forged holder")
     await rig.leader()
     resumed = await rig.resumed(time.monotonic_ns())
-    await ask(rig, book, "detect")
+    await run_command(rig, transcript, "detect")
     await rig.end_trial(ok=resumed)
 
 
-async def _stolen_lock(rig: Val13xRig, book: Path) -> None:
-    """A session that is no candidate waits for the lock, and the leader's session is ended: nobody can lead."""
+async def _stolen_lock(rig: Val13xRig, transcript: Path) -> None:
+    """Let a non-candidate session take the lock so that no server can lead, then recover."""
     leader = await rig.leader()
     await rig.begin_trial(leader)
-    rig.doing("a stolen lock")
+    rig.doing("stealing the lock")
     ((high, low, lock_pid),) = await rig.postgres.fetch(_LOCK)
     key = (high << 32 | low) - (1 << 64 if high >= 1 << 31 else 0)
     thief = await rig.postgres.connect(timeout=5.0)
@@ -60,24 +60,24 @@ async def _stolen_lock(rig: Val13xRig, book: Path) -> None:
         await thief.execute("SET application_name = 'val13x thief'; SET lock_timeout = '9s'")
         pid = await thief.fetchval("SELECT pg_backend_pid()")
         stealing = asyncio.create_task(thief.execute(f"SELECT pg_advisory_lock({key})", timeout=_STEAL_S))
-        await asyncio.sleep(1.0)  # candidates queue again after half a second: then the thief is first
+        await asyncio.sleep(1.0)  # candidates requeue after 0.5 s, which puts the thief first
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=names.STEAL_LOCK, nodes=(leader,))
         await rig.postgres.fetch("SELECT pg_terminate_backend($1)", lock_pid)
-        with contextlib.suppress(Exception):  # whether it came to that is in the proof
+        with contextlib.suppress(Exception):  # the proof below records whether it got the lock
             await stealing
         held = await rig.postgres.fetch(_HELD_BY, pid)
-        text = f"pg_locks: session {pid}, which is no candidate, {'holds' if held else 'does not hold'} the lock"
+        text = f"pg_locks: session {pid}, which is not a candidate, {'holds' if held else 'does not hold'} the lock"
         rig.record(FaultProof, fault=names.STEAL_LOCK, landed=bool(held), evidence=text)
-        await ask(rig, book, "detect")
-        await order(rig, book, "recover", "--strategy", "manual-reconcile", "--reason", "a stolen lock")
+        await run_command(rig, transcript, "detect")
+        await run_as_operator(rig, transcript, "recover", "--strategy", "manual-reconcile", "--reason", "a stolen lock")
     finally:
-        thief.terminate()  # what the operator has to do by hand
+        thief.terminate()  # the operator's manual step
     released_ns = time.monotonic_ns()
-    await order(rig, book, "release", "--reason", "the thief is gone")
+    await run_as_operator(rig, transcript, "release", "--reason", "the thief is gone")
     await rig.leader()
     resumed = await rig.resumed(released_ns)
-    await ask(rig, book, "detect")
+    await run_command(rig, transcript, "detect")
     await rig.end_trial(ok=resumed)
 
 
@@ -91,11 +91,11 @@ class _Answer(msgspec.Struct, frozen=True):
     leader_id: str = ""
 
 
-async def ask(rig: Val13xRig, book: Path, *words: str) -> None:
-    """`plasma ha split-brain …` at all servers; what it printed goes to the book, what it said is a fact."""
+async def run_command(rig: Val13xRig, transcript: Path, *words: str) -> None:
+    """Run `plasma ha split-brain` against all servers, append its output to ``transcript``, and record the result."""
     where = [word for server in rig.servers.values() for word in ("--server", server.url)]
     printed = await rig.plasma("ha", "split-brain", *words, *where, "-o", "json")
-    with book.open("a", encoding="utf-8") as file:
+    with transcript.open("a", encoding="utf-8") as file:
         file.write(printed + "\n")
     head, _, tail = printed.rpartition("exit status ")
     start, end = head.find("\n{"), head.rfind("}")
@@ -116,6 +116,6 @@ async def ask(rig: Val13xRig, book: Path, *words: str) -> None:
     )
 
 
-async def order(rig: Val13xRig, book: Path, *words: str) -> None:
-    """The same for what changes something: under a name."""
-    await ask(rig, book, *words, "--operator", names.OPERATOR)
+async def run_as_operator(rig: Val13xRig, transcript: Path, *words: str) -> None:
+    """Like `run_command`, but pass ``--operator``, which commands that change state require."""
+    await run_command(rig, transcript, *words, "--operator", names.OPERATOR)

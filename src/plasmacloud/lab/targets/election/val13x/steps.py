@@ -1,4 +1,4 @@
-"""The course of the suite: scenario after scenario, each with its own end. One that fails does not end the others."""
+"""Runs VAL13X's scenarios in order. A scenario that fails does not prevent the others from running."""
 
 import time
 from collections.abc import Awaitable, Callable
@@ -25,8 +25,8 @@ from plasmacloud.lab.targets.election.val13x.split_brain_steps import split_brai
 from plasmacloud.postgres.sessions import SESSION_FAILURES
 from plasmacloud.verify.files import encode_lines
 
-Course = Callable[[Val13xRig], Awaitable[None]]
-COURSES: dict[str, Course] = {
+Step = Callable[[Val13xRig], Awaitable[None]]
+STEPS: dict[str, Step] = {
     names.SIGSTOP: sigstop_leader,
     names.PARTITION: partition_leader,
     names.PG_STOP: pg_immediate_stop,
@@ -38,7 +38,7 @@ COURSES: dict[str, Course] = {
     names.POOLER: pooler_refused,
     names.SPLIT_BRAIN: split_brain_detect_recover,
 }
-assert list(COURSES) == list(names.COURSES)
+assert list(STEPS) == list(names.COURSES)
 _EPOCHS = (
     "SELECT epoch, timeline, holder_id, acquired_at::text, coalesce(resigned_at::text, ''), notes FROM leader_epochs "
     "WHERE election = 'default' ORDER BY epoch"
@@ -47,11 +47,11 @@ _AUDIT = "SELECT at::text, node_id, operator, action, outcome FROM ha_audit ORDE
 
 
 async def drive(rig: Val13xRig) -> None:
-    """All scenarios of the plan. Raises `WaitedTooLong` when the system does not come back after a failed one."""
+    """Run all planned scenarios. Raises `WaitedTooLong` if the system does not recover after a failed one."""
     await rig.start_all()
     for name in rig.plan.options["scenarios"].split():
         await _scenario(rig, name)
-    rig.doing("the end")
+    rig.doing("collecting the final state")
     leader = await rig.leader()
     (rig.directory / names.STATUS).write_text(await rig.ha_status(leader))
     await rig.finish()
@@ -69,12 +69,12 @@ async def _scenario(rig: Val13xRig, name: str) -> None:
     try:
         for number in range(1, trials + 1):
             rig.progress.trial = number
-            await COURSES[name](rig)
+            await STEPS[name](rig)
     except (PlasmaError, *SESSION_FAILURES) as error:
         cause = "target" if isinstance(error, WaitedTooLong) else "lab"
         problem = str(error) + (f" ({error.hint})" if isinstance(error, PlasmaError) and error.hint else "")
     rig.fact(Ended(at_ns=time.monotonic_ns(), scenario=name, last_trial=rig.trial, problem=problem, cause=cause))
     rig.recorder.flush()
     if problem:
-        rig.note(f"{name} did not get to its end: {problem}")
+        rig.note(f"{name} did not finish: {problem}")
         await rig.restore()
