@@ -1,7 +1,7 @@
-"""One TCP connection whose other end echoes: ``stream.py FLOW [ADDRESS]``, with the standard library only.
+"""A TCP probe for one connection to an echo server: ``stream.py FLOW [ADDRESS]``. It uses only the standard library.
 
-Without an address it waits to be called. It prints lines as `probe` does. There is no second connection: a reset, or
-an echo that is not what was sent, is silence for good.
+Without an address it waits for an incoming connection. It prints lines in the format of `probe`. It never reconnects,
+so a reset or a wrong echo stops its output permanently.
 """
 
 import socket
@@ -21,18 +21,18 @@ def _connect(address: str) -> socket.socket:
             return socket.create_connection((address, ECHO_PORT), timeout=0.5)
         except OSError:
             time.sleep(0.5)
-    raise TimeoutError(f"{address} does not answer")
+    raise TimeoutError(f"cannot connect to {address}")
 
 
 def main(flow: str, address: str = "") -> None:
-    """Until it is killed."""
+    """Send timestamps and verify their echoes until killed."""
     socket.setdefaulttimeout(_WITHIN_S)
     with _connect(address) as connection, connection.makefile("rb") as echoes:
         connection.settimeout(_WITHIN_S)
         while True:
             connection.sendall(sent := b"%d\n" % time.monotonic_ns())
             if echoes.readline() != sent:
-                sys.exit(f"{flow}: the connection has ended, or its echo is wrong")
+                sys.exit(f"{flow}: the connection was closed or returned a wrong echo")
             print(flow, int(sent), time.monotonic_ns(), flush=True)
             time.sleep(_EVERY_S)
 

@@ -1,4 +1,4 @@
-"""Services of the user's own, described in a file: how they are started, written to, read, and asked who leads.
+"""Targets for a user's own service. A target file says how to start it, write, read and find its leader.
 
-Everything else (faults, load, evidence, judgement) is the lab's.
+The lab provides everything else: faults, load, evidence and checks.
 """

@@ -1,7 +1,7 @@
-"""One node of a service, as the lab speaks to all: a `plasmacloud.lab.engine.connection.Connection`.
+"""Implements the lab's `lab.engine.connection.Connection` for one node of a user's service.
 
-A service has no revisions; everything is at `NO_REVISION`. It cannot list what it has either, so it is asked for every
-key that anybody has tried to write.
+A service has no revisions, so every key is at `NO_REVISION`. It cannot list its keys either, so the lab reads each key
+that any client has tried to write.
 """
 
 import asyncio
@@ -32,10 +32,10 @@ _PAUSE_S: Final = 0.05
 
 
 class ServiceContext:
-    """What all connections to one service have in common. ``client``: the class that writes and reads, if there is one.
+    """The state shared by all connections to one service.
 
-    ``keys``: all that were ever written, by anybody. ``started``: the processes that were started on its behalf.
-    ``readers``: how many read back at once.
+    ``client`` is the user's Python client class, if any. ``keys`` holds every key that a client has tried to write.
+    ``started`` holds the PIDs of the processes started for the service. ``readers`` is the read-back concurrency.
     """
 
     def __init__(self, definition: Definition, client: type[Any] | None) -> None:
@@ -47,13 +47,15 @@ class ServiceContext:
         self.mark = secrets.token_hex(3)
 
     def service_key(self, key: str) -> str:
-        """The key as the service gets it: letters, digits and hyphens, which fit into a path or a command line. The
-        mark at its end makes it new, also for a service that keeps its data elsewhere and has seen the lab before."""
+        """Return the key as the service sees it: only letters, digits and hyphens, so that it fits a path or command.
+
+        A random suffix keeps keys unique even if the service stores its data elsewhere and has been tested before.
+        """
         return f"{key.replace('/', '-')}-{self.mark}"
 
 
 class ServiceConnection:
-    """``number``: of the node, from 1. ``values``: what the placeholders mean for it."""
+    """A connection to one node. ``number`` counts from 1, and ``values`` holds the node's placeholder values."""
 
     def __init__(self, node: NodeSpec, number: int, values: Mapping[str, str], context: ServiceContext) -> None:
         self._node = node
@@ -66,10 +68,10 @@ class ServiceConnection:
         )
         self._transports: dict[str, Transport] = {}
         self.last_reply: Reply | None = None
-        """The last answer as it came."""
+        """The most recent raw reply."""
 
     async def put(self, key: str, value: str, *, timeout: float) -> int:
-        """Write a key; returns `NO_REVISION`."""
+        """Write a key and return `NO_REVISION`."""
         self._context.keys.add(key)
         if self._client is not None:
             await self._client.write(self._context.service_key(key), value, timeout)
@@ -80,11 +82,11 @@ class ServiceConnection:
         return NO_REVISION
 
     async def put_once(self, key: str, value: str, *, timeout: float) -> int:
-        """The same: only services whose writes are repeatable get into scenarios that repeat them."""
+        """Same as `put`, because only services with repeatable writes run the scenarios that retry writes."""
         return await self.put(key, value, timeout=timeout)
 
     async def read(self, key: str, *, timeout: float) -> tuple[int, str | None]:
-        """`NO_REVISION`, and the value or None."""
+        """Return `NO_REVISION` and the key's value, or None as the value if the key does not exist."""
         if self._client is not None:
             return NO_REVISION, await self._client.read(self._context.service_key(key), timeout)
         read = self._definition.read
@@ -92,14 +94,14 @@ class ServiceConnection:
         return NO_REVISION, value_in(read, await self._ask("read", timeout, key=self._context.service_key(key)))
 
     async def holds(self, key: str, *, timeout: float) -> str | None:
-        """The value that this node has itself, or None."""
+        """Return the value of this node's local copy, or None."""
         local = self._definition.local
         if local is None:
             return (await self.read(key, timeout=timeout))[1]
         return value_in(local, await self._ask("local", timeout, key=self._context.service_key(key)))
 
     async def status(self, *, timeout: float) -> rpc_pb2.StatusResponse:
-        """Answers when the node is ready. It names itself as the leader, or nobody."""
+        """Return a status that names this node as the leader, or no leader. Raises `AttemptFailed` if not ready."""
         ready, leader = self._definition.ready, self._definition.leader
         if ready.ways:
             reply = await self._ask("ready", timeout)
@@ -116,8 +118,10 @@ class ServiceConnection:
         return rpc_pb2.StatusResponse(header=header, leader=self._number if leads else 0)
 
     async def read_prefix(self, prefix: str, revision: int, *, timeout: float) -> list[KeyRecord]:
-        """Every key under ``prefix`` that anybody has tried to write and that is there, by several readers at once. A
-        read that fails is repeated for up to ``timeout`` seconds."""
+        """Return each existing key under ``prefix`` that a client has tried to write, using concurrent readers.
+
+        A failed read is retried for up to ``timeout`` seconds.
+        """
         wanted = iter(sorted(key for key in self._context.keys if key.startswith(prefix)))
         readers = [
             ServiceConnection(self._node, self._number, self._values, self._context)
@@ -134,14 +138,13 @@ class ServiceConnection:
         return sorted((record for some in found for record in some), key=lambda record: record.key)
 
     async def close(self) -> None:
-        """Close the connections."""
-        for way in self._transports.values():
-            await way.close()
+        for transport in self._transports.values():
+            await transport.close()
         if self._client is not None:
             await self._client.close()
 
     async def _read_some(self, keys: Iterable[str], timeout: float) -> list[KeyRecord]:
-        """Read the next key until there is none left."""
+        """Read keys from the shared iterator until it is exhausted."""
         found = []
         for key in keys:
             give_up = time.monotonic() + timeout
@@ -158,14 +161,14 @@ class ServiceConnection:
         return found
 
     async def _ask(self, section: str, timeout: float, **more: str) -> Reply:
-        """What a section of the file says, asked of this node."""
+        """Send the request that a section of the target file defines to this node."""
         if section not in self._transports:
             self._transports[section] = self.transport(getattr(self._definition, section))
         self.last_reply = await self._transports[section].ask({**self._values, **more}, timeout)
         return self.last_reply
 
     def transport(self, request: NodeRequest, inside: Sequence[str] = ()) -> Transport:
-        """Return a new transport for a request; the caller closes it. A command runs behind the words ``inside``."""
+        """Return a new transport for a request; the caller closes it. Commands are prefixed with ``inside``."""
         if request.http:
             return HttpTransport(request, self._node)
         if request.redis:
@@ -176,10 +179,10 @@ class ServiceConnection:
         return CommandTransport(request, self._node, self._context.started.add, inside)
 
     async def _accepts(self, timeout: float) -> None:
-        """Whether the node's port accepts connections."""
+        """Raise `AttemptFailed` unless the node's port accepts connections."""
         try:
             async with asyncio.timeout(timeout):
                 _, writer = await asyncio.open_connection(self._node.client.host, self._node.client.port)
         except (OSError, TimeoutError) as error:
-            raise AttemptFailed(str(error) or "no connection", Known.NOT_EXECUTED, answered=False) from error
+            raise AttemptFailed(str(error) or "connection timed out", Known.NOT_EXECUTED, answered=False) from error
         writer.close()

@@ -1,7 +1,7 @@
-"""What a target's file can say. `plasmacloud.lab.targets.service.target_file` reads it, and knows the mistakes.
+"""The schema of a target file. `lab.targets.service.target_file` parses and validates it.
 
-Durations are words, such as ``5s``. A command line is a text, which is split into words as a shell does it, or a list
-of words; no shell runs it unless ``shell`` says so.
+Durations are strings such as ``5s``. A command line is a list of words, or a string that is split with shell quoting
+rules. No shell runs it unless ``shell`` is set.
 """
 
 import shlex
@@ -19,10 +19,10 @@ MEMBER: Final = "{host}:{peer_port}"
 
 
 class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node is asked, in exactly one way: ``http`` (method and path), ``command``, ``sql`` or ``redis``.
+    """A request to one node, over exactly one transport: ``http`` (method and path), ``command``, ``sql`` or ``redis``.
 
-    ``ok``: the statuses that mean yes (HTTP: 200 to 299; a command: 0). ``match``: a regular expression that the answer
-    must contain, too.
+    ``ok`` lists the statuses that mean success (default: 200 to 299 for HTTP, 0 for a command). ``match`` is a regular
+    expression that the reply must also contain.
     """
 
     http: str = ""
@@ -37,43 +37,58 @@ class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def ways(self) -> list[str]:
-        """Those that are given."""
-        return [way for way in ("http", "command", "redis", "sql") if getattr(self, way)]
+        """The names of the transports that this request sets."""
+        return [name for name in ("http", "command", "redis", "sql") if getattr(self, name)]
 
 
 class Write(NodeRequest, frozen=True, kw_only=True):
-    """``refused``: statuses that promise that nothing was written. ``repeatable``: the same write may be sent twice."""
+    """The ``[write]`` section.
+
+    ``refused`` lists the statuses that guarantee that nothing was written. ``repeatable`` means that a write may safely
+    be sent twice.
+    """
 
     refused: tuple[Status, ...] = ()
     repeatable: bool = False
 
 
 class LocalRead(NodeRequest, frozen=True, kw_only=True):
-    """What a node has itself. ``match``: its first group is the value; without it the whole answer is. ``absent``:
-    statuses that mean that the key is not there."""
+    """The ``[local]`` section, which reads a node's local copy.
+
+    The value is the first group of ``match``, or the whole reply without it. ``absent`` lists the statuses that mean
+    that the key does not exist.
+    """
 
     absent: tuple[Status, ...] = (404,)
 
 
 class Read(LocalRead, frozen=True, kw_only=True):
-    """As clients read. ``every_node``: each node answers from what it has itself. ``linearizable``: no answer is ever
-    older than what had been acknowledged when it was asked for."""
+    """The ``[read]`` section, which reads as a client does.
+
+    ``every_node`` means that each node serves reads from its local copy. ``linearizable`` means that a read reflects
+    every write acknowledged before it was sent.
+    """
 
     every_node: bool = True
     linearizable: bool = False
 
 
 class Leader(NodeRequest, frozen=True, kw_only=True):
-    """Whether a node leads. ``timeout``: after so long a silent leader is replaced. ``hands_over``: a leader that is
-    told to stop sees to its successor first."""
+    """The ``[leader]`` section, which asks whether a node is the leader.
+
+    ``timeout`` is the time after which a silent leader is replaced. ``hands_over`` means that a leader transfers
+    leadership before it shuts down.
+    """
 
     timeout: str = ""
     hands_over: bool = False
 
 
 class Ready(NodeRequest, frozen=True, kw_only=True):
-    """Whether a node serves; asked until it does, ``within`` so long after the start. Without a way to ask it is ready
-    when its port accepts connections."""
+    """The ``[ready]`` section: a readiness probe that is retried for up to ``within`` after the start.
+
+    Without a transport, a node is ready when its port accepts connections.
+    """
 
     within: str = "30s"
 
@@ -89,24 +104,30 @@ class Setup(NodeRequest, frozen=True, kw_only=True):
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True):
-    """Writes per second, all clients together, and how long a client waits for one."""
+    """The ``[load]`` section: the total writes per second, and the client's timeout for one write."""
 
     rate: Annotated[int, msgspec.Meta(ge=1, le=20_000)] = 100
     timeout: str = "1s"
 
 
 class Thresholds(msgspec.Struct, frozen=True, kw_only=True):
-    """``outage``: the longest time without an acknowledged write around a fault. ``rejoin``: until a node that was
-    restarted has everything."""
+    """The ``[thresholds]`` section.
+
+    ``outage`` limits the time without an acknowledged write around a fault. ``rejoin`` limits the time that a restarted
+    node takes to catch up.
+    """
 
     outage: str = "5s"
     rejoin: str = "30s"
 
 
 class Definition(msgspec.Struct, frozen=True, kw_only=True):
-    """The whole file. ``port``: the first node's; the others have those behind it; 0: free ones. ``member``: one node
-    in the lists ``{peers}`` and ``{members}``; `MEMBER` unless the file says otherwise. ``clean_exit``: exit statuses
-    of a node that was told to stop. ``quorum``: nothing is acknowledged without a majority."""
+    """A whole target file.
+
+    ``port`` is the first node's port, and the other nodes use the following ones; 0 selects free ports. ``member`` is
+    the format of one entry in ``{peers}`` and ``{members}`` (default: `MEMBER`). ``clean_exit`` lists the exit statuses
+    that are acceptable after SIGTERM. ``quorum`` means that the service acknowledges nothing without a majority.
+    """
 
     name: str
     start: CommandLine
@@ -119,11 +140,11 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True):
     clean_exit: tuple[int, ...] = (0, -15, 143)
     quorum: bool = False
     python: str = ""
-    """A class that writes and reads, in place of the sections: ``client.py:Client``."""
+    """A client class that replaces the write and read requests, such as ``client.py:Client``."""
     database: str = ""
-    """Where ``sql`` goes: ``postgres://USER@{host}:{port}/NAME``."""
+    """The database URL for ``sql`` requests: ``postgres://USER@{host}:{port}/NAME``."""
     setup: str | Setup = ""
-    """As a section, the step that runs once. As a string, the statement that creates a table which ``sql`` misses."""
+    """As a section, the step that runs once. As a string, the SQL that creates the table if it is missing."""
     io_uring: bool = True
     """False makes io_uring unavailable in disk-fault scenarios, so that the lab can track the service's writes."""
     ready: Ready = Ready()
@@ -144,18 +165,18 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def requests(self) -> dict[str, NodeRequest]:
-        """The requests that the file has, by section."""
+        """The file's requests by section name."""
         sections = {name: getattr(self, name) for name in ("setup", "ready", "write", "read", "local", "leader")}
         return {name: request for name, request in sections.items() if isinstance(request, NodeRequest)}
 
 
 def words(line: CommandLine, *, shell: bool = False) -> list[str]:
-    """The words of a command line. Raises `ValueError` for quotes that do not end."""
+    """Split a command line into arguments. Raises `ValueError` for an unclosed quote."""
     if shell:
         return [SHELL, "-c", line if isinstance(line, str) else shlex.join(line)]
     return shlex.split(line) if isinstance(line, str) else list(line)
 
 
 def milliseconds(duration: str) -> int:
-    """Of a duration in words. Raises `ConfigError`."""
+    """Convert a duration such as ``5s`` to milliseconds. Raises `ConfigError`."""
     return max(1, round(parse_duration(duration) * 1000))

@@ -1,4 +1,4 @@
-"""Placeholders in a target's file, such as ``{port}``. Other braces stay as they are, so that JSON needs no escapes."""
+"""Expands placeholders such as ``{port}`` in a target file. Other braces are kept, so JSON needs no escaping."""
 
 import re
 import shlex
@@ -14,32 +14,32 @@ _PLACEHOLDER: Final = re.compile(r"\{([a-z_]+)(?::([\w-]+))?\}")
 
 
 def fill(text: str, values: Mapping[str, str]) -> str:
-    """The text with every placeholder that has a value."""
+    """Replace every placeholder that has a value."""
     return _PLACEHOLDER.sub(lambda match: values.get(match[0][1:-1], match[0]), text)
 
 
 def fill_all(texts: Iterable[str], values: Mapping[str, str]) -> list[str]:
-    """The same for each of several words."""
+    """Apply `fill` to each text."""
     return [fill(text, values) for text in texts]
 
 
 def quoted(values: Mapping[str, str]) -> dict[str, str]:
-    """For a line that a shell runs."""
+    """Return the values quoted for use in a shell command."""
     return {name: shlex.quote(value) for name, value in values.items()}
 
 
 def named(text: str) -> list[str]:
-    """The placeholders in a text, without braces; ``{port:n1}`` is ``port``."""
+    """Return the placeholder names in a text. The name of ``{port:n1}`` is ``port``."""
     return [match[1] for match in _PLACEHOLDER.finditer(text)]
 
 
 def nodes_named(text: str) -> list[str]:
-    """The nodes whose placeholders are in a text: ``n2`` for ``{port:n2}``."""
+    """Return the nodes that a text's placeholders refer to, such as ``n2`` for ``{port:n2}``."""
     return [match[2] for match in _PLACEHOLDER.finditer(text) if match[2]]
 
 
 def values_for(node: NodeSpec, cluster: Sequence[NodeSpec], member: str, here: Path, python: str) -> dict[str, str]:
-    """What the placeholders mean for one node. ``{port:n2}`` is the port of another one."""
+    """Return the placeholder values for one node, including those that refer to other nodes, like ``{port:n2}``."""
     values = {"here": str(here), "python": python, **_own(node, cluster)}
     for other in cluster:
         values |= {f"{name}:{other.name}": value for name, value in _own(other, cluster).items()}

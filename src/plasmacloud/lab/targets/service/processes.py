@@ -1,7 +1,7 @@
-"""The processes of a service: a node is the process that was started, and all that it has started.
+"""Process management for a user's service. A node is the started process and all of its descendants.
 
-A power cut takes all of them, so SIGKILL, SIGSTOP and SIGCONT go to the whole family. Whoever is told to stop is told
-alone, and sees to its children itself. Nothing is found by its name.
+A power cut would hit all of them, so SIGKILL, SIGSTOP and SIGCONT go to the whole family. Other signals go only to the
+main process, which must stop its own children. Processes are never looked up by name.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ _PAUSE_S: Final = 0.005
 
 
 def relations() -> dict[int, tuple[int, int]]:
-    """Parent and session of every process that has not ended, by PID."""
+    """Return the parent PID and session ID of every live process, by PID."""
     found = {}
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
@@ -30,20 +30,19 @@ def relations() -> dict[int, tuple[int, int]]:
     return found
 
 
-def family(first: int, everybody: Mapping[int, tuple[int, int]]) -> list[int]:
-    """The process, its descendants, and who is left of the session that it began."""
-    found = {pid for pid, (_, session) in everybody.items() if session == first or pid == first}
+def family(first: int, processes: Mapping[int, tuple[int, int]]) -> list[int]:
+    """Return the PIDs of a process, its descendants, and the remaining members of its session."""
+    found = {pid for pid, (_, session) in processes.items() if session == first or pid == first}
     grown = True
     while grown:
-        children = {pid for pid, (parent, _) in everybody.items() if parent in found} - found
+        children = {pid for pid, (parent, _) in processes.items() if parent in found} - found
         found |= children
         grown = bool(children)
     return sorted(found)
 
 
 def kill_until_gone(find: Callable[[], list[int]]) -> list[int]:
-    """SIGKILL to all that ``find`` finds, until it finds nobody; returns who was there. Those that are our children are
-    reaped."""
+    """Send SIGKILL to the PIDs that ``find`` returns until there are none, reap our children, and return the PIDs."""
     killed: set[int] = set()
     deadline = time.monotonic() + _END_S
     while (left := find()) and time.monotonic() < deadline:
@@ -55,21 +54,21 @@ def kill_until_gone(find: Callable[[], list[int]]) -> list[int]:
 
 
 def _reap(pids: Iterable[int]) -> None:
-    """Until then their PIDs exist, and a server that finds one in its PID file believes that it runs already."""
+    """Reap killed children. A server that finds a zombie's PID in its PID file would think that it is running."""
     for pid in pids:
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
 
 
 def send(signum: int, pids: Iterable[int]) -> None:
-    """To each that is still there."""
+    """Send a signal to each process that still exists."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(pid, signum)
 
 
 class ServiceProcess(ManagedProcess):
-    """A node, or a process beside the nodes. It runs in ``folder``, which is made. ``started`` hears its PIDs."""
+    """A node or an auxiliary process. It runs in ``folder``, which is created, and adds its PIDs to ``started``."""
 
     def __init__(
         self,
@@ -83,7 +82,7 @@ class ServiceProcess(ManagedProcess):
     ) -> None:
         super().__init__(name, argv, log_path=log_path, env={**os.environ, **env}, cwd=folder)
         self._folder = folder
-        self._killed: list[int] = []  # with the node; they become our children when it has ended
+        self._killed: list[int] = []  # killed with the node; reparented to us once it exits
         self._started = started
 
     def start(self) -> None:
@@ -110,13 +109,16 @@ class ServiceProcess(ManagedProcess):
         self._end_family()
 
     def _others(self) -> list[int]:
-        """The family without the node itself, which may have ended. As long as one of them lives, nobody else gets the
-        node's PID: if somebody has it, nobody is left."""
+        """Return the node's family, excluding the main process, which may have exited.
+
+        The kernel does not reuse the node's PID while its session has members, so a reused PID means that none are
+        left.
+        """
         ended = not self.running
-        everybody = relations()
-        if ended and self.pid in everybody:
+        processes = relations()
+        if ended and self.pid in processes:
             return []
-        return [pid for pid in family(self.pid, everybody) if pid != self.pid]
+        return [pid for pid in family(self.pid, processes) if pid != self.pid]
 
     def _end_family(self) -> None:
         if self._child is not None:
@@ -124,8 +126,10 @@ class ServiceProcess(ManagedProcess):
 
 
 class Orphans:
-    """Processes that left their family to live in the background. This process adopts them: they are children that it
-    has not started itself. ``started``: those that it has, since this object was made."""
+    """Finds processes that daemonized and were adopted by this process, which acts as their subreaper.
+
+    ``started`` holds the children that this process has started itself since the object was created.
+    """
 
     def __init__(self, started: set[int]) -> None:
         adopt_orphans()
@@ -133,12 +137,12 @@ class Orphans:
         self._before = {pid for pid, (parent, _) in relations().items() if parent == os.getpid()}
 
     def find(self) -> list[int]:
-        """They, and those that they started."""
-        everybody = relations()
+        """Return the PIDs of the adopted processes and their descendants."""
+        processes = relations()
         ours = self._before | self._started
-        adopted = [pid for pid, (parent, _) in everybody.items() if parent == os.getpid() and pid not in ours]
-        return sorted({member for pid in adopted for member in family(pid, everybody)})
+        adopted = [pid for pid, (parent, _) in processes.items() if parent == os.getpid() and pid not in ours]
+        return sorted({member for pid in adopted for member in family(pid, processes)})
 
     def end(self) -> list[int]:
-        """SIGKILL to all of them; returns who they were."""
+        """Kill all adopted processes and return their PIDs."""
         return kill_until_gone(self.find)

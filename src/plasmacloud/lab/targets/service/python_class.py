@@ -1,4 +1,4 @@
-"""A class of the user's that writes and reads, for what no request in a file can say.
+"""Runs a user's Python client class, for protocols that the requests of a target file cannot express.
 
 ::
 
@@ -9,8 +9,8 @@
         def leads(self) -> bool: ...                         # optional
         def close(self) -> None: ...                         # optional
 
-A write that raises `ConnectionRefusedError`, or an exception whose class is called ``NotExecuted``, was certainly not
-executed. Methods may be ``async``; others run on threads of their own, so that one that waits holds up nobody.
+A write that raises `ConnectionRefusedError`, or an exception of a class named ``NotExecuted``, was certainly not
+executed. Methods may be ``async``. Synchronous methods run on their own threads, so a blocked call delays no other.
 """
 
 import asyncio
@@ -32,15 +32,15 @@ _THREADS_MAX: Final = 1000
 
 
 def load_class(where: str, here: Path) -> type[Any]:
-    """The class behind ``FILE:CLASS``. Raises `ConfigError` saying what is wrong with it."""
+    """Import and return the class named by ``FILE:CLASS``. Raises `ConfigError` if it is missing or incomplete."""
     file, _, name = where.rpartition(":")
     path = here / file
     if not file or not path.is_file():
-        raise ConfigError(f"there is no file {path}" if file else f"{where!r} is not FILE:CLASS")
+        raise ConfigError(f"file {path} does not exist" if file else f"{where!r} is not of the form FILE:CLASS")
     module_name = f"plasma_lab_client_{path.stem}"
     spec = spec_from_file_location(module_name, path)
     if spec is None or spec.loader is None:
-        raise ConfigError(f"{path} is no Python file")
+        raise ConfigError(f"{path} is not a Python file")
     module = module_from_spec(spec)
     sys.modules[module_name] = module
     sys.path.insert(0, str(path.parent))
@@ -61,7 +61,10 @@ def load_class(where: str, here: Path) -> type[Any]:
 
 
 class PythonClient:
-    """An object of the class for one node. After a call that took too long there is a new one."""
+    """Wraps one instance of the user's class for one node. Failed calls raise `AttemptFailed`.
+
+    The instance is replaced after a timeout, or after an exception that is not a refusal.
+    """
 
     def __init__(self, made_by: type[Any], host: str, port: int) -> None:
         self.made_by = made_by
@@ -70,20 +73,17 @@ class PythonClient:
         self._object: Any = None
 
     async def write(self, key: str, value: str, timeout: float) -> None:
-        """Raises `AttemptFailed`."""
         await self._call("write", (key, value), timeout)
 
     async def read(self, key: str, timeout: float) -> str | None:
-        """Raises `AttemptFailed`."""
         found = await self._call("read", (key,), timeout)
         return None if found is None else str(found)
 
     async def leads(self, timeout: float) -> bool:
-        """Raises `AttemptFailed`."""
         return bool(await self._call("leads", (), timeout))
 
     async def close(self) -> None:
-        """Let go of the object; one that hangs is left to itself."""
+        """Close and discard the instance. One that hangs is abandoned."""
         if hasattr(self._object, "close"):
             try:
                 await self._call("close", (), 1.0)
@@ -104,7 +104,7 @@ class PythonClient:
                 return await _on_a_thread(lambda: call(*arguments))
         except TimeoutError:
             self._object = None
-            raise AttemptFailed(f"{method}: no answer within {timeout:g} s", known, answered=False) from None
+            raise AttemptFailed(f"{method}: no response within {timeout:g} s", known, answered=False) from None
         except asyncio.CancelledError:
             self._object = None
             raise
@@ -118,10 +118,10 @@ class PythonClient:
 
 
 async def _on_a_thread(call: Callable[[], Any]) -> Any:
-    """Its result. The thread is no reason for the process to go on living: it may never end."""
+    """Run ``call`` on a daemon thread and return its result. A call that hangs must not block the process's exit."""
     if threading.active_count() > _THREADS_MAX:
         raise ConnectionRefusedError(
-            f"{_THREADS_MAX} calls have not returned: give your client the timeout that it gets"
+            f"{_THREADS_MAX} client calls have not returned; make your client apply its timeout argument"
         )
     loop = asyncio.get_running_loop()
     done: asyncio.Future[Any] = loop.create_future()
@@ -137,12 +137,12 @@ async def _on_a_thread(call: Callable[[], Any]) -> Any:
         result, failure = None, None
         try:
             result = call()
-        except Exception as error:  # noqa: BLE001 - handed on
+        except Exception as error:  # noqa: BLE001 - passed to the caller
             failure = error
         try:
             loop.call_soon_threadsafe(settle, result, failure)
         except RuntimeError:
-            pass  # the loop has ended, nobody waits any more
+            pass  # the loop is closed, so no caller is waiting
 
     threading.Thread(target=run, daemon=True).start()
     return await done

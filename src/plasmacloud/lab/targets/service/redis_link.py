@@ -1,4 +1,4 @@
-"""One connection to a Redis or Valkey, and what a failed command on it proves (RESP2)."""
+"""A RESP2 connection to Redis or Valkey that reports whether a failed command may have been executed."""
 
 import asyncio
 from collections.abc import Sequence
@@ -7,11 +7,11 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
 
 
 class _NotRedis(Exception):
-    """The answer is not RESP."""
+    """The reply is not valid RESP."""
 
 
 class RedisLink:
-    """Sequential commands to one server; every failure is an `AttemptFailed`."""
+    """Sends commands to one server sequentially. Every failure raises `AttemptFailed`."""
 
     def __init__(self, host: str, port: int) -> None:
         self._host = host
@@ -19,8 +19,10 @@ class RedisLink:
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def run(self, commands: Sequence[Sequence[str]], *, timeout: float) -> tuple[bool, str | None, int]:
-        """Run commands up to the first error: whether there was one, the last answer, and how many there were. An
-        answer of several parts is one text with a line for each; nil is None."""
+        """Run commands until the first error. Returns whether one failed, the last reply, and the number of replies.
+
+        An array reply becomes one line per element, and nil becomes None.
+        """
         known, done = Known.NOT_EXECUTED, False
         error, text, answers = False, None, 0
         try:
@@ -35,7 +37,7 @@ class RedisLink:
                         break
             done = True
         except TimeoutError:
-            raise AttemptFailed(f"no answer within {timeout:g} s", known, answered=False) from None
+            raise AttemptFailed(f"no response within {timeout:g} s", known, answered=False) from None
         except (OSError, EOFError, ValueError, _NotRedis) as problem:
             raise AttemptFailed(str(problem) or type(problem).__name__, known, answered=False) from problem
         finally:
@@ -78,4 +80,4 @@ async def _answer(reader: asyncio.StreamReader) -> tuple[bool, str | None]:
             parts = [await _answer(reader) for _ in range(int(rest))]
             return False, "\n".join(text or "" for _, text in parts)
         case _:
-            raise _NotRedis(f"this is no answer of Redis: {line[:40]!r}")
+            raise _NotRedis(f"not a Redis reply: {line[:40]!r}")

@@ -1,4 +1,4 @@
-"""What an answer means: acknowledged, refused, or neither. Pure."""
+"""Classifies a node's reply as acknowledged, refused or unknown."""
 
 import re
 
@@ -12,9 +12,9 @@ _SHOWN = 200
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """An answer: an HTTP status, the exit status of a command, or 0 and 1 for an answer and an error of a database.
+    """A node's reply. ``status`` is an HTTP status, an exit status, or 0 (success) or 1 (error) for a database.
 
-    ``text`` is None for nil, or no row. ``refused``: by the protocol's own promise nothing was executed.
+    ``text`` is None for nil or no row. ``refused`` means that the protocol guarantees that nothing was executed.
     """
 
     status: int
@@ -27,20 +27,20 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 def says_yes(request: NodeRequest, reply: Reply) -> bool:
-    """Whether the answer has one of the statuses that mean yes, and contains what it must."""
+    """Return whether the reply has a success status and contains the request's ``match`` pattern."""
     good = reply.status in request.ok if request.ok else reply.status == 0 or 200 <= reply.status < 300
     return good and (not request.match or re.search(request.match, reply.text or "") is not None)
 
 
 def check_written(write: Write, reply: Reply) -> None:
-    """Raises `AttemptFailed` unless the write was acknowledged."""
+    """Raise `AttemptFailed` unless the write was acknowledged."""
     if not says_yes(write, reply):
         refused = reply.refused or reply.status in write.refused
         raise AttemptFailed(str(reply), Known.NOT_EXECUTED if refused else Known.UNKNOWN, answered=True)
 
 
 def value_in(read: LocalRead, reply: Reply) -> str | None:
-    """The value that was read; None: there is no such key. Raises `AttemptFailed` for an answer that is neither."""
+    """Return the value in a read's reply, or None if the key is absent. Raises `AttemptFailed` if the read failed."""
     if reply.text is None or (reply.status in read.absent and reply.status not in read.ok):
         return None
     if not says_yes(msgspec.structs.replace(read, match=""), reply):

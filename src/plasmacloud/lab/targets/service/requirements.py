@@ -1,4 +1,4 @@
-"""Which scenarios a target's file makes possible, and what the others would need. Pure."""
+"""Determines which scenarios a target file supports, and which setting each of the others needs."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -11,10 +11,10 @@ _LOOPBACK: Final = re.compile(r"127\.0\.0\.1|localhost|::1")
 
 
 class Abilities:
-    """What a service can do, as its file says it."""
+    """The capabilities that a target file declares for its service."""
 
     def __init__(self, definition: Definition, *, class_leads: bool = False) -> None:
-        """``class_leads``: the Python class of the file can say who leads."""
+        """``class_leads`` says whether the file's Python class has a ``leads`` method."""
         self.nodes = definition.nodes
         self.leader = definition.leader is not None or class_leads
         self.hands_over = definition.leader is not None and definition.leader.hands_over
@@ -26,7 +26,7 @@ class Abilities:
 
 
 def has_own_addresses(definition: Definition) -> bool:
-    """Whether the nodes listen where they are told, and find each other by addresses and not on loopback."""
+    """Return whether the nodes listen on ``{host}`` and reach each other without hard-coded loopback addresses."""
     setup = definition.setup_step or Setup()
     texts = " ".join([*words(definition.start), *definition.env.values(), definition.member])
     joining = " ".join([*words(setup.command), *words(setup.redis), setup.body, setup.sql, setup.member])
@@ -39,13 +39,16 @@ _NODES: Final[Need] = (lambda can: can.nodes > 1, "needs nodes = 2 or more")
 _MAJORITY: Final[Need] = (lambda can: can.nodes > 2, "needs nodes = 3 or more")
 _LEADER: Final[Need] = (lambda can: can.leader, "needs [leader], which says whether a node leads")
 _HANDS_OVER: Final[Need] = (lambda can: can.hands_over, "needs hands_over = true in [leader]")
-_TIMEOUT: Final[Need] = (lambda can: can.times_out, "needs timeout in [leader]: after so long a silent one is replaced")
+_TIMEOUT: Final[Need] = (
+    lambda can: can.times_out,
+    "needs timeout in [leader]: the time until a silent leader is replaced",
+)
 _REPEATABLE: Final[Need] = (lambda can: can.repeatable, "needs repeatable = true in [write]")
 _LINEARIZABLE: Final[Need] = (lambda can: can.linearizable, "needs linearizable = true in [read]")
 _QUORUM: Final[Need] = (lambda can: can.quorum, "needs quorum = true: nothing is acknowledged without a majority")
 _ADDRESSES: Final[Need] = (
     lambda can: can.addresses,
-    "needs {host} in place of 127.0.0.1 in start, member and [setup]: each node then has an address of its own",
+    "needs {host} in place of 127.0.0.1 in start, member and [setup], so that each node can have its own address",
 )
 
 NEEDS: Final[Mapping[str, tuple[Need, ...]]] = {
@@ -75,11 +78,11 @@ NEEDS: Final[Mapping[str, tuple[Need, ...]]] = {
     "storm": (_NODES,),
     "soak": (_NODES,),
 }
-"""Other scenarios need etcd's protocol."""
+"""The requirements of each scenario. Scenarios that are not listed need etcd's protocol."""
 
 
 def lacking(scenario: str, can: Abilities) -> str | None:
-    """The first thing that the file does not say and the scenario needs; None: it can run."""
+    """Return the scenario's first requirement that the file does not meet, or None if it can run."""
     if scenario not in NEEDS:
         return "needs etcd's protocol"
     return next((text for has, text in NEEDS[scenario] if not has(can)), None)

@@ -1,7 +1,7 @@
-"""The rig of a service: the lab's own, where a service says less about itself than a store with etcd's protocol.
+"""The rig for a user's service, which exposes less state than a store with etcd's protocol.
 
-Who leads is known when exactly one node says that it does. A node has caught up when it shows a value that was written
-last.
+The leader is known when exactly one node claims leadership. A node has caught up when it returns the most recently
+written value.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ _CALL_S: Final = 2.0
 
 
 class ServiceRig(Rig):
-    """Cluster, workload and watcher of one scenario on a service."""
+    """The cluster, workload and watcher of one scenario on a user's service."""
 
     def __init__(self, plan: ScenarioPlan, cluster: Cluster, recorder: Recorder, target: ServiceTarget) -> None:
         super().__init__(plan, cluster, recorder)
@@ -42,7 +42,7 @@ class ServiceRig(Rig):
         """Start all nodes, run the setup step, and wait until each is ready."""
         self._logs = asyncio.create_task(self._keep_logs_short())
         await super().start()
-        self.record(Note, text=f"the service gets every key with hyphens, and -{self._target.context.mark} at its end")
+        self.record(Note, text=f"keys are sent with hyphens for slashes and the suffix -{self._target.context.mark}")
         if self._lighter:
             self.record(Note, text=self._lighter)
         if self._target.definition.setup_step is not None:
@@ -54,7 +54,7 @@ class ServiceRig(Rig):
             gone = self.cluster.ended()
             if gone:
                 left = self._orphans.find()
-                stay = [f"it left process {left[0]} behind: tell it to stay in the foreground"] if left else []
+                stay = [f"it left process {left[0]} behind: run the service in the foreground"] if left else []
                 raise WaitedTooLong("; ".join([*gone, *stay]))
             return all(name in self.watcher.latest for name in self.cluster.names)
 
@@ -70,7 +70,7 @@ class ServiceRig(Rig):
             left = self._orphans.end()
             self._shorten_logs()
             if left:
-                self.record(Note, text=f"processes {left} had gone into the background, and were ended")
+                self.record(Note, text=f"killed processes {left}, which had daemonized")
 
     def agreed_leader(self) -> Leadership | None:
         running = self.cluster.running()
@@ -87,7 +87,7 @@ class ServiceRig(Rig):
         began = time.monotonic()
         deadline = began + self.plan.recovery_deadline_s
         number = self._barriers + 1
-        key = f"lab-barrier-{number}"  # a new one each time: some services take a key only once
+        key = f"lab-barrier-{number}"  # always a new key: some services cannot overwrite
         await self._barrier(deadline, key)
         behind = self.cluster.running()
         while behind and time.monotonic() < deadline:
@@ -123,4 +123,4 @@ class ServiceRig(Rig):
         for node in self.cluster.nodes.values():
             if shorten(node.process.log_path) and node.name not in self._loud:
                 self._loud.add(node.name)
-                self.record(Note, text=f"{node.name} prints so much that its log was cut")
+                self.record(Note, text=f"the log of {node.name} grew too large and was truncated")

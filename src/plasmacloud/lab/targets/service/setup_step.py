@@ -19,10 +19,10 @@ _SILENCE_S: Final = 0.1
 
 
 async def run_setup(target: ServiceTarget, cluster: Cluster) -> str:
-    """Wait until every node listens, then repeat the step until it has succeeded once. Returns what happened.
+    """Wait until every node listens, retry the setup step until it succeeds, and return a summary.
 
     The step cannot wait for ``[ready]``, because many services are not ready before they have been set up. Raises
-    `WaitedTooLong` if a node ends or the step does not succeed in time.
+    `WaitedTooLong` if a node exits or the step does not succeed in time.
     """
     setup = target.definition.setup_step
     assert setup is not None
@@ -42,7 +42,7 @@ async def run_setup(target: ServiceTarget, cluster: Cluster) -> str:
                 reply = await transport.ask(values, max(deadline - time.monotonic(), _RETRY_S))
                 if says_yes(setup, reply):
                     attempt = f" at attempt {len(failures) + 1}" if failures else ""
-                    return f"it succeeded on {first}{attempt}, {time.monotonic() - began:.1f} s after the start"
+                    return f"succeeded on {first}{attempt}, {time.monotonic() - began:.1f} s after the start"
                 failures.append(str(reply))
             except AttemptFailed as error:
                 failures.append(str(error))

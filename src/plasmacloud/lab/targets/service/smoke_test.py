@@ -1,6 +1,6 @@
-"""Tries a target's file before anything is killed: start, set up, write, read, ask who leads, stop.
+"""Smoke-tests a target file without injecting faults: start, set up, find the leader, write, read and stop.
 
-Each step names the section of the file that it is about.
+Each step names the section of the file that it tests.
 """
 
 import asyncio
@@ -37,8 +37,7 @@ _VALUE: Final = "1.1.c0ffee"
 
 
 class Step(msgspec.Struct, frozen=True):
-    """One thing that was tried. ``section``: what in the file it is about. ``ready_s``: how long it took to get
-    ready."""
+    """The result of one step. ``section`` is the tested part of the file; ``ready_s`` is a node's startup time."""
 
     section: str
     good: bool
@@ -54,9 +53,11 @@ def run_smoke_test(
     apart: bool = False,
     network: str | None = None,
 ) -> Step | None:
-    """Take all steps, or with ``briefly`` only those without which no scenario can begin, and tell each; returns the
-    one that was bad. ``apart``: each node is on a host of its own, in a ``network`` that can be cut. Raises
-    `KeyboardInterrupt` when the user has had enough."""
+    """Run the steps, pass each result to ``tell``, and return the step that failed, or None.
+
+    ``briefly`` runs only the steps that every scenario depends on. ``apart`` puts each node on its own host in a
+    partitionable ``network``. Raises `KeyboardInterrupt` if the user interrupts the test.
+    """
 
     async def work(folder: Path) -> Step | None:
         task = asyncio.current_task()
@@ -78,7 +79,7 @@ def run_smoke_test(
 
 
 class SmokeTest:
-    """One start of the service. ``folder`` is empty, and not needed afterwards."""
+    """One smoke test of a service. ``folder`` is an empty temporary directory."""
 
     def __init__(self, target: ServiceTarget, folder: Path, *, apart: bool = False, network: str | None = None) -> None:
         nodes = target.definition.nodes
@@ -86,10 +87,10 @@ class SmokeTest:
         self._cluster = Cluster(target, nodes, folder / "data", folder / "logs", cuttable=apart, network=network)
         self._orphans = Orphans(target.context.started)
         self._timeout_s = target.op_timeout_ms / 1000
-        self._key = ""  # that was written
+        self._key = ""  # the key that was written
 
     async def steps(self, *, briefly: bool) -> AsyncGenerator[Step, None]:
-        """As they are taken, up to a bad one. Whatever happens, nothing that was started goes on."""
+        """Yield each step's result until one fails. All started processes are killed afterwards."""
         parts = [self._setup, self._ready, self._leader, self._write]
         parts += [] if briefly else [self._read, self._copies, self._stop]
         try:
@@ -133,16 +134,16 @@ class SmokeTest:
                 yield Step("ready", True, f"{name} was ready after {took_s:.1f} s", took_s)
 
     def _ended(self) -> str:
-        """Who ended before it was ready, and why."""
+        """Describe which node exited prematurely, and why."""
         nodes = self._cluster.nodes.values()
         name, status = next((node.name, node.process.returncode) for node in nodes if not node.running)
         left = self._orphans.find()
-        stay = f"; it left process {left[0]} behind: tell it to stay in the foreground" if left else ""
-        return f"{name} ended with status {status}{self._last_words(name)}{stay}"
+        stay = f"; it left process {left[0]} behind: run the service in the foreground" if left else ""
+        return f"{name} exited with status {status}{self._last_words(name)}{stay}"
 
     def _last_words(self, name: str) -> str:
         words = last_words(self._cluster[name].process.log_path)
-        return f"; the last that it printed: {words}" if words else "; it printed nothing"
+        return f"; its last output: {words}" if words else "; it printed nothing"
 
     async def _leader(self) -> AsyncIterator[Step]:
         if not self._target.names_leader:
@@ -155,11 +156,11 @@ class SmokeTest:
                 answer, _ = await self._once(name, lambda node: node.status(timeout=1.0))
                 leaders += [name] if answer is not None and answer.leader else []
             await asyncio.sleep(_PAUSE_S)
-        said = f"{' and '.join(leaders) or 'no node'} said so for {_SETTLE_S:g} s; it must be exactly one"
+        said = f"{' and '.join(leaders) or 'no node'} claimed leadership after {_SETTLE_S:g} s; exactly one node must"
         yield Step("leader", len(leaders) == 1, f"{leaders[0]} leads" if len(leaders) == 1 else said)
 
     async def _write(self) -> AsyncIterator[Step]:
-        """To any node that takes it. The first writes of a service may be slow, so there are several."""
+        """Write to any node that accepts the write, with retries because a service's first writes may be slow."""
         deadline = time.monotonic() + _SETTLE_S
         attempts = itertools.count(1)
         while True:
@@ -173,19 +174,19 @@ class SmokeTest:
                     refused = f"; before that {'; '.join(said)}" if said else ""
                     yield Step("write", True, f"{name} acknowledged a write{refused}")
                     return
-                said.append(f"{name} did not: {problem}")
+                said.append(f"{name} failed: {problem}")
             if time.monotonic() >= deadline:
                 yield Step("write", False, f"no node acknowledged a write: {'; '.join(said)}")
                 return
             await asyncio.sleep(_PAUSE_S)
 
     async def _read(self) -> AsyncIterator[Step]:
-        """As clients read: any node that answers will do."""
+        """Read the written key as a client does, from any node that responds."""
         deadline = time.monotonic() + _SETTLE_S
         while True:
             said = []
             for name in self._cluster.names:
-                found, problem = await self._once(name, self._shows_it)
+                found, problem = await self._once(name, self._reads_value)
                 if found:
                     yield await self._absent(name)
                     return
@@ -196,35 +197,35 @@ class SmokeTest:
             await asyncio.sleep(_PAUSE_S)
 
     async def _absent(self, name: str) -> Step:
-        """What a node says of a key that nobody wrote."""
+        """Check that a node reports a key that was never written as absent."""
         answer, problem = await self._once(name, lambda node: node.read(_ABSENT_KEY, timeout=self._timeout_s))
         if answer is not None and answer[1] is None:
-            return Step("read", True, f"{name} shows what was written")
+            return Step("read", True, f"{name} returned the written value")
         said = repr(answer[1]) if answer is not None else problem
-        return Step("read", False, f"of a key that nobody wrote {name} says {said}; see absent and match")
+        return Step("read", False, f"{name} returned {said} for a key that was never written; check absent and match")
 
     async def _copies(self) -> AsyncIterator[Step]:
-        """What each node has itself."""
+        """Check that each node has a local copy of the written key."""
         if not self._target.reads_every_node:
             return
         section = "local" if self._target.definition.local is not None else "read"
         deadline = time.monotonic() + _SETTLE_S
 
         for name in self._cluster.names:
-            found, problem = await self._try(name, self._has_it, deadline)
+            found, problem = await self._try(name, self._holds_value, deadline)
             if found is None:
-                hint = "if only the leader can be read, say every_node = false in [read]"
-                yield Step(section, False, f"{name} has no copy of its own: {problem}; {hint}")
+                hint = "if only the leader serves reads, set every_node = false in [read]"
+                yield Step(section, False, f"{name} has no local copy: {problem}; {hint}")
                 return
-        yield Step(section, True, "every node has a copy of its own")
+        yield Step(section, True, "every node has a local copy")
 
-    async def _shows_it(self, node: ServiceConnection) -> bool:
-        """Whether clients read what was written. Raises `AttemptFailed` if not."""
-        return _is_it((await node.read(self._key, timeout=self._timeout_s))[1], node)
+    async def _reads_value(self, node: ServiceConnection) -> bool:
+        """Return True if a client read returns the written value; otherwise raise `AttemptFailed`."""
+        return _expect_value((await node.read(self._key, timeout=self._timeout_s))[1], node)
 
-    async def _has_it(self, node: ServiceConnection) -> bool:
-        """The same for what the node has itself."""
-        return _is_it(await node.holds(self._key, timeout=self._timeout_s), node)
+    async def _holds_value(self, node: ServiceConnection) -> bool:
+        """Return True if the node's local copy has the written value; otherwise raise `AttemptFailed`."""
+        return _expect_value(await node.holds(self._key, timeout=self._timeout_s), node)
 
     async def _stop(self) -> AsyncIterator[Step]:
         name = self._cluster.names[-1]
@@ -237,13 +238,13 @@ class SmokeTest:
             yield Step("start", False, f"{name} ignored SIGTERM for {_STOP_S:g} s")
             return
         clean = self._target.definition.clean_exit
-        said = f"{name} ended {time.monotonic() - began:.1f} s after SIGTERM, with status {status}"
+        said = f"{name} exited {time.monotonic() - began:.1f} s after SIGTERM, with status {status}"
         yield Step("clean_exit", status in clean, said + ("" if status in clean else f"; clean_exit is {list(clean)}"))
         if left := self._orphans.find():
-            yield Step("start", False, f"process {left[0]} goes on in the background: it must end with its node")
+            yield Step("start", False, f"process {left[0]} is still running: it must exit with its node")
 
     async def _once(self, name: str, call: Callable[[ServiceConnection], Awaitable[T]]) -> tuple[T | None, str]:
-        """What came of it, or what was wrong."""
+        """Call a node once and return (result, "") or (None, error text)."""
         connection = self._target.connect(self._cluster[name].spec)
         try:
             return await call(connection), ""
@@ -255,7 +256,7 @@ class SmokeTest:
     async def _try(
         self, name: str, call: Callable[[ServiceConnection], Awaitable[T]], deadline: float
     ) -> tuple[T | None, str]:
-        """The same again and again, until it works, time is up, or a node has ended."""
+        """Retry `_once` until it succeeds, the deadline passes or a node exits."""
         while True:
             result, problem = await self._once(name, call)
             if result is not None or time.monotonic() >= deadline or self._cluster.ended():
@@ -263,10 +264,10 @@ class SmokeTest:
             await asyncio.sleep(_PAUSE_S)
 
 
-def _is_it(value: str | None, node: ServiceConnection) -> bool:
+def _expect_value(value: str | None, node: ServiceConnection) -> bool:
     if value != _VALUE:
-        shown = f"shows {value!r}" if value else "shows nothing"
-        heard = f" (its whole answer: {node.last_reply})" if node.last_reply is not None else ""
-        problem = f"it {shown} in place of {_VALUE!r}{heard}"
+        shown = repr(value) if value else "nothing"
+        heard = f" (full reply: {node.last_reply})" if node.last_reply is not None else ""
+        problem = f"the read returned {shown} instead of {_VALUE!r}{heard}"
         raise AttemptFailed(problem, Known.NOT_EXECUTED, answered=True)
     return True

@@ -1,4 +1,4 @@
-"""A connection to PostgreSQL, or to whatever speaks its protocol: one statement at a time, each sent once."""
+"""A connection to a server that speaks PostgreSQL's protocol. Statements are sent one at a time and not retried."""
 
 import asyncio
 import contextlib
@@ -10,13 +10,15 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed, Known
 from plasmacloud.lab.targets.service.replies import Reply
 
 _ROLLED_BACK: Final = ("22", "23", "25", "42", "40001", "40P01")
-"""Beginnings of SQLSTATEs that come before a commit: bad data, a constraint, a standby, bad SQL, a conflict. After a
-shutdown or an error of the disk the commit may be in the log."""
+"""SQLSTATE prefixes of errors that occur before the commit: bad data, a constraint, a standby, bad SQL, a conflict.
+
+After a shutdown or a disk error, by contrast, the commit may already be in the WAL.
+"""
 _BROKEN: Final = (OSError, asyncpg.InterfaceError, asyncpg.InternalClientError, asyncpg.PostgresConnectionError)
 
 
 class SqlLink:
-    """Connects when it is needed. ``setup``: a statement that makes the table, for when there is none."""
+    """A lazily opened connection. ``setup`` is the statement that creates the table if it is missing."""
 
     def __init__(self, url: str, setup: str = "") -> None:
         self._url = url
@@ -24,7 +26,7 @@ class SqlLink:
         self._connection: Any = None
 
     async def run(self, statement: str, *, timeout: float) -> Reply:
-        """The first column of the first row; no text where there is no row. Raises `AttemptFailed`."""
+        """Run a statement and return the first column of its first row, if any. Raises `AttemptFailed`."""
         known = Known.NOT_EXECUTED
         try:
             async with asyncio.timeout(timeout):
@@ -34,7 +36,7 @@ class SqlLink:
                 return Reply(0, _text(await self._fetch(statement)))
         except _BROKEN as error:
             self.drop()
-            raise AttemptFailed(str(error) or f"no answer within {timeout:g} s", known, answered=False) from None
+            raise AttemptFailed(str(error) or f"no response within {timeout:g} s", known, answered=False) from None
         except asyncpg.PostgresError as error:
             refused = known is Known.NOT_EXECUTED or error.sqlstate.startswith(_ROLLED_BACK)
             return Reply(1, f"{error.sqlstate} {error}", refused=refused)
@@ -48,12 +50,12 @@ class SqlLink:
         except asyncpg.UndefinedTableError:
             if not self._setup:
                 raise
-        with contextlib.suppress(asyncpg.DuplicateTableError, asyncpg.UniqueViolationError):  # another client was first
+        with contextlib.suppress(asyncpg.DuplicateTableError, asyncpg.UniqueViolationError):  # lost a race to create it
             await self._connection.execute(self._setup)
         return await self._connection.fetchval(statement)
 
     def drop(self) -> None:
-        """Close the connection without a word."""
+        """Abort the connection."""
         if self._connection is not None:
             self._connection.terminate()
             self._connection = None

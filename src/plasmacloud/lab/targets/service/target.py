@@ -1,4 +1,4 @@
-"""A service that a file describes, as a target of the lab."""
+"""The lab target for a service that a target file describes."""
 
 import hashlib
 import shutil
@@ -24,14 +24,14 @@ from plasmacloud.lab.targets.service.requirements import Abilities, lacking
 
 TEXT: Final = "target_file"
 HERE: Final = "target_folder"
-"""Options of a plan: the file as it was, and the folder that its paths are relative to."""
+"""The plan options that store the target file's text and the folder that its paths are relative to."""
 _HOST: Final = "127.0.0.1"
 _POLLS_S: Final = (0.1, 0.02)
 _COMMAND_POLLS_S: Final = (0.5, 0.2)
 
 
 class ServiceTarget(Target):
-    """One file, read. Holds what one scenario knows of the service: its nodes, keys and processes."""
+    """A parsed target file, plus one scenario's state of the service: its nodes, keys and processes."""
 
     has_watches = False
 
@@ -52,12 +52,12 @@ class ServiceTarget(Target):
         self.polls_s = _COMMAND_POLLS_S if definition.ready.command or (leader and leader.command) else _POLLS_S
         self._text = text
         self._here = here
-        self._seen_from: dict[str, Sequence[NodeSpec]] = {}  # all nodes, as each of them finds them
+        self._seen_from: dict[str, Sequence[NodeSpec]] = {}  # the cluster's addresses as seen from each node
 
     def missing(self) -> str | None:
         program = self._program()
         if shutil.which(program) is None:
-            return f"there is no program {program}"
+            return f"program {program} was not found"
         try:
             check_free(_HOST, dict.fromkeys(self._fixed_ports(), self.name), hint="")
         except ConfigError as error:
@@ -84,7 +84,7 @@ class ServiceTarget(Target):
 
     @property
     def reads_every_node(self) -> bool:
-        """Whether there are several nodes, and each answers reads from what it has."""
+        """Whether there are several nodes and each serves reads from its local copy."""
         read, local = self.definition.read, self.definition.local
         return self.definition.nodes > 1 and (local is not None or read is None or read.every_node)
 
@@ -120,11 +120,11 @@ class ServiceTarget(Target):
         )
 
     def fit_load(self, scenario: str) -> str:
-        """Before a scenario begins, for a service whose writes would not fit through its lines: what is lighter."""
+        """Reduce the load if it would saturate the scenario's links. Returns a note about the change, or ""."""
         return ""
 
     def tracked_directories(self, node: NodeSpec) -> list[Path]:
-        """A client command that is given ``{dir}`` may write and sync there, which the supervisor would not see."""
+        """Return no directories if a client command uses ``{dir}``, because the lab cannot track its syncs."""
         requests = (self.definition.write, self.definition.read, self.definition.local)
         commands = " ".join(word for request in requests if request is not None for word in words(request.command))
         return [] if "dir" in named(commands) else [node.data_dir]
@@ -146,27 +146,27 @@ class ServiceTarget(Target):
         )
 
     def connect(self, node: NodeSpec) -> ServiceConnection:
-        """As the lab does it, which reaches every node on loopback."""
+        """Return a connection from the lab, which reaches every node on loopback."""
         names = [*self._seen_from]
         cluster = [_on_loopback(self._seen_from[name][at]) for at, name in enumerate(names)]
         values = self._values(node.name, cluster)
         return ServiceConnection(node, names.index(node.name) + 1, values, self.context)
 
     def setup_values(self, name: str, member: str) -> dict[str, str]:
-        """Return the placeholders of the setup step, with the addresses at which this node finds all nodes."""
+        """Return the setup step's placeholder values, with all nodes' addresses as seen from node ``name``."""
         return self._values(name, self._seen_from[name], member)
 
     async def is_whole(self, node: NodeSpec) -> bool:
-        """Whether the node says that all copies are there. A file has no way to ask that."""
+        """Return whether the node reports full replication. A target file cannot express this, so assume it does."""
         return True
 
     def _values(self, name: str, cluster: Sequence[NodeSpec], member: str = "") -> dict[str, str]:
-        """What the placeholders mean for a node."""
+        """Return the placeholder values for a node."""
         node = next(each for each in cluster if each.name == name)
         return values_for(node, cluster, member or self.definition.member or MEMBER, self._here, sys.executable)
 
     def _program(self) -> str:
-        """Its name, or its path, which may be relative to the folder of the file."""
+        """Return the program's name or path. A relative path is resolved against the target file's folder."""
         line = words(self.definition.start, shell=self.definition.shell)
         program = fill(line[0], {"here": str(self._here), "python": sys.executable})
         return str(self._here / program) if "/" in program else program

@@ -1,6 +1,6 @@
-"""Reads a target's file, and finds every mistake in it before anything is started.
+"""Parses and validates a target file, so that all errors are reported before anything is started.
 
-A mistake has the number of its line, and says what would be right.
+Each error has a line number and says how to fix it.
 """
 
 import difflib
@@ -55,7 +55,7 @@ _AT_LINE: Final = re.compile(r"(.*) \(at line (\d+), column \d+\)")
 
 
 class Mistake(msgspec.Struct, frozen=True):
-    """``line`` is 0 where there is none to name."""
+    """One error in a target file. ``line`` is 0 if no line applies."""
 
     line: int
     what: str
@@ -65,27 +65,27 @@ class Mistake(msgspec.Struct, frozen=True):
 
 
 class BadTargetFile(ConfigError):
-    """The file has mistakes."""
+    """The target file has errors."""
 
     def __init__(self, file: str, mistakes: list[Mistake]) -> None:
         more = f" (and {len(mistakes) - 1} more)" if len(mistakes) > 1 else ""
-        super().__init__(f"{file}: {mistakes[0]}{more}", hint=f"plasma lab check {file} lists all that is wrong")
+        super().__init__(f"{file}: {mistakes[0]}{more}", hint=f"list all errors with: plasma lab check {file}")
         self.mistakes = mistakes
 
 
 def open_target(file: Path) -> ServiceTarget:
-    """The target that a file describes. Raises `ConfigError`, for mistakes in it `BadTargetFile`."""
+    """Load a target file. Raises `ConfigError` if it is unreadable, and `BadTargetFile` if it has errors."""
     try:
         text = decode_text(file.read_bytes())
     except OSError as error:
         raise ConfigError(
-            f"cannot read {file}: {error.strerror}", hint="plasma lab init writes a target's file"
+            f"cannot read {file}: {error.strerror}", hint="create a target file with: plasma lab init"
         ) from error
     return make_target(text, file.parent.absolute(), str(file))
 
 
 def make_target(text: str, here: Path, file: str) -> ServiceTarget:
-    """The target that a text describes, whose paths are relative to ``here``. Raises `BadTargetFile`."""
+    """Build a target from a file's text, with paths relative to ``here``. Raises `BadTargetFile`."""
     values, mistakes = _parse(text)
     if not mistakes:
         mistakes = sorted(_mistakes(values, text, here), key=lambda each: each.line or len(text))
@@ -98,7 +98,7 @@ def make_target(text: str, here: Path, file: str) -> ServiceTarget:
 
 
 def described_target(plan: ScenarioPlan) -> ServiceTarget | None:
-    """The target of a plan that was made from a file, as the file was then; None for the lab's own targets."""
+    """Rebuild the target from the file text stored in a plan. Returns None for built-in targets."""
     if TEXT not in plan.options:
         return None
     return make_target(plan.options[TEXT], Path(plan.options[HERE]), plan.target)
@@ -110,30 +110,30 @@ def _parse(text: str) -> tuple[dict[str, Any], list[Mistake]]:
     except tomllib.TOMLDecodeError as error:
         found = _AT_LINE.fullmatch(str(error))
         what, line = (found[1], int(found[2])) if found else (str(error), 0)
-        return {}, [Mistake(line, f"this is no TOML: {what[:1].lower()}{what[1:]}")]
+        return {}, [Mistake(line, f"invalid TOML: {what[:1].lower()}{what[1:]}")]
 
 
 def _mistakes(values: Mapping[str, Any], text: str, here: Path) -> Iterator[Mistake]:
-    """Those of form first; those of meaning only where the form is right."""
-    badly_formed = [*_form(values, "", Definition, text)]
+    """Yield the schema errors or, if there are none, the semantic errors."""
+    badly_formed = [*_schema_errors(values, "", Definition, text)]
     for name, kind in SECTIONS.items():
         if isinstance(values.get(name), dict):
-            badly_formed += _form(values[name], name, kind, text)
+            badly_formed += _schema_errors(values[name], name, kind, text)
     yield from badly_formed
     if not badly_formed:
-        yield from _meaning(msgspec.convert(values, Definition), text, here)
+        yield from _semantic_errors(msgspec.convert(values, Definition), text, here)
 
 
-def _form(table: Mapping[str, Any], section: str, kind: type[msgspec.Struct], text: str) -> Iterator[Mistake]:
-    """Names that are not known, values of another type, and what is missing."""
+def _schema_errors(table: Mapping[str, Any], section: str, kind: type[msgspec.Struct], text: str) -> Iterator[Mistake]:
+    """Yield errors for unknown keys, values of the wrong type and missing keys."""
     fields = {field.name: field for field in msgspec.structs.fields(kind)}
     where = f"[{section}] " if section else ""
     for name, value in table.items():
         line = line_of(text, section, name)
         if name not in fields:
             close = difflib.get_close_matches(name, fields, n=1)
-            hint = f"did you mean {close[0]!r}?" if close else f"known are {', '.join(fields)}"
-            yield Mistake(line, f"{where}there is no {name!r}: {hint}")
+            hint = f"did you mean {close[0]!r}?" if close else f"valid keys are {', '.join(fields)}"
+            yield Mistake(line, f"{where}unknown key {name!r}: {hint}")
         elif section or name not in SECTIONS:
             try:
                 msgspec.convert(value, fields[name].type)
@@ -147,22 +147,22 @@ def _form(table: Mapping[str, Any], section: str, kind: type[msgspec.Struct], te
             yield Mistake(line_of(text, section, ""), f"{where}{name!r} is missing")
 
 
-def _meaning(said: Definition, text: str, here: Path) -> Iterator[Mistake]:
-    """What types do not say."""
+def _semantic_errors(said: Definition, text: str, here: Path) -> Iterator[Mistake]:
+    """Yield the errors that the schema cannot detect."""
 
     def mistake(section: str, name: str, what: str) -> Mistake:
         return Mistake(line_of(text, section, name), f"{f'[{section}] ' if section else ''}{name}: {what}")
 
     if not _NAME.fullmatch(said.name):
-        yield mistake("", "name", f"{said.name!r} is not made of small letters, digits and hyphens")
+        yield mistake("", "name", f"{said.name!r} must consist of lower-case letters, digits and hyphens")
     yield from _check_command_line(said, here, mistake)
     if said.database and not _DATABASE.fullmatch(said.database):
-        yield mistake("", "database", f"this is not the database of a node, such as {_A_DATABASE}")
+        yield mistake("", "database", f"must be the URL of a node's database, such as {_A_DATABASE}")
     if said.port and said.port + said.nodes > 65_535:
-        yield mistake("", "port", "there are no ports for all nodes behind it")
+        yield mistake("", "port", "too high: each node needs one of the consecutive ports that start here")
     for section in ("write", "read"):
         if getattr(said, section) is None and not said.python:
-            yield Mistake(0, f"there is no [{section}]: the lab cannot {section} anything")
+            yield Mistake(0, f"section [{section}] is missing: the lab cannot {section} anything")
     for section, request in said.requests.items():
         yield from _check_request(section, request, said, mistake)
     if said.setup_step is not None:
@@ -187,36 +187,36 @@ def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterato
         yield mistake("", "start", f"{str(error).lower()}")
         return
     if not line or not line[0]:
-        yield mistake("", "start", "there is no program to start")
+        yield mistake("", "start", "the command is empty")
     for word in line[1:]:
         if not said.shell and word and not Path(word).is_absolute() and (here / word).is_file():
-            what = f"a node runs in a folder of its own, where there is no {word}: write {{here}}/{word}"
+            what = f"each node runs in its own folder, which does not contain {word}: write {{here}}/{word}"
             yield mistake("", "start", what)
     places = [*named(" ".join(line)), *(name for value in said.env.values() for name in named(value))]
     for name in places:
         if name not in OF_A_NODE:
-            yield mistake("", "start", f"there is no placeholder {{{name}}}; there are {', '.join(OF_A_NODE)}")
+            yield mistake("", "start", f"unknown placeholder {{{name}}}; choose from {', '.join(OF_A_NODE)}")
     texts = [*line, *said.env.values(), *(text for request in said.requests.values() for text in _all_texts(request))]
     strangers = {*nodes_named(" ".join(texts))} - {f"n{number}" for number in range(1, said.nodes + 1)}
     if strangers:
-        yield mistake("", "nodes", f"there is no node {min(strangers)}, which a placeholder names")
+        yield mistake("", "nodes", f"a placeholder refers to node {min(strangers)}, which does not exist")
     if not said.port and not {"port", "members", "peers"} & {*places, *named(said.member)}:
-        yield mistake("", "start", "nobody tells the service its port: use {port} in start or env, or set port")
+        yield mistake("", "start", "the service is not given its port: use {port} in start or env, or set port")
 
 
 def _check_request(section: str, request: NodeRequest, said: Definition, mistake: Named) -> Iterator[Mistake]:
     given = request.ways
     if len(given) > 1:
-        yield mistake(section, given[1], f"there is {given[0]} already: a node is asked in one way")
+        yield mistake(section, given[1], f"conflicts with {given[0]}; set only one of them")
     by_class = bool(said.python) and section in ("write", "read")
     if by_class and given:
-        yield mistake(section, given[0], "the class that python names does this already")
+        yield mistake(section, given[0], "conflicts with the python class, which already writes and reads")
     if not given and not by_class and section != "ready":
-        yield Mistake(0, f"[{section}] does not say how: http, command, sql or redis")
+        yield Mistake(0, f"[{section}] needs one of http, command, sql or redis")
     if request.sql and not said.database:
-        yield mistake(section, "sql", f'say where it goes, above all sections: database = "{_A_DATABASE}"')
+        yield mistake(section, "sql", f'needs a setting above all sections: database = "{_A_DATABASE}"')
     if request.sql and section == "leader" and not request.match:
-        yield mistake(section, "sql", 'every node answers: say which answer means yes, such as match = "true"')
+        yield mistake(section, "sql", 'every node replies, so set the leader\'s reply, such as match = "true"')
     if request.http and not _HTTP.fullmatch(request.http):
         yield mistake(section, "http", f"{request.http!r} is not a method and a path, such as GET /items/{{key}}")
     try:
@@ -224,25 +224,23 @@ def _check_request(section: str, request: NodeRequest, said: Definition, mistake
         if section in ("read", "local") and request.match and not groups:
             yield mistake(section, "match", "the value must be in a group: put ( ) around it")
     except re.error as error:
-        yield mistake(section, "match", f"this is no regular expression: {error}")
+        yield mistake(section, "match", f"invalid regular expression: {error}")
     for way, lines in (("command", [request.command]), ("redis", [*_texts(request.redis)])):
         try:
             if getattr(request, way) and not all(map(words, lines)):
-                yield mistake(section, way, "there is an empty command")
+                yield mistake(section, way, "a command is empty")
         except ValueError as error:
             yield mistake(section, way, f"{str(error).lower()}")
     if not all(_REDIS.match(line) for line in _texts(request.redis)):
-        yield mistake(section, "redis", "a port is written as :{peer_port}, with a command behind it")
+        yield mistake(section, "redis", "write a port as :{peer_port}, followed by a command")
     for way in ("http", "redis", "sql"):
         for name in named(" ".join(_texts(getattr(request, way)))):
             if name not in (*OF_A_NODE, "key", "value"):
-                yield mistake(
-                    section, way, f"there is no placeholder {{{name}}}; there are key, value, port and others"
-                )
+                yield mistake(section, way, f"unknown placeholder {{{name}}}; choose from key, value, port and others")
     everything = " ".join(_all_texts(request))
     for needed in {"write": ("key", "value"), "read": ("key",), "local": ("key",)}.get(section, ()) if given else ():
         if needed not in named(everything):
-            yield mistake(section, given[0], f"{{{needed}}} is nowhere in it")
+            yield mistake(section, given[0], f"the request must contain {{{needed}}}")
 
 
 def _check_setup(setup: Setup, mistake: Named) -> Iterator[Mistake]:
@@ -251,11 +249,11 @@ def _check_setup(setup: Setup, mistake: Named) -> Iterator[Mistake]:
             yield mistake("setup", setup.ways[0], f"{{{name}}} has no value here, because this step writes no key")
     for name in named(setup.member):
         if name not in OF_A_MEMBER:
-            yield mistake("setup", "member", f"there is no placeholder {{{name}}}; there are {', '.join(OF_A_MEMBER)}")
+            yield mistake("setup", "member", f"unknown placeholder {{{name}}}; choose from {', '.join(OF_A_MEMBER)}")
 
 
 def _all_texts(request: NodeRequest) -> list[str]:
-    """All in which there may be placeholders."""
+    """Return all of the request's strings that may contain placeholders."""
     lines = [*_texts(request.command), *_texts(request.redis), request.sql]
     return [request.http, request.body, *request.headers.values(), *lines]
 
@@ -265,8 +263,10 @@ def _texts(line: str | list[str]) -> list[str]:
 
 
 def line_of(text: str, section: str, name: str) -> int:
-    """The number of the line that sets ``name`` in ``section`` (empty: before all sections), or else of that on which
-    the section begins; 0 where there is neither."""
+    """Return the number of the line that sets ``name`` in ``section`` (empty for the top level).
+
+    Falls back to the section's first line, or to 0 if the section is missing too.
+    """
     at, header = "", 0
     for number, line in enumerate(text.split("\n"), start=1):
         key = _KEY.match(line)

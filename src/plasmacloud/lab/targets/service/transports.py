@@ -1,4 +1,4 @@
-"""Ways to ask a node: an HTTP request, a command line, SQL, or commands of Redis. One question, sent once."""
+"""The transports that send a request to a node: HTTP, a command line, SQL or Redis. Requests are never retried."""
 
 import asyncio
 import contextlib
@@ -21,7 +21,7 @@ _OUTPUT_BYTES: Final = 1 << 16
 
 
 class Transport(ABC):
-    """One of the ways, for one node and one request. ``values``: what the placeholders mean."""
+    """Sends one configured request to one node."""
 
     def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
         self.request = request
@@ -29,14 +29,14 @@ class Transport(ABC):
 
     @abstractmethod
     async def ask(self, values: Mapping[str, str], timeout: float) -> Reply:
-        """Raises `AttemptFailed` when there is no answer within ``timeout`` seconds."""
+        """Send the request with ``values`` as its placeholders. Raises `AttemptFailed` if no reply arrives in time."""
 
-    async def close(self) -> None:  # noqa: B027 - not every way has a connection
+    async def close(self) -> None:  # noqa: B027 - not every transport has a connection
         """Close the connection, if there is one."""
 
 
 class HttpTransport(Transport):
-    """A path such as ``:{peer_port}/health`` asks another port than that for clients."""
+    """Sends an HTTP request. A path such as ``:{peer_port}/health`` selects a port other than the client port."""
 
     def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
         super().__init__(request, node)
@@ -50,7 +50,7 @@ class HttpTransport(Transport):
         headers = {name: fill(value, values) for name, value in self.request.headers.items()}
         body = fill(self.request.body, values).encode()
         answer = await self._link.send(method, slash + path, headers, body, timeout=timeout)
-        redirected = 300 <= answer.status < 400  # somebody else would have to do it
+        redirected = 300 <= answer.status < 400  # a redirect means this node did not execute it
         return Reply(answer.status, answer.body.decode(errors="replace"), refused=redirected)
 
     async def close(self) -> None:
@@ -59,8 +59,10 @@ class HttpTransport(Transport):
 
 
 class CommandTransport(Transport):
-    """A command line; its exit status and its output are the answer. It runs in the folder of the target's file.
-    ``started`` hears the PID of each. ``inside``: words before the command, which run it on a node's host."""
+    """Runs a command in the target file's folder. Its exit status and output are the reply.
+
+    ``started`` is called with each PID. ``inside`` is a command prefix that runs the command on a node's host.
+    """
 
     def __init__(
         self, request: NodeRequest, node: NodeSpec, started: Callable[[int], None], inside: Sequence[str] = ()
@@ -89,20 +91,22 @@ class CommandTransport(Transport):
         assert child.stdout is not None
         try:
             async with asyncio.timeout(timeout):
-                output = await _some(child.stdout)
+                output = await _read_limited(child.stdout)
                 status = await child.wait()
         except TimeoutError:
-            raise AttemptFailed(f"{argv[0]}: no answer within {timeout:g} s", Known.UNKNOWN, answered=False) from None
+            raise AttemptFailed(
+                f"{argv[0]}: did not finish within {timeout:g} s", Known.UNKNOWN, answered=False
+            ) from None
         finally:
             if child.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
-                    os.killpg(child.pid, signal.SIGKILL)  # and what it has started
+                    os.killpg(child.pid, signal.SIGKILL)  # including its children
                 await child.wait()
         return Reply(status, output.decode(errors="replace"))
 
 
-async def _some(stream: asyncio.StreamReader) -> bytes:
-    """All that comes, the first part of it kept."""
+async def _read_limited(stream: asyncio.StreamReader) -> bytes:
+    """Read the stream to its end and return at most the first `_OUTPUT_BYTES`."""
     kept = b""
     while data := await stream.read(_OUTPUT_BYTES):
         kept += data[: _OUTPUT_BYTES - len(kept)]
@@ -110,8 +114,10 @@ async def _some(stream: asyncio.StreamReader) -> bytes:
 
 
 class RedisTransport(Transport):
-    """Commands of Redis, one after the other; the last answer counts. An error in answer to the first is a refusal. A
-    first word such as ``:{peer_port}`` names another port."""
+    """Sends Redis commands in order and returns the last reply. An error reply to the first command is a refusal.
+
+    A first word such as ``:{peer_port}`` selects another port.
+    """
 
     def __init__(self, request: NodeRequest, node: NodeSpec) -> None:
         super().__init__(request, node)
@@ -132,7 +138,7 @@ class RedisTransport(Transport):
 
 
 class SqlTransport(Transport):
-    """One statement, which commits by itself."""
+    """Runs one SQL statement in autocommit mode."""
 
     def __init__(self, request: NodeRequest, node: NodeSpec, link: SqlLink) -> None:
         super().__init__(request, node)

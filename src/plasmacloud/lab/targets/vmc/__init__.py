@@ -1,1 +1,1 @@
-"""Virtual machines whose host loses its power, or is frozen: measured and judged by what the guests wrote."""
+"""The VM suites: hosts lose power or freeze, and the checks use what the guests wrote to their disks."""

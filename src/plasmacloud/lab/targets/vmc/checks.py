@@ -1,4 +1,7 @@
-"""What must hold when a host dies. Pure: from the loaded evidence to checks."""
+"""The checks of the VM failover suites, as pure functions of the evidence.
+
+A tick is a numbered write that the test guest makes to its disk and then acknowledges on its console.
+"""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -24,39 +27,39 @@ STARTING = "starting"
 
 
 def check_rto(case: Case, found: list[Failover], *, elsewhere: bool = True) -> Check:
-    """Each VM of the host that was hit ticked again, in time; usually ``elsewhere``."""
+    """Check that each VM of the failed host resumed writing in time, on another host if ``elsewhere`` is set."""
     most, median = case.plan.threshold("rto_max_ms"), case.plan.threshold("rto_p50_ms")
     threshold = f"p50 <= {median:g} ms, max <= {most:g} ms"
     problems = []
     for each in found:
         if each.took_ms is None:
-            problems.append(f"{each} never ticked again: {_words(each.owner)}")
+            problems.append(f"{each} never resumed writing: {_describe_owner(each.owner)}")
         elif each.owner is None or (elsewhere and each.owner.host == each.before.host):
-            problems.append(f"{each} ticked again, but not on another host: {_words(each.owner)}")
+            problems.append(f"{each} resumed writing, but not on another host: {_describe_owner(each.owner)}")
         elif each.took_ms > most:
-            problems.append(f"{each} ticked on {each.owner.host} after {each.took_ms:.0f} ms")
+            problems.append(f"{each} resumed writing on {each.owner.host} only after {each.took_ms:.0f} ms")
     place = "elsewhere" if elsewhere else "again"
     times = [each.took_ms for each in found if each.took_ms is not None]
     if not times:
         verdict = Verdict.FAIL if problems else Verdict.INCONCLUSIVE
-        return Check("rto", verdict, f"no VM ticked {place}", threshold, shorten(problems))
+        return Check("rto", verdict, f"no VM wrote {place}", threshold, shorten(problems))
     summary = summarize(times)
     if summary.p50 > median:
         problems.append(f"half of the VMs took longer than {median:g} ms")
     verdict, findings = bad_if(problems)
-    measured = f"p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms until a tick {place}, n {summary.n}"
+    measured = f"p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms until a write {place}, n {summary.n}"
     return Check("rto", verdict, measured, threshold, findings)
 
 
-def _words(owner: OwnerSeen | None) -> str:
+def _describe_owner(owner: OwnerSeen | None) -> str:
     if owner is None:
-        return "it has no owner"
+        return "the VM has no owner"
     reason = f" ({owner.reason})" if owner.reason else ""
     return f"generation {owner.generation} is {owner.phase} on {owner.host or 'no host'}{reason}"
 
 
 def lost_ticks(found: list[Failover], evidence: Evidence) -> list[str]:
-    """Ticks that a dead host's console had acknowledged, and that are not on the disk."""
+    """Return the ticks that were acknowledged on a failed host's console but are missing from the disk."""
     lost = []
     for each in found:
         log = evidence.disks.get((each.trial, each.vm))
@@ -67,20 +70,20 @@ def lost_ticks(found: list[Failover], evidence: Evidence) -> list[str]:
 
 
 def check_rpo(found: list[Failover], evidence: Evidence) -> Check:
-    """Every tick that the guest had been told was written is on the disk that it went on with."""
+    """Check that every acknowledged tick is on the disk that the guest was restarted with."""
     verdict, findings = bad_if(lost := lost_ticks(found, evidence))
     total = len(acknowledged_ticks(evidence.consoles.values()))
     unread = [str(each) for each in found if (each.trial, each.vm) not in evidence.disks]
     silent = [str(each) for each in found if not evidence.consoles.get((each.trial, each.vm))]
     if verdict is Verdict.PASS and (unread or silent or not found):
         verdict = Verdict.INCONCLUSIVE
-        findings = shorten([f"{each}: its disk was not kept" for each in unread])
-        findings += shorten([f"{each}: its console on the dead host says nothing" for each in silent])
+        findings = shorten([f"{each}: its disk was not saved as evidence" for each in unread])
+        findings += shorten([f"{each}: its console on the failed host is empty" for each in silent])
     return Check("rpo", verdict, f"{len(lost)} of {total} acknowledged ticks lost", "0 lost", findings)
 
 
 def check_one_writer(found: list[Failover], evidence: Evidence) -> Check:
-    """Never a second copy: no tick of an older boot behind one of a newer, and none left out, on any disk."""
+    """Check that no VM ever had two writers: no tick is skipped, and none of an older boot follows a newer one."""
     problems = []
     for (trial, vm), log in evidence.disks.items():
         problems += [f"trial {trial}: {vm}: {flaw}" for flaw in find_flaws(log)]
@@ -97,14 +100,14 @@ def check_one_writer(found: list[Failover], evidence: Evidence) -> Check:
         ]
     verdict, findings = bad_if(problems)
     if verdict is Verdict.PASS and (not seen or not evidence.disks or not found):
-        verdict, findings = Verdict.INCONCLUSIVE, ("no disk was kept",)
+        verdict, findings = Verdict.INCONCLUSIVE, ("no disk was saved as evidence",)
     kept = sum(len(log.ring) for log in evidence.disks.values())
-    measured = f"{len(problems)} contradictions in {seen} ticks seen and {kept} on kept disks"
-    return Check("one-writer", verdict, measured, "never two copies", findings)
+    measured = f"{len(problems)} contradictions in {seen} observed ticks and {kept} on saved disks"
+    return Check("one-writer", verdict, measured, "never two instances of a VM", findings)
 
 
 def check_fenced_first(found: list[Failover], evidence: Evidence) -> Check:
-    """The proof that the old copy cannot write any more was in the store before anybody was told to start a new one."""
+    """Check that proof of fencing the old instance was in the store before any host was told to start a new one."""
     problems = []
     for each in found:
         if each.owner is not None and each.ticked_ns is not None:
@@ -115,34 +118,34 @@ def check_fenced_first(found: list[Failover], evidence: Evidence) -> Check:
     if not found:
         verdict = Verdict.INCONCLUSIVE
     return Check(
-        "fenced-first", verdict, f"{proven} of {started} proven before the start", "all, before the start", findings
+        "fenced-first", verdict, f"{proven} of {started} fenced before the restart", "all fenced first", findings
     )
 
 
 def fence_problems(each: Failover, generation: int, evidence: Evidence) -> Iterator[str]:
-    """What contradicts that the older generation was fenced before this one was told to run."""
+    """Yield findings that show that the older generation was not fenced before ``generation`` was started."""
     exports = [(change.revision, change.read(ExportSeen)) for change in changes_of(evidence, "exports", each.vm)]
     owners = [(change.revision, change.read(OwnerSeen)) for change in changes_of(evidence, "owners", each.vm)]
     reports = [(change.revision, change.read(ReportSeen)) for change in changes_of(evidence, "reports", each.vm)]
     proof = next(((revision, one) for revision, one in exports if one.generation == generation and one.name), None)
     if proof is None:
-        yield f"generation {generation} runs, and no storage has said that the older ones are closed"
+        yield f"generation {generation} is running, but no storage server reported the older exports closed"
         return
     proven, export = proof
     old = f".g{each.before.generation}"
     if not any(name.endswith(old) for name in export.closed):
-        yield f"the proof for generation {generation} does not name the export {old} of the dead host"
+        yield f"the fencing proof for generation {generation} does not list the failed host's export {old}"
     told = [revision for revision, owner in owners if owner.generation == generation and owner.phase == STARTING]
     ran = [revision for revision, report in reports if report.generation == generation]
     if min([*told, *ran], default=proven + 1) <= proven:
-        yield f"generation {generation} was started at revision {min([*told, *ran])}, the proof came at {proven}"
+        yield f"generation {generation} was started at revision {min([*told, *ran])}, but fenced at {proven}"
     move = last_move(evidence, each.vm, generation)
     if move is None or not move.proof:
-        yield f"nothing is written about how generation {generation} was fenced"
+        yield f"no record says how generation {generation} was fenced"
 
 
 def check_generation(found: list[Failover]) -> Check:
-    """A change of host raises the generation by one: nobody else tried."""
+    """Check that each failover raised the generation by exactly one, so that no other host tried to start the VM."""
     problems = [
         f"{each}: generation {each.before.generation} became {each.owner.generation}"
         for each in found
@@ -155,7 +158,7 @@ def check_generation(found: list[Failover]) -> Check:
 
 
 def check_runs_once(evidence: Evidence) -> Check:
-    """When all hosts were back, each VM had one QEMU, on its owner's host and of its owner's generation."""
+    """Check that each VM finally had exactly one QEMU process, on its owner's host and with its generation."""
     problems, seen = [], 0
     for then in evidence.processes:
         now = next((now for now in evidence.situations if now.trial == then.trial), None)
@@ -166,13 +169,11 @@ def check_runs_once(evidence: Evidence) -> Check:
             if owner is None or [(guest.host, guest.name) for guest in mine] != [
                 (owner.host, f"{vm}.g{owner.generation}")
             ]:
-                problems.append(f"trial {then.trial}: {vm}: {_words(owner)}; there is {_processes(mine)}")
+                problems.append(f"trial {then.trial}: {vm}: {_describe_owner(owner)}; found {_processes(mine)}")
     verdict, findings = bad_if(problems)
     if not seen and not problems:
         verdict = Verdict.INCONCLUSIVE
-    return Check(
-        "runs-once", verdict, f"{seen} processes in {len(evidence.processes)} looks", "1 for each VM", findings
-    )
+    return Check("runs-once", verdict, f"{seen} processes in {len(evidence.processes)} scans", "1 per VM", findings)
 
 
 def _processes(guests: list[GuestProcess]) -> str:
@@ -180,9 +181,9 @@ def _processes(guests: list[GuestProcess]) -> str:
 
 
 def check_others(case: Case, evidence: Evidence, *, everywhere: bool = False) -> Check | None:
-    """VMs on other hosts went on: nobody is started anew because another host has died. None: there were none.
+    """Check that VMs on other hosts kept running without a restart. Returns None if there were no such VMs.
 
-    ``everywhere``: those on the host that was hit, too.
+    With ``everywhere``, the VMs on the faulted host are checked too.
     """
     problems, seen = [], 0
     closed = {trial.number: trial.closed_ns for trial in case.trials}
@@ -195,15 +196,17 @@ def check_others(case: Case, evidence: Evidence, *, everywhere: bool = False) ->
             last = [tick for tick in evidence.ticks.get(vm, []) if now.at_ns < tick.return_ns <= end_ns]
             owner = owner_at(evidence, vm, end_ns)
             if not last or boot_of(last[-1]) != before.boot or owner is None or owner.generation != before.generation:
-                problems.append(f"trial {now.trial}: {vm} on {before.host}: {_words(owner)}")
+                problems.append(f"trial {now.trial}: {vm} on {before.host}: {_describe_owner(owner)}")
     if not seen:
         return None
     verdict, findings = bad_if(problems)
-    return Check("others-undisturbed", verdict, f"{seen - len(problems)} of {seen} went on", "all go on", findings)
+    return Check(
+        "others-undisturbed", verdict, f"{seen - len(problems)} of {seen} kept running", "all keep running", findings
+    )
 
 
 def tick_gaps_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:
-    """The longest time without a tick, of each VM on the host that was hit, from just before that; with the trial."""
+    """Return (trial, longest gap between ticks) for each VM on the faulted host, from just before the fault."""
     gaps = []
     ends = {trial.number: trial.closed_ns for trial in case.trials}
     for now in evidence.situations:
@@ -217,28 +220,28 @@ def tick_gaps_ms(case: Case, evidence: Evidence) -> list[tuple[int, float]]:
 
 
 def check_agent_back(case: Case, evidence: Evidence) -> Check:
-    """The host had a new agent soon after the old one was killed."""
+    """Check that the host's agent was restarted soon after it was killed."""
     times = [(agent.trial, agent.took_ms) for agent in evidence.agents if agent.took_ms is not None]
     never = [agent.trial for agent in evidence.agents if agent.took_ms is None]
     return check_longest("agent-back", times, never, case.plan.threshold("agent_max_ms"))
 
 
 def check_ticking_on(case: Case, evidence: Evidence) -> Check:
-    """No guest noticed: each went on ticking."""
+    """Check that no guest's writes stalled for longer than ``gap_max_ms``."""
     return check_longest("ticking-on", tick_gaps_ms(case, evidence), [], case.plan.threshold("gap_max_ms"))
 
 
 def check_store_back(case: Case, evidence: Evidence) -> Check:
-    """Every guest went on by itself soon after the store had a quorum again."""
+    """Check that every guest resumed automatically soon after the store regained quorum."""
     times = [(back.trial, back.took_ms) for back in evidence.store_back if back.took_ms is not None]
     never = [back.trial for back in evidence.store_back if back.took_ms is None]
     return check_longest("ticking-again", times, never, case.plan.threshold("back_max_ms"))
 
 
 def check_stood_still(evidence: Evidence) -> Check:
-    """Without the store nobody may run on: others could not know. Guests are paused, not ended."""
+    """Check that every guest was paused while the store was down, since no other host could know that it runs."""
     problems = [
-        f"trial {back.trial}: {vm} went on without a lease"
+        f"trial {back.trial}: {vm} kept running without a lease"
         for back in evidence.store_back
         for vm in next((now.vms for now in evidence.situations if now.trial == back.trial), {})
         if vm not in back.stood_still
@@ -247,11 +250,11 @@ def check_stood_still(evidence: Evidence) -> Check:
     if not evidence.store_back:
         verdict = Verdict.INCONCLUSIVE
     paused = sum(len(back.stood_still) for back in evidence.store_back)
-    return Check("paused", verdict, f"{paused} paused, {len(problems)} not", "all", findings)
+    return Check("paused", verdict, f"{paused} paused, {len(problems)} not paused", "all", findings)
 
 
 def check_leader_too(evidence: Evidence) -> Check:
-    """In some trials the store lost its leader with the host: the harder case."""
+    """Check that some trial covered the harder case in which the failed host also led the store."""
     leaders = sum(now.store_leader == now.host for now in evidence.situations)
     controllers = sum(now.controller == now.host for now in evidence.situations)
     verdict = Verdict.PASS if leaders else Verdict.INCONCLUSIVE
@@ -260,21 +263,21 @@ def check_leader_too(evidence: Evidence) -> Check:
 
 
 def check_old_copies(case: Case, evidence: Evidence) -> Check:
-    """Whatever had run on a host that was frozen, and runs elsewhere by now, is ended soon after the host wakes up."""
+    """Check that stale instances of failed-over VMs were killed soon after their frozen host resumed."""
     times = [(copy.trial, copy.ended_ms) for copy in evidence.old_copies if copy.ended_ms is not None]
     stayed = [copy.trial for copy in evidence.old_copies if copy.ended_ms is None]
     return check_longest("old-copy-ended", times, stayed, case.plan.threshold("old_copy_max_ms"))
 
 
 def check_frozen(case: Case) -> Check:
-    """No process of the host ran in between, and that for longer than its lease."""
+    """Check that every process of the host stayed frozen for longer than the host's lease."""
     lease_ms = case.plan.traits.election_timeout_ms
     thaws = [trial.thawed for trial in case.trials if trial.thawed is not None]
     problems = [
-        f"trial {thaw.trial}: {thaw.frozen_ms:.0f} ms, then threads were in states {thaw.states_before}"
+        f"trial {thaw.trial}: frozen for {thaw.frozen_ms:.0f} ms, with thread states {thaw.states_before}"
         for thaw in thaws
         if thaw.frozen_ms <= lease_ms or not none_runs(thaw.states_before)
     ]
-    verdict, findings = bad_if(problems if thaws else ["no host was woken up"], Verdict.INCONCLUSIVE)
+    verdict, findings = bad_if(problems if thaws else ["no frozen host was resumed"], Verdict.INCONCLUSIVE)
     least = min((thaw.frozen_ms for thaw in thaws), default=0)
     return Check("frozen", verdict, f"every thread, for {least:.0f} ms or more", f"> {lease_ms} ms", findings)

@@ -1,6 +1,6 @@
-"""The machines of the experiment and their programs, each started by its command line as an operator starts it.
+"""The machines of the VM suites and their programs, each started with an operator's command line.
 
-Three hosts have a member of the store and `plasma host run` each; the machine ``storage`` has `plasma pool serve`.
+Each of three hosts runs a store member and `plasma host run`. The machine ``storage`` runs `plasma pool serve`.
 """
 
 import os
@@ -30,16 +30,19 @@ _GUEST = re.compile(r"guest=([^, ]+)")
 
 
 class Hosts:
-    """``ports``: on loopback, by host, towards the members of the ``store``. Nothing runs before `start`."""
+    """The programs on all machines. Nothing runs until `start` is called.
+
+    ``ports`` maps each host to the loopback port that forwards to its store member.
+    """
 
     def __init__(self, machines: Machines, store: Target, ports: Mapping[str, int], data: Path, logs: Path) -> None:
         self.machines = machines
         self.ports = dict(ports)
         self.data = data
         self.storages: Sequence[str] = [host for host in names.STORAGES if host in machines.hosts]
-        """The machines that serve disks."""
+        """The machines that run a storage server."""
         self.shared = False
-        """They have one directory."""
+        """Whether the storage servers share one directory."""
         self._power_cuts = PowerCuts(logs)
         self._store = store
         self._logs = logs
@@ -56,7 +59,7 @@ class Hosts:
 
     @property
     def endpoints(self) -> list[str]:
-        """Of the store, from outside."""
+        """The store's client addresses, as reached from the lab."""
         return [f"127.0.0.1:{port}" for port in self.ports.values()]
 
     @property
@@ -71,12 +74,12 @@ class Hosts:
         """Make `power_off` drop the unsynced writes of store members and storage servers. Call this before `start`.
 
         The keeper and its guests are not supervised: emulated guests would be too slow, and their console logs are the
-        lab's witness of what was acknowledged. A shared directory stands for a file server, which keeps its power.
+        lab's record of what was acknowledged. A shared directory models a file server that does not lose power.
         """
         self._power_cuts.enable()
 
     def start(self, host: str) -> None:
-        """Start everything that a machine has. Must be called on the main thread: children die with their thread."""
+        """Start all programs of a machine. Call this on the main thread, because children die with their thread."""
         if host in self.storages:
             listen = f"{self.machines.address(host)}:{names.DISKS_PORT}"
             words = ["pool", "serve", "--name", names.POOL, "--data-dir", str(self._pool(host)), "--listen", listen]
@@ -88,25 +91,25 @@ class Hosts:
             self.start_keeper(host)
 
     def start_keeper(self, host: str) -> None:
-        """`plasma host run`; also again, when it has ended."""
+        """Start or restart `plasma host run` on a host."""
         listen = f"{self.machines.address(host)}:{names.CONSOLE_PORT}"
         words = ["host", "run", "--name", host, "--data-dir", str(self.data / host), "--listen", listen, "--insecure"]
         self._run(host, HOST, [*PROGRAM, *words, "--cpus", "8", "--memory", "2GiB", "--endpoints", self._inside(host)])
 
     def start_member(self, host: str) -> None:
-        """Of the store; also again, after `kill_member`."""
+        """Start or restart the host's store member."""
         spec = next(spec for spec in self._specs if spec.name == host)
         self._run(host, MEMBER, self._store.argv(spec, self._specs), spec.data_dir)
 
     def kill_member(self, host: str) -> int:
-        """With SIGKILL; returns its process."""
+        """Send SIGKILL to the host's store member and return its PID."""
         process = self.programs[host, MEMBER]
         pid = process.pid
         process.kill()
         return pid
 
     def _inside(self, host: str) -> str:
-        """The store's endpoints for programs on a host: its own member first."""
+        """Return the store's endpoints for programs on a host, with the local member first."""
         ordered = sorted(self._specs, key=lambda spec: spec.name != host)
         return ",".join(str(spec.client) for spec in ordered)
 
@@ -140,18 +143,18 @@ class Hosts:
         return await self._power_cuts.drop_unsynced(host)
 
     async def power_on(self, host: str) -> None:
-        """The host starts anew, and everything on it."""
+        """Power a machine on and start its programs."""
         await self.machines.power_on(host)
         self.start(host)
 
     def ended(self) -> Iterator[tuple[str, ManagedProcess]]:
-        """Programs that have ended although their machine has power."""
+        """Yield the programs that have exited on machines that still have power."""
         for (host, what), process in self.programs.items():
             if not process.running and self.machines.running(host):
                 yield f"{host}-{what}", process
 
     def console(self, host: str, vm: str) -> bytes:
-        """What a VM has printed on a host, as that host kept it; nothing where there is no such file."""
+        """Return a VM's console log on a host, or empty bytes if there is none."""
         file = self.console_file(host, vm)
         return file.read_bytes() if file is not None else b""
 
@@ -164,7 +167,7 @@ class Hosts:
         return min((self._pool(host) / "disks").glob(f"{vm}-*.raw"))
 
     def guests(self) -> tuple[GuestProcess, ...]:
-        """Every QEMU on every host."""
+        """Return the QEMU processes on all running hosts."""
         found = []
         for host in names.HOSTS:
             if self.machines.running(host):
@@ -175,16 +178,16 @@ class Hosts:
         return tuple(found)
 
     def agents(self, host: str) -> tuple[int, ...]:
-        """The processes of a host's agent."""
+        """Return the PIDs of a host's agent."""
         return self.running(host, _AGENT)
 
     def running(self, host: str, words: str) -> tuple[int, ...]:
-        """The processes on a machine that have these words in their command lines."""
+        """Return the PIDs of the processes on a machine whose command line contains ``words``."""
         there = processes_of(pid_namespace(self.machines.pid(host)))
         return tuple(pid for pid in there if words in " ".join(command_line(pid)))
 
     async def plasma(self, *arguments: str) -> str:
-        """Run `plasma` as an operator does, outside of the machines; returns the command, its output and status."""
+        """Run `plasma` outside the machines and return a transcript with the command, its output and exit status."""
         output = self.data / "program.out"
         output.unlink(missing_ok=True)
         child = ManagedProcess(" ".join(arguments), [*PROGRAM, *arguments], log_path=output, env=environment())
@@ -197,7 +200,7 @@ class Hosts:
         return f"$ plasma {' '.join(arguments)}\n{printed}\nexit status {status}"
 
     def close(self) -> None:
-        """End everything."""
+        """Stop all machines and programs."""
         self.machines.close()
         for process in self.programs.values():
             process.kill()
@@ -205,7 +208,7 @@ class Hosts:
 
 
 def command_line(pid: int) -> list[str]:
-    """Of a process; empty when it is gone."""
+    """Return a process's arguments, or [] if it no longer exists."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
     except OSError:
@@ -213,5 +216,5 @@ def command_line(pid: int) -> list[str]:
 
 
 def environment() -> dict[str, str]:
-    """For programs of an operator, whose output is kept."""
+    """Return the environment for operator commands whose output is saved as evidence."""
     return {**os.environ, "COLUMNS": "100", "NO_COLOR": "1"}

@@ -1,4 +1,4 @@
-"""Suites about where disks are: on the hosts themselves, in a shared directory, or out of one host's reach."""
+"""VM suites for disk placement: on the hosts themselves, in a shared directory, or unreachable from one host."""
 
 import random
 import time
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 
 
 class _MoveWithDisks(Migrate):
-    """In turn: each VM of the host migrates with its disk; the host is drained."""
+    """Alternates between migrating each of the host's VMs with its disk, and draining the host."""
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         await all_in_sync(rig)
         at_ns, store = time.monotonic_ns(), ("--endpoints", ",".join(rig.hosts.endpoints))
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        orders = [("vm", "migrate", vm, "--with-disk") for vm in vms] if rig.trial % 2 else [("host", "drain", host)]
-        for words in orders:
+        commands = [("vm", "migrate", vm, "--with-disk") for vm in vms] if rig.trial % 2 else [("host", "drain", host)]
+        for words in commands:
             rig.note(await rig.plasma(*words, *store))
         where = {vm: serving(rig, vm) for vm in rig.vms}
         landed = (
@@ -46,13 +46,13 @@ class _MoveWithDisks(Migrate):
 
 
 class VmStoragelessMigration(VmLiveMigration):
-    """Three machines and nothing else."""
+    """Migrates VMs together with their disks on three machines, without a separate storage machine."""
 
     name = "vm-storageless-migration"
-    must_hold = "disks lie on the hosts: VMs migrate with theirs, drains empty a host of both, no counter has a hole"
+    must_hold = "disks are on the hosts: VMs migrate with their disks, a drain moves both, and no write is lost"
     default_trials = 4
     thresholds: ClassVar[dict[str, float]] = {"gap_p50_ms": 300, "gap_max_ms": 5000}
-    """A guest that was not paused in time waits three seconds for the server that its disk has left."""
+    """The limits on write stalls. A guest that is not paused in time waits 3 s for its disk's old server."""
     storages = names.HOSTS
 
     def fault(self) -> HostFault:
@@ -63,7 +63,7 @@ class VmStoragelessMigration(VmLiveMigration):
 
 
 class _AnyFault(HostFault):
-    """Drawn anew for each trial."""
+    """A power cut, freeze or partition, chosen at random for each trial."""
 
     name = "any"
     cuts_power = True
@@ -83,12 +83,12 @@ class _AnyFault(HostFault):
 
 
 class VmThreeMachines(VmHostDeath):
-    """Each has VMs, disks and a member of the store."""
+    """Injects random faults on three machines that each run VMs, a storage server and a store member."""
 
     name = "vm-three-machines"
     must_hold = (
-        "disks lie on the hosts, which are killed, frozen and cut off at random: their VMs tick elsewhere, once, with "
-        "every acknowledged tick"
+        "hosts that also store the disks are killed, frozen and partitioned at random: each VM restarts on one other "
+        "host with every acknowledged write"
     )
     goes_first = False
     storages = names.HOSTS
@@ -103,10 +103,10 @@ class _LoseStorage(CutOff):
 
 
 class VmStorageLost(VmHostDeath):
-    """A host keeps its lease, and its way to the disks does not come back."""
+    """Permanently partitions a host from the storage, while the host keeps its lease."""
 
     name = "vm-storage-lost"
-    must_hold = "host cut off from the storage for good: after half a minute its VMs tick on a host that reaches it"
+    must_hold = "host loses the storage permanently: after about 30 s its VMs restart on a host that can reach it"
     default_trials = 2
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 45_000, "rto_max_ms": 50_000}
@@ -123,14 +123,20 @@ class VmStorageLost(VmHostDeath):
 
 class _HolderDeath(StorageDeath):
     async def spare_is_ready(self, rig: VmRig) -> None:
-        await rig.until(lambda: len(rig.store.names("servers")) == len(names.STORAGES), what="a server stands by")
+        await rig.until(
+            lambda: len(rig.store.names("servers")) == len(names.STORAGES),
+            what="a standby storage server is registered",
+        )
 
 
 class VmSharedDirectory(VmReplicaFailover):
-    """Two machines have one directory. Their kernel is the same, so a lock is free at once; NFS takes its lease."""
+    """Fails over between two storage servers that share a directory.
+
+    They share a kernel here, so the lock is released immediately. On NFS it would be held until its lease expires.
+    """
 
     name = "vm-shared-directory"
-    must_hold = "the machine that serves a shared directory dies: another one does, no VM starts anew, no tick is lost"
+    must_hold = "the server of a shared directory dies: another takes over, no VM restarts, no write is lost"
     shared = True
 
     def fault(self) -> HostFault:

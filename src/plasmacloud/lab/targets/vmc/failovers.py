@@ -1,8 +1,8 @@
-"""What became of each VM whose host was hit, put together from the evidence: where, when, in which steps. Pure.
+"""Reconstructs from the evidence where, when and in which steps each VM of a failed host recovered.
 
-The moment in which a VM runs elsewhere is that of its first tick: the guest's own write, seen on the disk. The steps in
-between are the controller's and the host's words, on the clock of the same machine. They are cut to what was measured,
-so that they add up to it.
+A VM counts as recovered at its first tick: the guest's own write, observed on the disk. The intermediate steps use the
+timestamps of the controller and the host, which run on the same machine as the lab. They are clamped to the measured
+interval, so that the parts add up to it.
 """
 
 import gzip
@@ -29,10 +29,10 @@ _PRINTED = re.compile(rb"boot ([0-9A-Fa-f]+)|T([0-9A-Fa-f]+)\r?\n")
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """The files of this suite, loaded."""
+    """The loaded evidence files of a VM suite."""
 
     ticks: dict[str, list[Op]]
-    """What was seen on the disk of each VM, in the order of time."""
+    """The writes observed for each VM, in time order."""
     changes: list[Change]
     situations: list[Situation]
     processes: list[Processes]
@@ -40,13 +40,13 @@ class Evidence(msgspec.Struct, frozen=True):
     agents: list[AgentBack]
     store_back: list[StoreBack]
     disks: dict[tuple[int, str], TickLog]
-    """By trial and VM."""
+    """The saved disk contents, by trial and VM."""
     consoles: dict[tuple[int, str], tuple[Tick, ...]]
-    """Ticks that a VM had printed on the host that was hit; by trial and VM."""
+    """The ticks that each VM printed on the failed host, by trial and VM."""
 
 
 class Failover(msgspec.Struct, frozen=True):
-    """One VM of one trial. ``ticked_ns`` None: it never did, elsewhere."""
+    """The recovery of one VM in one trial. ``ticked_ns`` is None if no new boot of the VM ever wrote."""
 
     trial: int
     vm: str
@@ -54,11 +54,11 @@ class Failover(msgspec.Struct, frozen=True):
     fault_ns: int
     ticked_ns: int | None
     boot: int
-    """Of the first tick elsewhere."""
+    """The boot number of the first tick after the restart."""
     owner: OwnerSeen | None
-    """As it was then."""
+    """The VM's owner at that tick, or at the end of the trial if there was none."""
     parts_ms: dict[str, float]
-    """Empty where a step left no time."""
+    """The duration of each failover step; empty if a step has no timestamp."""
 
     @property
     def took_ms(self) -> float | None:
@@ -69,7 +69,7 @@ class Failover(msgspec.Struct, frozen=True):
 
 
 def load(case: Case, directory: Path) -> Evidence:
-    """Raises `UnreadableEvidence`."""
+    """Load a scenario's evidence. Raises `UnreadableEvidence`."""
     disks, consoles = {}, {}
     ticks: dict[str, list[Op]] = {}
     for tick in sorted(
@@ -99,7 +99,7 @@ def load(case: Case, directory: Path) -> Evidence:
 
 
 def read_optional_lines(path: Path, kind: type[T]) -> list[T]:
-    """Read a file of facts that a scenario writes only if it has any. Raises `UnreadableEvidence`."""
+    """Read an evidence file that a scenario may not have written. Raises `UnreadableEvidence`."""
     return read_lines(path, kind) if path.exists() else []
 
 
@@ -111,8 +111,10 @@ def _unpacked(path: Path) -> bytes:
 
 
 def printed_ticks(console: bytes) -> tuple[Tick, ...]:
-    """The ticks that a console says were acknowledged, each with the boot that printed it; 0 before the first ``boot``.
-    A line that was cut short is none."""
+    """Return the acknowledged ticks in a console log, each with the boot that printed it.
+
+    Ticks before the first ``boot`` line get boot 0. A truncated line is ignored.
+    """
     boot, ticks = 0, []
     for match in _PRINTED.finditer(console):
         if match[1]:
@@ -123,7 +125,7 @@ def printed_ticks(console: bytes) -> tuple[Tick, ...]:
 
 
 def failovers(case: Case, evidence: Evidence) -> list[Failover]:
-    """One for each VM that was on a host when that was hit, in order."""
+    """Return a `Failover` for each VM that was on the failed host, in trial order."""
     found = []
     by_number = {trial.number: trial for trial in case.trials}
     for now in evidence.situations:
@@ -152,8 +154,10 @@ def _failover(evidence: Evidence, now: Situation, vm: str, fault_ns: int, end_ns
 
 
 def split(fault_ns: int, ticked_ns: int, move: MoveSeen, offset_ns: int) -> dict[str, float]:
-    """The parts of the whole, which they add up to; empty when a step was never recorded. ``offset_ns``: wall clock
-    minus the clock of the other two."""
+    """Split the outage into `PARTS`, which add up to it. Returns {} if a step was never recorded.
+
+    ``offset_ns`` is the wall clock minus the monotonic clock of ``fault_ns`` and ``ticked_ns``.
+    """
     steps = (move.detected_ns, move.fenced_ns, move.started_ns)
     if not all(steps):
         return {}
@@ -165,23 +169,23 @@ def split(fault_ns: int, ticked_ns: int, move: MoveSeen, offset_ns: int) -> dict
 
 
 def boot_of(tick: Op) -> int:
-    """How often the guest had been started."""
+    """Return the number of the guest boot that wrote a tick."""
     return int(tick.value)
 
 
 def changes_of(evidence: Evidence, kind: str, vm: str) -> list[Change]:
-    """Every version of a VM's record of a kind; deletions are left out."""
+    """Return every version of one kind of record for a VM, without deletions."""
     return [change for change in evidence.changes if change.of(kind) == vm and not change.deleted]
 
 
 def owner_at(evidence: Evidence, vm: str, at_ns: int) -> OwnerSeen | None:
-    """Who owned a VM at a moment, as far as the lab had been told."""
+    """Return a VM's owner record as the lab had last seen it at ``at_ns``."""
     found = [change for change in changes_of(evidence, "owners", vm) if change.at_ns <= at_ns]
     return found[-1].read(OwnerSeen) if found else None
 
 
 def last_move(evidence: Evidence, vm: str, generation: int) -> MoveSeen | None:
-    """The newest form of what is written about how a generation began."""
+    """Return the newest version of the move record that describes how a generation started."""
     moves = [
         change.read(MoveSeen)
         for change in evidence.changes
@@ -191,5 +195,5 @@ def last_move(evidence: Evidence, vm: str, generation: int) -> MoveSeen | None:
 
 
 def acknowledged_ticks(consoles: Iterable[Sequence[Tick]]) -> set[tuple[int, int]]:
-    """Different ticks in all of them, as boot and counter."""
+    """Return the distinct (boot, counter) pairs in all consoles."""
     return {(tick.boot, tick.counter) for ticks in consoles for tick in ticks}

@@ -1,4 +1,4 @@
-"""What befalls the VMs of a host, or the program that looks after them, while the host itself lives on."""
+"""Faults that kill a host's guests, its agent or the store's quorum, while the host itself keeps running."""
 
 import asyncio
 import os
@@ -14,11 +14,11 @@ from plasmacloud.verify.events import FaultInjected, FaultProof
 
 _GONE_S = 10.0
 _BACK_S = 30.0
-_STILL_S = 2.0  # without a tick for so long, a guest stands still
+_STILL_S = 2.0  # a guest with no tick for this long counts as paused
 
 
 class KillGuests(HostFault):
-    """Every QEMU of the host is killed; nothing else is."""
+    """Kills every QEMU process on the host, and nothing else."""
 
     name = names.KILL_GUEST
 
@@ -33,13 +33,13 @@ class KillGuests(HostFault):
         return at_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """A VM that crashes again within a minute is started later each time: the next trial must not be that one."""
+        """Restart the VMs to reset their crash backoff, which would delay the next trial's restart within a minute."""
         for vm in vms:
             rig.note(await rig.plasma("vm", "restart", vm, "--endpoints", ",".join(rig.hosts.endpoints)))
 
 
 class KillAgent(HostFault):
-    """The host's agent is killed; its keeper starts another one, and no guest may notice."""
+    """Kills the host's agent. The keeper restarts it, and no guest may be affected."""
 
     name = names.KILL_AGENT
 
@@ -65,11 +65,11 @@ class KillAgent(HostFault):
         return back
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """There is nothing to give back."""
+        """Do nothing: the keeper has restarted the agent."""
 
 
 class LoseStore(HostFault):
-    """Two of three members of the store are killed, and started again when every host has lost its lease."""
+    """Kills two of the three store members, and restarts them after every host has lost its lease."""
 
     name = names.LOSE_STORE
 
@@ -101,16 +101,16 @@ class LoseStore(HostFault):
         return ok
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """The members are back already."""
+        """Do nothing: `is_over` has restarted the members."""
 
 
 def _two_of(host: str) -> tuple[str, ...]:
-    """This host, and the next one."""
+    """Return this host and the next one."""
     return host, names.HOSTS[(names.HOSTS.index(host) + 1) % len(names.HOSTS)]
 
 
 async def kill_processes(rig: VmRig, pids: Iterable[int]) -> tuple[bool, str]:
-    """SIGKILL, and the proof that none is left."""
+    """Send SIGKILL to the processes. Returns whether all of them exited, and the evidence."""
     there = list(pids)
     for pid in there:
         os.kill(pid, signal.SIGKILL)
@@ -119,11 +119,11 @@ async def kill_processes(rig: VmRig, pids: Iterable[int]) -> tuple[bool, str]:
         return not any(map(_runs, there))
 
     landed = bool(there) and await rig.happens(gone, timeout=_GONE_S)
-    return landed, f"killed {', '.join(map(str, there)) or 'nobody'}; {'none' if landed else 'not all'} left"
+    return landed, f"killed {', '.join(map(str, there)) or 'no process'}; {'none' if landed else 'some'} left"
 
 
 def _runs(pid: int) -> bool:
-    """One that nobody has reaped yet does not run."""
+    """Return whether a process exists and is not a zombie."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             return file.read().rpartition(")")[2].split()[0] != "Z"

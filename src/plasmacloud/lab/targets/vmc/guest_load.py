@@ -1,8 +1,8 @@
 """The workload of the VM scenarios: guests that write numbered records, observed from outside.
 
-Each record that the lab sees becomes an operation of the history. It begins at the previous look and ends when it was
-seen. ``client`` is the VM, ``revision`` the record's number, ``value`` the number of the guest's boot, and ``node`` the
-host that ran the VM.
+Each record that the lab sees becomes an operation in the history, which begins at the previous poll and ends at the
+poll that saw it. ``client`` is the VM, ``revision`` the record's number, ``value`` the number of the guest's boot, and
+``node`` the host that ran the VM.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ POLL_S = 0.02
 
 
 class Counted(msgspec.Struct, frozen=True):
-    """The newest record of a VM. ``boot``: how often its guest has been started."""
+    """The newest record of a VM. ``boot`` counts the guest's boots."""
 
     counter: int = 0
     boot: int = 0
@@ -30,15 +30,15 @@ class Counted(msgspec.Struct, frozen=True):
 
 
 class GuestLoad(ABC):
-    """What the guests have written so far. A subclass knows one kind of guest and where to look."""
+    """Tracks the records that the guests write. Each subclass reads them from one kind of guest."""
 
     unit: str
-    """What a record is called in the history."""
+    """The name of a record in the history, such as ``tick``."""
 
     def __init__(self, vms: tuple[str, ...], recorder: Recorder) -> None:
         self.newest: dict[str, Counted] = dict.fromkeys(vms, Counted())
         self.seen = dict.fromkeys(vms, 0)
-        """How many records the lab has seen of each VM."""
+        """The number of records observed for each VM."""
         self.acknowledged = 0
         self.newest_invoke_acknowledged_ns = 0
         self.trial = 0
@@ -48,12 +48,10 @@ class GuestLoad(ABC):
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to observe."""
         self._task = asyncio.create_task(self._read())
         self._task.add_done_callback(lambda _: self._changes.tell())
 
     async def stop(self) -> None:
-        """Stop observing."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -69,7 +67,7 @@ class GuestLoad(ABC):
         self._kept.clear()
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Evaluate a condition after every record. Return whether it held within ``timeout`` seconds."""
+        """Wait until ``condition`` holds, evaluating it after every record. Returns False on timeout."""
         return await self._changes.until(lambda: going_on(self._task) and condition(), timeout=timeout)
 
     def keep_disk(self, vm: str, file: Path) -> None:  # noqa: B027 - only a tiny disk fits into the evidence
@@ -77,7 +75,7 @@ class GuestLoad(ABC):
 
     @abstractmethod
     async def _read(self) -> None:
-        """Look every `POLL_S` until cancelled, and call `_saw` for each new record."""
+        """Poll every `POLL_S` until cancelled, and call `_saw` for each new record."""
 
     def _saw(self, vm: str, host: str, record: Counted, before_ns: int) -> None:
         self.newest[vm] = record

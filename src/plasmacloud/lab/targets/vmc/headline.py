@@ -1,4 +1,4 @@
-"""The first sentence of a run's summary: what became of a VM whose host was lost. Pure."""
+"""Builds the first sentence of a run's summary, which says how the VMs of a failed host recovered."""
 
 from typing import TYPE_CHECKING
 
@@ -9,27 +9,27 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import Judgement
 
 
-def headline(judgement: "Judgement", fault: str, *, place: str = "elsewhere") -> str:
-    """``fault``: what befell the host; ``place``: where its VMs had to tick.
+def headline(judgement: "Judgement", fault: str, *, place: str = "on another host") -> str:
+    """Return the headline. ``fault`` names the fault, and ``place`` says where the VMs had to resume.
 
-    Says no more than was shown: what did not pass is left out, or named.
+    The headline claims only what passed. Failed checks are called out, and inconclusive ones are omitted.
     """
     verdicts = {check.name: check.verdict for check in judgement.checks}
     times = judgement.distributions.get("rto_ms")
     if not times:
-        return f"{fault}: its VM never ticked {place}" if verdicts.get("rto") is Verdict.FAIL else ""
+        return f"{fault}: its VM never wrote {place}" if verdicts.get("rto") is Verdict.FAIL else ""
     summary = summarize(times)
-    parts = [f"{fault}: its VM ticked {place} after {summary.p50 / 1e3:.1f} s"]
+    parts = [f"{fault}: its VM was writing {place} after {summary.p50 / 1e3:.1f} s"]
     if summary.n > 1:
         parts[0] += f" (p50 of {summary.n}), {summary.maximum / 1e3:.1f} s at most"
     if verdicts.get("rto") is Verdict.FAIL:
-        parts.append("TOO LATE, OR NOT ALWAYS")
+        parts.append("RECOVERY WAS TOO SLOW OR FAILED")
     if verdicts.get("one-writer") is Verdict.PASS and verdicts.get("runs-once") is Verdict.PASS:
-        parts.append("never a second copy")
+        parts.append("never two instances")
     elif Verdict.FAIL in (verdicts.get("one-writer"), verdicts.get("runs-once")):
-        parts.append("A SECOND COPY RAN")
+        parts.append("TWO INSTANCES RAN")
     if verdicts.get("rpo") is Verdict.PASS:
-        parts.append("no acknowledged tick lost")
+        parts.append("no acknowledged write lost")
     elif judgement.lost:
-        parts.append(f"{judgement.lost} ACKNOWLEDGED TICKS LOST")
+        parts.append(f"{judgement.lost} ACKNOWLEDGED WRITES LOST")
     return "; ".join(parts)

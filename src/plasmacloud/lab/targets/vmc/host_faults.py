@@ -1,6 +1,6 @@
-"""What can befall a host: it loses its power, stands still for a while, or is cut off from the others.
+"""Faults of a whole host: power cut, freeze and network partition.
 
-Smaller things befall what runs on it: `guest_faults`.
+Faults of individual processes are in `guest_faults` and `keeper_faults`.
 """
 
 import time
@@ -17,23 +17,23 @@ _END_S = 30.0
 
 
 class HostFault(ABC):
-    """``vms``: those that the host had."""
+    """Base class of the VM suites' faults. In all methods, ``vms`` are the VMs that were on ``host``."""
 
     name: str
     cuts_power = False
-    """The fault cuts the power of machines, so their unsynced writes must be tracked from the start."""
+    """Whether the fault cuts power, in which case unsynced writes must be tracked from the start."""
 
     async def prepare(self, rig: VmRig) -> None:  # noqa: B027 - few faults need more than the rig has
-        """Before the first trial, when the VMs tick."""
+        """Set up before the first trial, once the VMs are writing."""
 
     async def arrange(self, rig: VmRig) -> None:  # noqa: B027
         """Before each trial, put VMs and replicas where the fault needs them."""
 
     def close(self) -> None:  # noqa: B027
-        """End what `prepare` has started."""
+        """Stop whatever `prepare` started."""
 
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
-        """Wait until what the VMs of the host had to do is done; False: not in time. Usually: to be started anew."""
+        """Wait until the host's VMs have recovered, by default by restarting. Returns False on timeout."""
         hit = {vm: was.boot for vm, was in before.vms.items() if was.host == host}
         return await rig.workload.wait(
             lambda: all(rig.workload.newest[vm].boot > boot for vm, boot in hit.items()),
@@ -42,15 +42,15 @@ class HostFault(ABC):
 
     @abstractmethod
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        """Do it, with proof. Returns the time just before, in ns."""
+        """Inject the fault, record its proof, and return the time just before it, in ns."""
 
     @abstractmethod
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """Give the host back what it had."""
+        """Undo the fault."""
 
 
 class PowerCut(HostFault):
-    """Every process of the host ends at once, and its unsynced writes are lost. Later the host boots again."""
+    """Kills every process of the host at once and drops its unsynced writes. The host boots again later."""
 
     name = names.POWER_OFF
     cuts_power = True
@@ -66,7 +66,7 @@ class PowerCut(HostFault):
 
 
 class Freeze(HostFault):
-    """No process of the host runs until it is woken up, the guests before those that watch over them."""
+    """Freezes every process of the host. On resume, the guests continue before the processes that supervise them."""
 
     name = names.FREEZE
 
@@ -100,7 +100,9 @@ class Freeze(HostFault):
 
 
 class CutOff(HostFault):
-    """The host loses the other hosts, and with them the store, but not the storage: its VMs could go on writing."""
+    """Partitions the host from the other hosts and the store, but not from the storage, so its VMs could still
+    write.
+    """
 
     name = names.CUT_OFF
     lost: tuple[str, ...] = names.HOSTS
@@ -123,7 +125,7 @@ class CutOff(HostFault):
 
 
 class Isolate(CutOff):
-    """The host loses everything, and runs on: what its guests were writing may arrive when it is back."""
+    """Partitions the host from all machines. Its guests' in-flight writes may arrive after the partition heals."""
 
     name = names.ISOLATE
     lost = (*names.HOSTS, names.STORAGE)
@@ -150,12 +152,12 @@ async def restore_power(rig: VmRig, host: str) -> None:
 
 
 def guests_on(rig: VmRig, host: str) -> list[GuestProcess]:
-    """Its QEMUs."""
+    """Return the QEMU processes on a host."""
     return [guest for guest in rig.hosts.guests() if guest.host == host]
 
 
 async def old_copies_end(rig: VmRig, old: Sequence[GuestProcess], since_ns: int) -> None:
-    """Wait until these are gone, and write down how long each of them took."""
+    """Wait until the stale QEMU processes exit, and record how long each took."""
     there = list(old)
 
     async def ended() -> bool:

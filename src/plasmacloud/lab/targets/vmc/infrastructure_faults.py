@@ -1,4 +1,4 @@
-"""What all VMs stand on dies: the server of their disks, or everything that controls them."""
+"""Faults of the infrastructure that all VMs depend on: the storage servers and the control plane."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ _TICKS: Final = 10
 
 
 class StorageDeath(HostFault):
-    """The machine that serves the disks loses its power; another one has a copy of each."""
+    """Cuts the power of the primary storage server. Another server has a replica of each disk."""
 
     name = names.STORAGE_OFF
     cuts_power = True
@@ -30,7 +30,7 @@ class StorageDeath(HostFault):
         self._off = ""
 
     async def spare_is_ready(self, rig: VmRig) -> None:
-        """Wait until another machine could take over."""
+        """Wait until another storage server is able to take over."""
         await all_in_sync(rig)
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
@@ -39,7 +39,7 @@ class StorageDeath(HostFault):
         return await cut_power(rig, self.name, [self._off])
 
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
-        return await _go_on(rig, host, before)
+        return await _wait_for_ticks(rig, host, before)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
         await restore_power(rig, self._off)
@@ -47,7 +47,7 @@ class StorageDeath(HostFault):
 
 
 class StorageCutOff(HostFault):
-    """A host keeps its lease, and loses the way to the disks for longer than a lease lasts."""
+    """Partitions a host from the storage for longer than a lease period. The host keeps its lease."""
 
     name = names.STORAGE_CUT_OFF
 
@@ -57,20 +57,20 @@ class StorageCutOff(HostFault):
         await rig.machines.cut(both(host, names.STORAGE))
         await asyncio.sleep(_CUT_S)
         stopped = sum(each.packets for each in (await rig.machines.stopped()).values())
-        evidence = f"{stopped} {rig.machines.unit} between {host} and {names.STORAGE} were stopped in {_CUT_S:g} s"
+        evidence = f"{stopped} {rig.machines.unit} between {host} and {names.STORAGE} were dropped in {_CUT_S:g} s"
         rig.record(FaultProof, fault=self.name, landed=stopped > 0, evidence=evidence)
         await rig.machines.heal()
         return at_ns
 
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
-        return await _go_on(rig, host, before)
+        return await _wait_for_ticks(rig, host, before)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """The way is back already."""
+        """Do nothing: `inject` has healed the partition."""
 
 
 class RestartControlPlane(HostFault):
-    """Every agent, the controller among them, and every member of the store is killed at once, and started again."""
+    """Kills and restarts all agents, including the controller, and all store members at once."""
 
     name = names.RESTART_CONTROL
 
@@ -92,34 +92,34 @@ class RestartControlPlane(HostFault):
         return await all_tick(rig)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """All is back already."""
+        """Do nothing: everything has been restarted."""
 
 
 def serving(rig: VmRig, vm: str) -> str:
-    """The machine that serves the disk of a VM."""
+    """Return the machine that serves a VM's disk."""
     return rig.serving(vm) or names.STORAGE
 
 
 async def all_in_sync(rig: VmRig) -> None:
-    """Wait until every disk has its second copy."""
+    """Wait until every disk has an in-sync secondary replica."""
 
     def in_sync() -> bool:
         copies = [rig.store.newest("copies", disk, CopiesSeen) for disk in rig.store.names("copies")]
         return len(copies) >= len(rig.vms) and all(each is not None and each.in_sync for each in copies)
 
-    await rig.until(in_sync, timeout=_IN_SYNC_S, what="every disk has a second copy in sync")
+    await rig.until(in_sync, timeout=_IN_SYNC_S, what="every disk has an in-sync secondary replica")
 
 
-async def _go_on(rig: VmRig, host: str, before: Situation) -> bool:
+async def _wait_for_ticks(rig: VmRig, host: str, before: Situation) -> bool:
     over = await all_tick(rig)
     for vm, was in before.vms.items():
         if was.host == host:
-            rig.keep_console(vm, host)  # before its disk is kept: it runs on
+            rig.keep_console(vm, host)  # the guest keeps running, so save its console before its disk
     return over
 
 
 async def all_tick(rig: VmRig) -> bool:
-    """Wait until every guest goes on; False: not in time."""
+    """Wait until every guest has written more ticks. Returns False on timeout."""
     seen = dict(rig.workload.seen)
     await asyncio.sleep(0)
     return await rig.workload.wait(

@@ -1,4 +1,4 @@
-"""The suites in which something dies that all VMs stand on: no guest may be started anew, and none may lose a tick."""
+"""VM suites in which shared infrastructure fails. No guest may be restarted or lose a write."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import Judgement
 
 
-class _AllGoOn(VmHostDeath):
-    """Every guest stands still for a while at most."""
+class _NoRestartSuite(VmHostDeath):
+    """Base class of the suites in which guests may stall briefly, but must keep running."""
 
     default_trials = 5
     goes_first = False
@@ -46,13 +46,13 @@ class _AllGoOn(VmHostDeath):
         return ""
 
 
-class VmReplicaFailover(_AllGoOn):
-    """The server of the disks dies, and another one has a copy."""
+class VmReplicaFailover(_NoRestartSuite):
+    """Cuts the power of the primary storage server, so that the secondary replicas take over."""
 
     name = "vm-replica-failover"
     must_hold = (
-        "the machine that serves the disks dies: the VMs go on with the second copy, none is started anew, and no "
-        "acknowledged tick is lost"
+        "the primary storage server dies: the VMs continue on the secondary replica, none restarts, and no "
+        "acknowledged write is lost"
     )
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
     storages: tuple[str, ...] = names.STORAGES
@@ -67,10 +67,10 @@ class VmReplicaFailover(_AllGoOn):
 
 
 class VmStorageCutOff(VmReplicaFailover):
-    """A host loses the way to the disks, and nothing else."""
+    """Temporarily partitions one host from the storage only."""
 
     name = "vm-storage-cut-off"
-    must_hold = "host cut off from the storage for 5 s: its VMs wait and go on, none is started anew, no tick is lost"
+    must_hold = "host cut off from the storage for 5 s: I/O stalls and resumes, no VM restarts, no write is lost"
     default_trials = 3
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 20_000}
     storages = (names.STORAGE,)
@@ -79,13 +79,11 @@ class VmStorageCutOff(VmReplicaFailover):
         return StorageCutOff()
 
 
-class VmControlPlaneRestart(_AllGoOn):
-    """All agents and the whole store are killed at once."""
+class VmControlPlaneRestart(_NoRestartSuite):
+    """Kills all agents and all store members at once."""
 
     name = "vm-control-plane-restart"
-    must_hold = (
-        "every agent and every member of the store is killed at once: all VMs go on, none is started anew or twice"
-    )
+    must_hold = "all agents and store members are killed at once: all VMs keep running, none is restarted or duplicated"
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000}
 
     def fault(self) -> HostFault:
@@ -96,12 +94,12 @@ class VmControlPlaneRestart(_AllGoOn):
 
 
 class ServiceRestart(VmControlPlaneRestart):
-    """Each component by itself, and an order that needs all of them."""
+    """Kills each component in turn, then runs an operation that needs all of them."""
 
     name = "service-restart"
     must_hold = (
-        "store, pool, agents, identity server, API and console are killed in turn: the others reconnect by themselves, "
-        "orders are carried out again, no VM is started anew"
+        "store, pool, agents, identity server, API and console are killed in turn: the others reconnect automatically, "
+        "requests succeed again, and no VM restarts"
     )
     default_trials = len(COMPONENTS)
     thresholds: ClassVar[dict[str, float]] = {"gap_max_ms": 10_000, "back_max_ms": 20_000}
@@ -110,17 +108,17 @@ class ServiceRestart(VmControlPlaneRestart):
         return RestartServices()
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
-        times = [(order.trial, order.waited_ms) for order in _orders(case) if order.ok]
-        never = [order.trial for order in _orders(case) if not order.ok]
+        times = [(event.trial, event.waited_ms) for event in _resumptions(case) if event.ok]
+        never = [event.trial for event in _resumptions(case) if not event.ok]
         return [
             check_longest("back", times, never, case.plan.threshold("back_max_ms")),
             *super().judge(case, directory),
         ]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        back = [order.waited_ms for order in _orders(case) if order.ok]
+        back = [event.waited_ms for event in _resumptions(case) if event.ok]
         return ({"back_ms": back} if back else {}) | super().distributions(case, directory)
 
 
-def _orders(case: Case) -> list[ServiceResumed]:
+def _resumptions(case: Case) -> list[ServiceResumed]:
     return [event for event in case.record.events if isinstance(event, ServiceResumed)]

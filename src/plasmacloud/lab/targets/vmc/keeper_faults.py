@@ -1,4 +1,4 @@
-"""The keeper of a host, which holds its lease and is the parent of its guests, is killed or stands still."""
+"""Faults of a host's keeper, the process that holds the host's lease and is the parent of its guests."""
 
 import os
 import signal
@@ -19,7 +19,7 @@ _STOPPED_S: Final = 5.0
 
 
 class KillKeeper(HostFault):
-    """Nothing else is killed, and it is started again only when its VMs run elsewhere."""
+    """Kills only the keeper, and restarts it after its VMs run on other hosts."""
 
     name = names.KILL_KEEPER
 
@@ -39,7 +39,7 @@ class KillKeeper(HostFault):
 
 
 class FreezeKeeper(HostFault):
-    """Its guests run on, and it can neither renew the lease nor pause them."""
+    """Freezes the keeper. Its guests keep running, but it can neither renew the lease nor pause them."""
 
     name = names.FREEZE_KEEPER
 
@@ -55,7 +55,7 @@ class FreezeKeeper(HostFault):
 
         landed = await rig.happens(stopped, timeout=_STOPPED_S)
         states = "; ".join(f"threads of process {pid}: {thread_states(pid)}" for pid in keepers)
-        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"/proc: {states or 'there is no keeper'}")
+        rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"/proc: {states or 'no keeper process found'}")
         return at_ns
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""VMs that are to move while they run, because a user or an operator wants it; also when something dies meanwhile."""
+"""Live migrations and drains as lab faults, optionally with a failure during the migration."""
 
 import asyncio
 import os
@@ -18,15 +18,15 @@ from plasmacloud.verify.events import FaultInjected, FaultProof
 
 MIGRATING: Final = "migrating"
 _OLD_COPY_S: Final = 10.0
-"""For a host that was cut off to hear that its paused guest is an old copy; as in `vm-host-cut-off`."""
+"""The time that a partitioned host gets to learn that its paused guest is stale, as in `vm-host-cut-off`."""
 _BEGINS_S: Final = 15.0
 _TICKS: Final = 10
 _LONGEST_COPY_S: Final = 0.3
-"""Of the lab's guests: what is done after a time drawn up to this hits each step of a migration."""
+"""The longest migration of a lab guest. A random delay up to this long can hit every step of a migration."""
 
 
 class Migrate(HostFault):
-    """A user moves each VM of the host, one after the other."""
+    """Live-migrates each VM of the host, one at a time."""
 
     name = names.MIGRATE
 
@@ -36,7 +36,7 @@ class Migrate(HostFault):
         for vm in vms:
             rig.note(await rig.plasma("vm", "migrate", vm, "--endpoints", ",".join(rig.hosts.endpoints)))
         moved = [vm for vm in vms if rig.host_of(vm) != host]
-        rig.record(FaultProof, fault=self.name, landed=bool(moved), evidence=f"moved: {', '.join(moved) or 'none'}")
+        rig.record(FaultProof, fault=self.name, landed=bool(moved), evidence=f"migrated: {', '.join(moved) or 'none'}")
         return at_ns
 
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
@@ -52,7 +52,7 @@ class Migrate(HostFault):
 
 
 class Drain(Migrate):
-    """An operator empties the host, and takes it back when its VMs run elsewhere."""
+    """Drains the host, and undrains it once its VMs run elsewhere."""
 
     name = names.DRAIN
 
@@ -70,7 +70,7 @@ class Drain(Migrate):
 
 
 class MigrateAndFail(HostFault):
-    """A VM begins to move, and a moment later one of those dies that take part in it, or they lose each other."""
+    """Starts a migration, then kills or partitions one of its participants shortly afterwards."""
 
     name = names.MIGRATE_AND_FAIL
     cuts_power = True
@@ -83,7 +83,7 @@ class MigrateAndFail(HostFault):
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         vm = vms[0]
         seed = random.Random(f"{rig.plan.seed}/{rig.trial}")
-        troubles: list[Callable[[VmRig, str, str], Awaitable[str]]] = [
+        failures: list[Callable[[VmRig, str, str], Awaitable[str]]] = [
             self._power_off_source,
             self._kill_arriving,
             self._cut_off_source,
@@ -92,10 +92,10 @@ class MigrateAndFail(HostFault):
             self._kill_departing,
             self._power_off_storage,
         ]
-        trouble, delay_s = troubles[(rig.trial - 1) % len(troubles)], seed.uniform(0, _LONGEST_COPY_S)
+        failure, delay_s = failures[(rig.trial - 1) % len(failures)], seed.uniform(0, _LONGEST_COPY_S)
         await all_in_sync(rig)
         self._storage = serving(rig, vm)
-        order = asyncio.create_task(
+        migration = asyncio.create_task(
             rig.plasma("vm", "migrate", vm, "--no-wait", "--endpoints", ",".join(rig.hosts.endpoints))
         )
         begun = await rig.store.until(lambda: _phase(rig, vm) == MIGRATING, timeout=_BEGINS_S)
@@ -104,14 +104,14 @@ class MigrateAndFail(HostFault):
         target = owner.next_host if owner is not None and owner.next_host else rig.host_of(vm)
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        said = await trouble(rig, host, target)
-        evidence = f"{vm} was {_phase(rig, vm)}, {delay_s * 1e3:.0f} ms after it began to move to {target}; {said}"
+        said = await failure(rig, host, target)
+        evidence = f"{vm} was {_phase(rig, vm)}, {delay_s * 1e3:.0f} ms after it began migrating to {target}; {said}"
         rig.record(FaultProof, fault=self.name, landed=begun, evidence=evidence)
-        rig.note(await order)
+        rig.note(await migration)
         return at_ns
 
     async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
-        """Every VM runs, wherever that is, and ticks."""
+        """Wait until every VM runs on some host and writes again."""
         seen = dict(rig.workload.seen)
         over = await rig.workload.wait(
             lambda: all(_runs(rig, vm) and rig.workload.seen[vm] >= seen[vm] + _TICKS for vm in rig.vms),
@@ -119,7 +119,7 @@ class MigrateAndFail(HostFault):
         )
         for vm, was in before.vms.items():
             if was.host == host:
-                rig.keep_console(vm, host)  # before its disk is kept: it may run here still
+                rig.keep_console(vm, host)  # the guest may still run here, so save its console before its disk
         return over
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
@@ -133,7 +133,7 @@ class MigrateAndFail(HostFault):
             async def ended() -> bool:
                 return len(rig.hosts.guests()) <= len(rig.vms)
 
-            await rig.happens(ended, timeout=_OLD_COPY_S)  # `runs-once` names what is left
+            await rig.happens(ended, timeout=_OLD_COPY_S)  # the `runs-once` check reports any leftover
 
     async def _power_off(self, rig: VmRig, host: str) -> str:
         self._off.append(host)
@@ -170,13 +170,13 @@ def _kill(what: str, pids: Sequence[int]) -> str:
         try:
             os.kill(pid, signal.SIGKILL)
         except ProcessLookupError:
-            continue  # it has ended by itself
-    return f"killed the {what}: {', '.join(map(str, pids)) or 'there were none'}"
+            continue  # already exited
+    return f"killed the {what}: {', '.join(map(str, pids)) or 'none found'}"
 
 
 def _phase(rig: VmRig, vm: str) -> str:
     owner = rig.owner(vm)
-    return owner.phase if owner is not None else "nobody's"
+    return owner.phase if owner is not None else "unowned"
 
 
 def _runs(rig: VmRig, vm: str) -> bool:

@@ -1,4 +1,4 @@
-"""The suites in which VMs move while they run, and what must hold then."""
+"""The live migration suites and their checks."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import Judgement
 
 
-class _Moving(VmHostDeath):
-    """A guest that moves prints on several consoles, and only one of them says how often it was started."""
+class _MigrationSuite(VmHostDeath):
+    """Base class of the migration suites. It ignores boot numbers, which only the first host's console has."""
 
     goes_first = False
 
@@ -49,11 +49,11 @@ class _Moving(VmHostDeath):
         return {"gap_ms": gaps} if gaps else {}
 
 
-class VmLiveMigration(_Moving):
-    """Users move VMs, and nothing dies."""
+class VmLiveMigration(_MigrationSuite):
+    """Live-migrates VMs without any failure."""
 
     name = "vm-live-migration"
-    must_hold = "a VM moves while it runs: its guest is not started anew, misses no tick, and stands still for a moment"
+    must_hold = "a VM is live-migrated: its guest is not restarted, loses no write, and pauses only briefly"
     default_trials = 10
     thresholds: ClassVar[dict[str, float]] = {"gap_p50_ms": 300, "gap_max_ms": 1000}
 
@@ -83,28 +83,27 @@ class VmLiveMigration(_Moving):
             return ""
         summary = summarize(gaps)
         times = f"{summary.p50:.0f} ms (p50 of {summary.n}), {summary.maximum:.0f} ms at most"
-        return f"VM moved while it ran: {times} from one tick to the next; none missing, never a second copy"
+        return f"VM live-migrated: {times} between writes; no write lost, never two instances"
 
 
 class VmDrain(VmLiveMigration):
-    """The host is emptied before somebody touches it."""
+    """Drains a host, as an operator does before maintenance."""
 
     name = "vm-drain"
-    must_hold = "host drained: its VMs move to other hosts while they run, one after the other, and miss no tick"
+    must_hold = "host drained: its VMs are live-migrated to other hosts, one at a time, and lose no write"
     default_trials = 5
 
     def fault(self) -> HostFault:
         return Drain()
 
 
-class VmMigrationFaults(_Moving):
-    """Whatever dies at whatever step of a migration: one copy survives, and the VM ends on one host."""
+class VmMigrationFaults(_MigrationSuite):
+    """Injects failures at any step of a migration. Exactly one instance of the VM must survive."""
 
     name = "vm-migration-faults"
     must_hold = (
-        "a host, a guest, the agents or the server of the disk die in the middle of a migration, or the hosts lose "
-        "each other: the VM goes on or is started anew, on one host, never as two copies, and no acknowledged tick is "
-        "lost"
+        "a host, a guest, the agents or the storage server die during a migration, or the hosts are partitioned: "
+        "the VM keeps running or restarts on exactly one host, and no acknowledged write is lost"
     )
     default_trials = 14
     storages = names.STORAGES
@@ -131,38 +130,38 @@ class VmMigrationFaults(_Moving):
 
 
 def check_gap(case: Case, evidence: Evidence) -> Check:
-    """How long each guest wrote nothing: the longest, and half of them."""
+    """Check the maximum and the median of the guests' longest gaps between writes."""
     gaps = tick_gaps_ms(case, evidence)
     median, most = case.plan.threshold("gap_p50_ms"), case.plan.threshold("gap_max_ms")
     threshold = f"p50 <= {median:g} ms, max <= {most:g} ms"
     if not gaps:
-        return Check("gap", Verdict.INCONCLUSIVE, "no VM moved", threshold)
+        return Check("gap", Verdict.INCONCLUSIVE, "no VM was migrated", threshold)
     summary = summarize([gap_ms for _, gap_ms in gaps])
     problems = [f"trial {trial}: {gap_ms:.0f} ms" for trial, gap_ms in gaps if gap_ms > most]
     if summary.p50 > median:
-        problems.append(f"half of the VMs stood still for longer than {median:g} ms")
+        problems.append(f"half of the VMs stalled for longer than {median:g} ms")
     verdict, findings = bad_if(problems)
-    measured = f"p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms from tick to tick, n {summary.n}"
+    measured = f"p50 {summary.p50:.0f} ms, max {summary.maximum:.0f} ms between writes, n {summary.n}"
     return Check("gap", verdict, measured, threshold, findings)
 
 
 def check_moved(found: list[Failover], evidence: Evidence) -> Check:
-    """Each VM runs on another host, and it is the same guest: nobody started it anew."""
+    """Check that each VM runs on another host and was not restarted."""
     problems = []
     for each in found:
         boots = {boot_of(tick) for tick in evidence.ticks.get(each.vm, []) if tick.trial == each.trial}
         if each.owner is None or each.owner.host == each.before.host:
             problems.append(f"{each} is still on {each.before.host}")
         elif boots - {each.before.boot}:
-            problems.append(f"{each} was started anew")
+            problems.append(f"{each} was restarted")
     verdict, findings = bad_if(problems)
     if not found:
         verdict = Verdict.INCONCLUSIVE
-    return Check("moved", verdict, f"{len(found) - len(problems)} of {len(found)} moved running", "all", findings)
+    return Check("moved", verdict, f"{len(found) - len(problems)} of {len(found)} migrated live", "all", findings)
 
 
 def check_live_fence(found: list[Failover], evidence: Evidence) -> Check:
-    """The old host's way to the disk was closed, with proof, before the guest went on elsewhere."""
+    """Check that the source host's NBD export was provably closed before the guest resumed on the target."""
     moved = [each for each in found if each.owner is not None and each.owner.generation > each.before.generation]
     problems = []
     for each in moved:
@@ -171,5 +170,5 @@ def check_live_fence(found: list[Failover], evidence: Evidence) -> Check:
     verdict, findings = bad_if(problems)
     if not moved:
         verdict = Verdict.INCONCLUSIVE
-    measured = f"{len(moved)} moved, {len(problems)} contradictions"
-    return Check("fenced-first", verdict, measured, "closed before it goes on", findings)
+    measured = f"{len(moved)} migrated, {len(problems)} contradictions"
+    return Check("fenced-first", verdict, measured, "source fenced before the VM resumes", findings)

@@ -1,4 +1,4 @@
-"""Names that the course, the evidence and the judge share."""
+"""The names of the VM suites' machines, ports, faults and evidence files."""
 
 HOSTS = ("h1", "h2", "h3")
 STORAGE = "storage"
@@ -29,11 +29,11 @@ STORAGE_OFF = "storage-off"
 RESTART_CONTROL = "restart-control-plane"
 
 RECORDS = "records.jsonl"
-"""Every change of the VM plane's records in the store."""
+"""The file with every change to the VM controller's records in the store."""
 SITUATIONS = "situations.jsonl"
 PROCESSES = "processes.jsonl"
 OTHER_TICKS = "other-ticks.jsonl"
-"""Those of VMs that were on no host that was hit, in the form of the history: their going on must hide no outage."""
+"""The file with the ticks of unaffected VMs, kept out of the history so that they cannot hide an outage."""
 OLD_COPIES = "old-copies.jsonl"
 AGENTS = "agents.jsonl"
 STORE_BACK = "store-back.jsonl"
@@ -42,7 +42,7 @@ CONSOLES = "consoles"
 
 
 def disk_file(trial: int, vm: str) -> str:
-    """The first part of a VM's disk once it ticked again: the guest's log."""
+    """Return the evidence path for the start of a VM's disk, which holds the guest's log, saved after recovery."""
     return f"{DISKS}/trial-{trial}-{vm}.raw.gz"
 
 
@@ -52,5 +52,5 @@ def console_file(trial: int, vm: str, host: str) -> str:
 
 
 def vm_names(count: int) -> tuple[str, ...]:
-    """The VMs of a run."""
+    """Return the names of a run's VMs."""
     return tuple(f"vm{number}" for number in range(1, count + 1))

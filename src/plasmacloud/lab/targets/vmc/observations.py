@@ -1,38 +1,38 @@
-"""Facts that the common record has no place for, one line each in a file of their own."""
+"""Observations specific to the VM suites. Each type has its own evidence file, with one line per observation."""
 
 import msgspec
 
 
 class VmBefore(msgspec.Struct, frozen=True):
-    """A VM just before the fault."""
+    """The state of a VM just before the fault."""
 
     host: str
     generation: int
     boot: int
-    """How often its guest had been started."""
+    """The number of times that the guest has booted."""
     counter: int
-    """Its newest tick on the disk."""
+    """The newest tick on its disk."""
     primary: str = ""
-    """The machine with its primary replica, where hosts serve the disks."""
+    """The machine with its primary replica, if the hosts serve the disks."""
 
 
 class Situation(msgspec.Struct, frozen=True):
-    """What was where when a trial's fault came. ``at_ns`` and ``wall_ns`` are the same moment on both clocks."""
+    """The cluster's state just before a fault. ``at_ns`` and ``wall_ns`` are the same moment on both clocks."""
 
     trial: int
     at_ns: int
     wall_ns: int
     host: str
-    """That is to be hit."""
+    """The host that the fault will hit."""
     store_leader: str
-    """Host of the member that led the store."""
+    """The host of the store's leader."""
     controller: str
-    """Host of the controller that led."""
+    """The host of the active controller."""
     vms: dict[str, VmBefore]
 
 
 class GuestProcess(msgspec.Struct, frozen=True):
-    """A QEMU: on which host, its PID as seen from outside, and the name that it was given."""
+    """A QEMU process: its host, its PID in the lab's namespace, and its guest name."""
 
     host: str
     pid: int
@@ -40,7 +40,7 @@ class GuestProcess(msgspec.Struct, frozen=True):
 
 
 class Processes(msgspec.Struct, frozen=True):
-    """Every QEMU that there was on any host, after the trial's VMs had been started elsewhere and the host was back."""
+    """All QEMU processes on all hosts at the end of a trial, after the failed host has returned."""
 
     trial: int
     at_ns: int
@@ -48,7 +48,7 @@ class Processes(msgspec.Struct, frozen=True):
 
 
 class OldCopy(msgspec.Struct, frozen=True):
-    """A QEMU on a host that was frozen and woken up: how long it was there after that. None: it did not end."""
+    """A stale QEMU on a host that has returned. ``ended_ms`` is the time until it exited, or None if it did not."""
 
     trial: int
     name: str
@@ -57,7 +57,7 @@ class OldCopy(msgspec.Struct, frozen=True):
 
 
 class AgentBack(msgspec.Struct, frozen=True):
-    """How long a host had no agent after it had been killed; None: there was none in time."""
+    """The time until a killed agent was restarted, or None on timeout."""
 
     trial: int
     host: str
@@ -65,9 +65,9 @@ class AgentBack(msgspec.Struct, frozen=True):
 
 
 class StoreBack(msgspec.Struct, frozen=True):
-    """How long after the store had a quorum again every guest ticked; None: not in time.
+    """The time from the store regaining quorum until every guest wrote again, or None on timeout.
 
-    ``stood_still``: VMs that had stopped ticking until then.
+    ``stood_still`` lists the VMs that were paused while the store was down.
     """
 
     trial: int

@@ -1,4 +1,4 @@
-"""The rig: machines, VMs on them, and eyes on the store's records, on the guests' disks and on every QEMU."""
+"""The VM rig: machines, their VMs, and observers of the store's records, the guests' disks and the QEMU processes."""
 
 import asyncio
 import contextlib
@@ -35,16 +35,16 @@ RUNNING = "running"
 _ASK_S = 1.0
 _POLL_S = 0.05
 _NEAR = 100
-"""Entries of the store's log: they are written all the time."""
+"""How many log entries a caught-up store member may lag. The store is written continuously."""
 _CONTROLLER = "vmc-controller"
 
 
 class VmRig(ObservedLoad):
-    """See `Hosts` and `Ticks`. The machines are open; nothing runs on them before `start_all`."""
+    """Runs `Hosts` with guests observed by `Ticks`. The machines exist, but nothing runs until `start_all`."""
 
     image = names.IMAGE
     boot_s = 0.0
-    """The longest time that a guest may need until it writes."""
+    """The extra time that a guest may need to boot before its first write."""
 
     def __init__(self, plan: ScenarioPlan, recorder: Recorder, machines: Machines, hosts: Hosts) -> None:
         super().__init__(plan, recorder)
@@ -60,13 +60,13 @@ class VmRig(ObservedLoad):
         self._told_ended: set[int] = set()
 
     def note(self, text: str) -> None:
-        """Something a reader of the evidence should know."""
+        """Add a note for readers of the evidence."""
         self.record(Note, text=text)
 
-    # -- life --------------------------------------------------------------------------------------------------
+    # -- start and stop ----------------------------------------------------------------------------------------
 
     async def start_all(self) -> None:
-        """All machines and their programs, and the VMs; returns when every guest ticks."""
+        """Start all machines, programs and VMs, and wait until every guest writes."""
         self._tasks.append(asyncio.create_task(self.watch_stalls()))
         self.doing("starting the store")
         for host in self.machines.hosts:
@@ -77,14 +77,14 @@ class VmRig(ObservedLoad):
         self.workload.start()
         self.doing("starting the hosts")
         await self.all_alive()
-        await self.until(lambda: names.POOL in self.store.names("pools"), what="the pool serves")
+        await self.until(lambda: names.POOL in self.store.names("pools"), what="the pool is registered")
         self.doing("launching the VMs")
         for vm in self.vms:
             self.note(await self.plasma("vm", "launch", self.image, vm, "--endpoints", ",".join(self.hosts.endpoints)))
         await self.all_settled()
 
     async def stop(self) -> None:
-        """End observers and machines, whatever state they are in."""
+        """Stop observers and machines, whatever state they are in."""
         for task in self._tasks:
             task.cancel()
         try:
@@ -100,20 +100,20 @@ class VmRig(ObservedLoad):
             self.recorder.flush()
 
     def record_ends(self) -> None:
-        """Programs that have ended although nobody told them to."""
+        """Record programs that exited unexpectedly."""
         for name, process in self.hosts.ended():
             if process.pid not in self._told_ended:
                 self._told_ended.add(process.pid)
                 self.record(UnexpectedExit, node=name, pid=process.pid, status=process.returncode or 0)
 
-    # -- what is where -----------------------------------------------------------------------------------------
+    # -- cluster state -----------------------------------------------------------------------------------------
 
     def owner(self, vm: str) -> OwnerSeen | None:
-        """Who may run a VM."""
+        """Return a VM's owner record, if it has one."""
         return self.store.newest("owners", vm, OwnerSeen)
 
     def host_of(self, vm: str) -> str:
-        """The host that has a VM; empty when none has."""
+        """Return the host that owns a VM, or "" if none does."""
         owner = self.owner(vm)
         return owner.host if owner is not None else ""
 
@@ -138,7 +138,7 @@ class VmRig(ObservedLoad):
         return [server.host for server in servers if server is not None and server.host]
 
     async def store_leader(self, *, timeout: float = START_S) -> str:
-        """The host whose member leads the store. Raises `WaitedTooLong` when none does."""
+        """Wait for the store to have a leader and return its host. Raises `WaitedTooLong`."""
         found = ""
 
         async def led() -> bool:
@@ -152,11 +152,11 @@ class VmRig(ObservedLoad):
                         return True
             return False
 
-        await self.poll(led, timeout=timeout, what="one member leads the store")
+        await self.poll(led, timeout=timeout, what="the store has a leader")
         return found
 
     async def all_members(self, *, timeout: float = START_S) -> None:
-        """Wait until every member of the store follows the same leader, and has applied what the others have."""
+        """Wait until all store members follow the same leader and have caught up."""
 
         async def agree() -> bool:
             try:
@@ -166,10 +166,10 @@ class VmRig(ObservedLoad):
             applied = [status.raftAppliedIndex for status in found]
             return len({status.leader for status in found}) == 1 and max(applied) - min(applied) < _NEAR
 
-        await self.poll(agree, timeout=timeout, what="all members of the store follow one leader")
+        await self.poll(agree, timeout=timeout, what="all store members follow one leader")
 
     async def move_store_leader(self, wanted: str) -> str:
-        """Have the member on this host lead the store; returns who does in the end."""
+        """Try to transfer the store's leadership to host ``wanted``, and return the resulting leader."""
         leader = await self.store_leader()
         if leader != wanted:
             with contextlib.suppress(AttemptFailed):
@@ -179,7 +179,7 @@ class VmRig(ObservedLoad):
         return leader
 
     async def controller(self) -> str:
-        """The host of the controller that leads; empty when none does."""
+        """Return the host of the active controller, or "" if there is none."""
         try:
             leader = await self.client.election(_CONTROLLER).leader()
         except ClientError:
@@ -188,7 +188,7 @@ class VmRig(ObservedLoad):
         return next((host for host in names.HOSTS if host in text), text)
 
     async def situation(self, host: str) -> Situation:
-        """What is where, for the record; returned as recorded."""
+        """Record and return the cluster's state before a fault on ``host``."""
         store_leader, controller = await self.store_leader(), await self.controller()
         vms = {}
         for vm in self.vms:
@@ -201,44 +201,44 @@ class VmRig(ObservedLoad):
         return found
 
     def record_processes(self) -> None:
-        """Which QEMUs there are."""
+        """Record all QEMU processes."""
         self.fact(names.PROCESSES, Processes(self.trial, time.monotonic_ns(), self.hosts.guests()))
 
     def keep_console(self, vm: str, host: str) -> None:
-        """What a VM had printed on a host that has lost its power."""
+        """Save a VM's console log on a host as evidence."""
         file = self.directory / names.console_file(self.trial, vm, host)
         file.parent.mkdir(exist_ok=True)
         file.write_bytes(self.hosts.console(host, vm))
 
     async def inspect_disks(self) -> None:
-        """Check the guests' disks after a trial was measured. A ticker's disk is judged from the evidence instead."""
+        """Inspect the guests' disks after a trial. Does nothing here, because a ticker's disk is saved as evidence."""
 
     def fact(self, name: str, fact: object) -> None:
-        """Write a fact into a file of its kind."""
+        """Append an observation to the evidence file ``name``."""
         with (self.directory / name).open("ab") as file:
             file.write(encode_lines([fact]))
 
     # -- waiting -----------------------------------------------------------------------------------------------
 
     async def ticks(self, count: int, *, timeout: float = 30.0) -> bool:
-        """Wait for so many more ticks of every VM; returns whether they came in time."""
+        """Wait for ``count`` more ticks from every VM. Returns False on timeout."""
         wanted = {vm: seen + count for vm, seen in self.workload.seen.items()}
         return await self.workload.wait(
             lambda: all(self.workload.seen[vm] >= wanted[vm] for vm in self.vms), timeout=timeout
         )
 
     async def until(self, condition: Callable[[], bool], *, timeout: float = START_S, what: str) -> None:
-        """Wait for the store's records. Raises `WaitedTooLong`."""
+        """Wait until a condition on the store's records holds. Raises `WaitedTooLong`."""
         if not await self.store.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"not within {timeout:g} s: {what}", hint=self._programs())
+            raise WaitedTooLong(f"timed out after {timeout:g} s waiting for: {what}", hint=self._programs())
 
     async def poll(self, condition: Callable[[], Awaitable[bool]], *, timeout: float, what: str) -> None:
-        """Wait for something that has to be asked for. Raises `WaitedTooLong`."""
+        """Poll until ``condition`` holds. Raises `WaitedTooLong`."""
         if not await self.happens(condition, timeout=timeout):
-            raise WaitedTooLong(f"not within {timeout:g} s: {what}", hint=self._programs())
+            raise WaitedTooLong(f"timed out after {timeout:g} s waiting for: {what}", hint=self._programs())
 
     async def happens(self, condition: Callable[[], Awaitable[bool]], *, timeout: float) -> bool:
-        """The same, but returns whether it did."""
+        """Poll until ``condition`` holds. Returns False on timeout."""
         deadline = time.monotonic() + timeout
         while not await condition():
             if time.monotonic() > deadline:
@@ -247,7 +247,7 @@ class VmRig(ObservedLoad):
         return True
 
     def _programs(self) -> str:
-        ended = [f"{name} ended with status {process.returncode}" for name, process in self.hosts.ended()]
+        ended = [f"{name} exited with status {process.returncode}" for name, process in self.hosts.ended()]
         return "; ".join(ended) or f"see {self.directory}/logs"
 
     async def all_alive(self, *, timeout: float = START_S) -> None:
@@ -259,7 +259,7 @@ class VmRig(ObservedLoad):
         await self.until(alive, timeout=timeout, what="every host holds its lease")
 
     async def all_settled(self, *, timeout: float = START_S) -> None:
-        """Wait until every VM is known to run, and ticks."""
+        """Wait until every VM is recorded as running and writes ticks."""
 
         def settled() -> bool:
             return all((owner := self.owner(vm)) is not None and owner.phase == RUNNING for vm in self.vms)
@@ -267,8 +267,8 @@ class VmRig(ObservedLoad):
         await self.until(settled, timeout=timeout, what="every VM runs")
         timeout += self.boot_s
         if not await self.ticks(2, timeout=timeout):
-            raise WaitedTooLong(f"not within {timeout:g} s: every guest writes", hint=self._programs())
+            raise WaitedTooLong(f"not every guest was writing within {timeout:g} s", hint=self._programs())
 
     async def plasma(self, *arguments: str) -> str:
-        """See `Hosts.plasma`."""
+        """Run `plasma` and return its transcript."""
         return await self.hosts.plasma(*arguments)

@@ -1,4 +1,4 @@
-"""The suite as the lab runs it: plan, rig, judgement. What is done is in `host_death`, what is checked in `checks`."""
+"""The VM failover suites: their plans, rigs and verdicts. The steps are in `steps` and the checks in `checks`."""
 
 import functools
 import importlib.metadata
@@ -62,31 +62,31 @@ try:
 except ConfigError as error:
     raise SystemExit(f"{error} ({error.hint})")
 """
-"""In a process of its own: the lab knows the VM plane by its programs and its records only."""
+"""A script that finds QEMU. It runs in a subprocess, because the lab must not import the VM code under test."""
 
 
 class VmHostDeath(Suite):
-    """Three hosts, VMs that count on their disks, and one host after the other that loses its power."""
+    """Cuts the power of one of three hosts in each trial, while VMs write a counter to their disks."""
 
     name = "vm-host-death"
     target = "vmc"
     target_is = "three hosts with QEMU, disks served from a fourth machine"
-    must_hold = "host lost: its VMs tick elsewhere in seconds, never as two copies, and no acknowledged tick is lost"
+    must_hold = "host lost: its VMs restart elsewhere in seconds, never run twice, and lose no acknowledged write"
     default_trials = 10
     of_vms = True
     goes_first = True
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 6000, "rto_max_ms": 10_000}
 
     storages: tuple[str, ...] = (names.STORAGE,)
-    """Machines that serve disks."""
+    """The machines that run a storage server."""
     shared = False
 
     def fault(self) -> HostFault:
-        """What befalls the hosts."""
+        """Return the fault to inject in each trial."""
         return PowerCut()
 
     def rig_class(self, plan: ScenarioPlan) -> type[VmRig]:
-        """Return the rig that knows the plan's kind of guest."""
+        """Return the rig class for the plan's kind of guest."""
         return VmRig
 
     def missing(self) -> str | None:
@@ -137,7 +137,7 @@ class VmHostDeath(Suite):
         await drive(rig, self.fault())
 
     def load(self, case: Case, directory: Path) -> Evidence:
-        """What was seen."""
+        """Load the suite's evidence."""
         return load(case, directory)
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
@@ -159,7 +159,7 @@ class VmHostDeath(Suite):
         ]
 
     def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """PASS only if all pass."""
+        """Return the worst verdict of all checks."""
         return combine(check.verdict for check in checks)
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
@@ -171,14 +171,14 @@ class VmHostDeath(Suite):
         return {name: values for name, values in times.items() if values}
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
-        """The ticks that guests had printed on hosts that then died: each must be on the disk."""
+        """Count the ticks that were acknowledged on failed hosts' consoles, and those missing from the disks."""
         evidence = self.load(case, directory)
         acknowledged = len(acknowledged_ticks(evidence.consoles.values()))
         lost = len(lost_ticks(failovers(case, evidence), evidence))
         return WriteCounts(acknowledged=acknowledged, refused=0, unknown=0, lost=lost, read_back=acknowledged - lost)
 
     def ticks_seen(self, case: Case, directory: Path) -> WriteCounts:
-        """Where no host is lost there are no consoles of one; what counts is what was seen on the disks."""
+        """Count the ticks observed on the disks, for suites in which no host fails and no console is saved."""
         seen = sum(map(len, self.load(case, directory).ticks.values()))
         return WriteCounts(acknowledged=seen, refused=0, unknown=0, lost=0, read_back=seen)
 
@@ -190,7 +190,7 @@ class VmHostDeath(Suite):
 
 
 class _HostComesBack(VmHostDeath):
-    """The host is not dead, and comes back with VMs that run elsewhere by now."""
+    """Base class of the suites in which the host returns with stale instances of VMs that now run elsewhere."""
 
     default_trials = 5
     goes_first = False
@@ -206,12 +206,12 @@ class _HostComesBack(VmHostDeath):
 
 
 class VmHostFreeze(_HostComesBack):
-    """The host only stands still, for longer than its lease."""
+    """Freezes a host for longer than its lease."""
 
     name = "vm-host-freeze"
     must_hold = (
-        "host frozen for longer than its lease: its VMs tick elsewhere; when it wakes up, the old copies write nothing "
-        "more and are ended"
+        "host frozen for longer than its lease: its VMs restart elsewhere; when it resumes, the stale instances "
+        "cannot write and are killed"
     )
 
     def fault(self) -> HostFault:
@@ -225,12 +225,12 @@ class VmHostFreeze(_HostComesBack):
 
 
 class VmHostCutOff(_HostComesBack):
-    """The host has lost the others, and its VMs still reach their disks."""
+    """Partitions a host from the store, while its VMs can still reach their disks."""
 
     name = "vm-host-cut-off"
     must_hold = (
-        "host cut off from the store but not from the storage: its VMs tick elsewhere, and the old copies, which run, "
-        "write nothing from then on and are ended when the host is back"
+        "host cut off from the store but not from the storage: its VMs restart elsewhere; the stale instances "
+        "cannot write and are killed when the host returns"
     )
 
     def fault(self) -> HostFault:
@@ -241,10 +241,10 @@ class VmHostCutOff(_HostComesBack):
 
 
 class VmHostIsolated(_HostComesBack):
-    """The host has lost the others and the storage."""
+    """Partitions a host from both the store and the storage."""
 
     name = "vm-host-isolated"
-    must_hold = "host cut off from everything: its VMs tick elsewhere; back again, the old copies write nothing"
+    must_hold = "host cut off from everything: its VMs restart elsewhere, and the stale instances cannot write"
 
     def fault(self) -> HostFault:
         return Isolate()
@@ -254,10 +254,10 @@ class VmHostIsolated(_HostComesBack):
 
 
 class VmKeeperFreeze(_HostComesBack):
-    """Whoever should pause the guests in time stands still himself."""
+    """Freezes a host's keeper, the process that would pause the guests before the lease expires."""
 
     name = "vm-keeper-freeze"
-    must_hold = "a host's keeper frozen under running guests: they tick elsewhere, and the old copies write nothing"
+    must_hold = "a host's keeper frozen under running guests: they restart elsewhere, and stale instances cannot write"
 
     def fault(self) -> HostFault:
         return FreezeKeeper()
@@ -267,10 +267,10 @@ class VmKeeperFreeze(_HostComesBack):
 
 
 class VmKeeperKill(VmHostDeath):
-    """The parent of the guests is killed, on a machine that lives on."""
+    """Kills a host's keeper, the parent of its guests, while the machine keeps running."""
 
     name = "vm-keeper-kill"
-    must_hold = "a host's keeper killed: its guests end with it and tick elsewhere, and no acknowledged tick is lost"
+    must_hold = "a host's keeper killed: its guests die with it and restart elsewhere; no acknowledged write is lost"
     default_trials = 5
     goes_first = False
 
@@ -282,10 +282,10 @@ class VmKeeperKill(VmHostDeath):
 
 
 class VmQemuKill(VmHostDeath):
-    """The processes of the guests crash, and their host does not."""
+    """Kills the guests' QEMU processes while their host keeps running."""
 
     name = "vm-qemu-kill"
-    must_hold = "QEMU killed: the VM ticks again at once, never as two copies, and no acknowledged tick is lost"
+    must_hold = "QEMU killed: the VM restarts immediately, never runs twice, and loses no acknowledged write"
     default_trials = 5
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"rto_p50_ms": 2000, "rto_max_ms": 5000}
@@ -302,10 +302,10 @@ class VmQemuKill(VmHostDeath):
 
 
 class VmAgentKill(VmHostDeath):
-    """The program that looks after the VMs of a host is killed."""
+    """Kills the agent that manages a host's VMs."""
 
     name = "vm-agent-kill"
-    must_hold = "a host's agent killed: another one is there at once, and finds all VMs again; no guest notices"
+    must_hold = "a host's agent killed: it restarts immediately and adopts all VMs; no guest is affected"
     default_trials = 5
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"agent_max_ms": 5000, "gap_max_ms": 1000}
@@ -341,10 +341,10 @@ class VmAgentKill(VmHostDeath):
 
 
 class VmStoreLost(VmHostDeath):
-    """The store has no quorum for longer than the hosts' leases."""
+    """Removes the store's quorum for longer than the hosts' leases."""
 
     name = "vm-store-lost"
-    must_hold = "the store has no quorum: VMs are paused, and go on by themselves when it has one; none is started anew"
+    must_hold = "the store has no quorum: VMs are paused, and resume automatically with the quorum; none restarts"
     default_trials = 3
     goes_first = False
     thresholds: ClassVar[dict[str, float]] = {"back_max_ms": 10_000}
@@ -378,12 +378,12 @@ class VmStoreLost(VmHostDeath):
 
 
 class VmSecondCopy(VmHostDeath):
-    """The lab's own test: an old copy goes on writing. Must FAIL."""
+    """The lab's self-test: a stale instance of a VM keeps writing. Must FAIL."""
 
     name = "vm-second-copy"
     target = "vmc-canary"
-    target_is = "the same with an old copy that nobody fences: must FAIL"
-    must_hold = "nothing can: an old copy of the VM goes on writing to its disk, and the judge must see it"
+    target_is = "three hosts with QEMU, and a stale VM instance that is not fenced: must FAIL"
+    must_hold = "must FAIL: a stale instance of the VM keeps writing to its disk, and the lab must detect that"
     default_trials = 1
     goes_first = False
 
@@ -394,9 +394,9 @@ class VmSecondCopy(VmHostDeath):
 
 @functools.lru_cache(maxsize=1)
 def find_qemu() -> tuple[str, str | None]:
-    """Which QEMU hosts will use here, and why none can be used."""
+    """Return (description of the QEMU that hosts will use, None), or ("", why there is none)."""
     done = subprocess.run([sys.executable, "-c", _FIND_QEMU], capture_output=True, text=True, timeout=60, check=False)
     if done.returncode == 0:
         return done.stdout.strip(), None
     said = done.stderr.strip().splitlines()
-    return "", said[-1] if said else f"looking for QEMU ended with status {done.returncode}"
+    return "", said[-1] if said else f"the search for QEMU exited with status {done.returncode}"

@@ -1,7 +1,7 @@
-"""One component after the other is killed, on all machines at once. Whoever depends on it must find it again.
+"""Kills one component per trial, on all machines at once. Its dependents must reconnect.
 
-The proof is an order that needs all of them: somebody logs in, makes a VM through the API, sees it run on the console's
-page, and deletes it.
+Recovery is verified by an end-to-end probe that needs every component: it logs in, creates a VM through the API, loads
+the VM's page in the web console, and deletes the VM.
 """
 
 import os
@@ -35,7 +35,7 @@ _ASK_S: Final = 15.0
 
 
 class RestartServices(HostFault):
-    """The servers that keep nothing run beside the machines."""
+    """Kills and restarts each component in turn. The stateless servers run outside the machines."""
 
     name = "service-restart"
 
@@ -55,7 +55,7 @@ class RestartServices(HostFault):
             self._servers[name] = ManagedProcess(name, argv, log_path=rig.directory / LOGS / f"{name}.log")
             self._servers[name].start()
         if not await self._works(rig):
-            raise WaitedTooLong("an order is not carried out, before anything was killed")
+            raise WaitedTooLong("the end-to-end probe failed before any fault was injected")
 
     def close(self) -> None:
         for server in self._servers.values():
@@ -65,7 +65,7 @@ class RestartServices(HostFault):
         component = COMPONENTS[(rig.trial - 1) % len(COMPONENTS)]
         started = self._started_here(rig, component)
         pids = [process.pid for process in started]
-        if component == "agents":  # their keepers start them again
+        if component == "agents":  # their keepers restart them
             pids = [pid for each in names.HOSTS for pid in rig.hosts.agents(each)]
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(component,))
@@ -80,7 +80,7 @@ class RestartServices(HostFault):
         return await self._works(rig) and await all_tick(rig)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """All is back already."""
+        """Do nothing: the component has been restarted."""
 
     def _started_here(self, rig: VmRig, component: str) -> list[ManagedProcess]:
         if component in self._servers:
@@ -89,13 +89,13 @@ class RestartServices(HostFault):
         return [process for (_, what), process in rig.hosts.programs.items() if what == program]
 
     async def _works(self, rig: VmRig) -> bool:
-        """Whether the order is carried out in time; if not, a note says where it is stuck."""
+        """Return whether the end-to-end probe succeeds in time. If not, add a note with its last error."""
         problem = ""
 
         async def done() -> bool:
             nonlocal problem
             try:
-                await self._order(f"probe{rig.trial}")
+                await self._probe(f"probe{rig.trial}")
             except AttemptFailed as failed:
                 problem = str(failed)
                 return False
@@ -103,10 +103,10 @@ class RestartServices(HostFault):
 
         works = await rig.happens(done, timeout=START_S)
         if not works:
-            rig.note(f"the order was not carried out: {problem}")
+            rig.note(f"the end-to-end probe failed: {problem}")
         return works
 
-    async def _order(self, vm: str) -> None:
+    async def _probe(self, vm: str) -> None:
         login = {"grant_type": "password", "username": _USER, "password": self._password}
         token = (await self._ask("identity", "POST", "/v1/token", login)).json()["access_token"]
         await self._ask("api", "PUT", f"/v1/vms/{vm}?wait=10s", {"image": names.IMAGE}, token)
@@ -114,7 +114,7 @@ class RestartServices(HostFault):
         await self._ask("api", "DELETE", f"/v1/vms/{vm}?force=true&wait=10s", None, token)
 
     async def _ask(self, server: str, method: str, path: str, body: object = None, token: str = "") -> Answer:
-        """Raises `AttemptFailed` unless it is done."""
+        """Send a request and return the response. Raises `AttemptFailed` unless it succeeds."""
         headers = {"content-type": "application/json", **({"authorization": f"Bearer {token}"} if token else {})}
         link = HttpLink("127.0.0.1", self._ports[server])
         try:

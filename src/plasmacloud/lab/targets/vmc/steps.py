@@ -1,4 +1,4 @@
-"""The course: a VM ticks, something befalls its host, it ticks elsewhere, the host comes back."""
+"""The steps of each VM trial: let the guests write, inject a host fault, wait for recovery, and undo the fault."""
 
 import contextlib
 import random
@@ -12,13 +12,13 @@ from plasmacloud.lab.targets.vmc.unfenced_canary import start_second_copy
 from plasmacloud.verify.events import CaughtUp, ServiceResumed, TrialBegan, WindowClosed
 
 SECOND_COPY = "second-copy"
-"""Option of the plan: break the VM plane on purpose."""
+"""The plan option that starts an unfenced second instance of each VM, for the lab's self-test."""
 AFTERMATH_TICKS = 10
 _BACK_S = 60.0
 
 
 async def drive(rig: VmRig, fault: HostFault) -> None:
-    """All trials. Raises `WaitedTooLong` when the hosts do not get back into a state to begin the next one."""
+    """Run all trials. Raises `WaitedTooLong` if the hosts do not recover enough to start the next one."""
     await rig.start_all()
     with_leader = draw(rig.plan)
     with contextlib.closing(fault):
@@ -27,11 +27,11 @@ async def drive(rig: VmRig, fault: HostFault) -> None:
             rig.progress.trial = number
             await _trial(rig, fault, number, leader_too=number in with_leader)
     rig.trial = 0
-    rig.doing("the end")
+    rig.doing("finishing")
 
 
 def draw(plan: ScenarioPlan) -> frozenset[int]:
-    """The trials in which the store loses its leader with the host: two in five, at least one, and not all. Pure."""
+    """Return the trials in which the failed host also leads the store: two in five, at least one, but not all."""
     trials = range(1, plan.trials + 1)
     count = min(max(1, round(0.4 * plan.trials)), max(1, plan.trials - 1))
     return frozenset(random.Random(plan.seed).sample(trials, count))
@@ -46,7 +46,7 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
     rig.trial = rig.workload.trial = number
     leader = await rig.move_store_leader(victim if leader_too else elsewhere)
     rig.record(TrialBegan, leader=leader, leader_member=names.HOSTS.index(leader) + 1, term=number)
-    rig.doing("ticking")
+    rig.doing("guests are writing")
     await rig.ticks(rig.plan.min_traffic)
     if leader_too:
         await rig.move_store_leader(victim)  # it may have moved meanwhile
@@ -68,7 +68,7 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
     rig.workload.file_ticks(hit)
     rig.recorder.flush()
 
-    rig.doing(f"{victim} comes back")
+    rig.doing(f"restoring {victim}")
     began_ns = time.monotonic_ns()
     await fault.undo(rig, victim, hit)
     await rig.all_members(timeout=_BACK_S)
@@ -80,7 +80,7 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
 
 
 async def _choose(rig: VmRig, number: int) -> str:
-    """The host to be hit: that of a VM, in every other trial together with the controller if that is possible."""
+    """Choose the host to fail among those with a VM. Odd trials prefer the active controller's host."""
     hosts = sorted({rig.host_of(vm) for vm in rig.vms})
     controller = await rig.controller()
     if number % 2 and controller in hosts:

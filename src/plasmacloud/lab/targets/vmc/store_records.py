@@ -1,6 +1,7 @@
-"""The VM plane's records, as any client of the store finds them: JSON under one prefix.
+"""Reads the VM controller's records from the store, where they are JSON documents under one prefix.
 
-Only the fields that are judged. The lab has no other knowledge of the VM plane, so a change of its format shows here.
+Only the fields that the checks use are declared. The lab does not share the controller's types, so a change of the
+record format is detected here.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ T = TypeVar("T")
 
 
 class Change(msgspec.Struct, frozen=True):
-    """One key as a revision left it; ``value`` null: it was deleted. ``at_ns``: when the lab was told."""
+    """One version of a key. ``value`` is null for a deletion, and ``at_ns`` is when the lab received the change."""
 
     at_ns: int
     revision: int
@@ -33,27 +34,27 @@ class Change(msgspec.Struct, frozen=True):
 
     @property
     def deleted(self) -> bool:
-        """Whether there is no such key any more."""
+        """Whether this change deleted the key."""
         return bytes(self.value) == b"null"
 
     def of(self, kind: str) -> str | None:
-        """The rest of the key if it is of this kind, such as ``owners``."""
+        """Return the rest of the key if it is of this kind, such as ``owners``; otherwise None."""
         prefix = f"{PREFIX}{kind}/"
         return self.key.removeprefix(prefix) if self.key.startswith(prefix) else None
 
     def read(self, kind: type[T]) -> T:
-        """The record. Raises `msgspec.MsgspecError` when it is none of this kind."""
+        """Decode the value. Raises `msgspec.MsgspecError` if it does not match ``kind``."""
         return msgspec.json.decode(self.value, type=kind)
 
 
 class HostAlive(msgspec.Struct, frozen=True):
-    """``alive/HOST``."""
+    """The record ``alive/HOST``, which exists while the host holds its lease."""
 
     incarnation: str
 
 
 class OwnerSeen(msgspec.Struct, frozen=True):
-    """``owners/VM``."""
+    """The record ``owners/VM``: the host and generation that may run the VM."""
 
     uuid: str
     generation: int
@@ -64,7 +65,7 @@ class OwnerSeen(msgspec.Struct, frozen=True):
 
 
 class ExportSeen(msgspec.Struct, frozen=True):
-    """``exports/VM``."""
+    """The record ``exports/VM``: the VM's current NBD export and the closed older ones."""
 
     generation: int
     name: str
@@ -74,7 +75,7 @@ class ExportSeen(msgspec.Struct, frozen=True):
 
 
 class CopiesSeen(msgspec.Struct, frozen=True):
-    """``copies/DISK``."""
+    """The record ``copies/DISK``: the servers of a disk's primary and secondary replicas."""
 
     vm: str
     server: str
@@ -83,13 +84,13 @@ class CopiesSeen(msgspec.Struct, frozen=True):
 
 
 class ServerSeen(msgspec.Struct, frozen=True):
-    """``servers/POOL/NAME``."""
+    """The record ``servers/POOL/NAME`` of a storage server."""
 
     host: str = ""
 
 
 class ReportSeen(msgspec.Struct, frozen=True):
-    """``reports/VM``."""
+    """The record ``reports/VM``: the VM's state as its host reports it."""
 
     generation: int
     host: str
@@ -98,7 +99,7 @@ class ReportSeen(msgspec.Struct, frozen=True):
 
 
 class MoveSeen(msgspec.Struct, frozen=True):
-    """``moves/VM/GENERATION``. Times are wall-clock nanoseconds; 0: it has not happened."""
+    """The record ``moves/VM/GENERATION``. Times are wall-clock nanoseconds, or 0 if the step has not happened."""
 
     generation: int
     cause: str
@@ -116,7 +117,7 @@ class MoveSeen(msgspec.Struct, frozen=True):
 
 
 class StoreWatch:
-    """Follows all records, keeps the newest, and appends every change to a file of the evidence."""
+    """Watches all records, caches the newest version of each, and appends every change to an evidence file."""
 
     def __init__(self, client: Client, file: Path) -> None:
         self._client = client
@@ -126,28 +127,26 @@ class StoreWatch:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to follow."""
         self._file.touch()
         self._task = asyncio.create_task(self._follow())
         self._task.add_done_callback(lambda _: self._changes.tell())
 
     async def stop(self) -> None:
-        """Follow no more."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def until(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until it holds; evaluated after every change. Returns whether it did within ``timeout`` seconds."""
+        """Wait until ``condition`` holds, evaluating it after every change. Returns False on timeout."""
         return await self._changes.until(lambda: going_on(self._task) and condition(), timeout=timeout)
 
     def newest(self, kind: str, name: str, record: type[T]) -> T | None:
-        """The newest record; None when there is none."""
+        """Return the newest version of a record, or None if it does not exist."""
         change = self._newest.get(f"{PREFIX}{kind}/{name}")
         return None if change is None else change.read(record)
 
     def names(self, kind: str) -> list[str]:
-        """Of which there are records."""
+        """Return the names of the existing records of one kind."""
         return [name for change in self._newest.values() if (name := change.of(kind)) is not None]
 
     async def _follow(self) -> None:

@@ -1,4 +1,4 @@
-"""Follows ticker guests: each counts on its disk, and the lab reads that disk from outside."""
+"""Observes ticker guests, which write a counter to their disks, by reading the disk files directly."""
 
 import asyncio
 import gzip
@@ -16,10 +16,10 @@ _TRIES = 50
 
 
 class Ticks(GuestLoad):
-    """Reads the state of every VM's disk each 20 ms. ``host_of`` says who has a VM.
+    """Reads the counter on every VM's disk every 20 ms. ``host_of`` returns a VM's host.
 
-    ``disks``: where the servers of the pool keep them. Of several copies the newest counts. ``served_from`` returns
-    the one of these directories that holds the primary replica of a VM's disk, if that is known.
+    ``disks`` are the storage servers' disk directories; the newest replica counts. ``served_from`` returns the
+    directory that holds the primary replica of a VM's disk, if that is known.
     """
 
     unit = "tick"
@@ -49,7 +49,7 @@ class Ticks(GuestLoad):
         return [path for disks in self._disks for path in sorted(disks.glob(f"{vm}-*.raw"))[:1]]
 
     def keep_disk(self, vm: str, file: Path) -> None:
-        """Keep the part with the guest's log, as it was between two ticks. Raises `OSError`."""
+        """Save the part of the disk with the guest's log, as read between two ticks. Raises `OSError`."""
         path = self.disk_of(vm)
         if path is None:
             return
@@ -80,7 +80,7 @@ class Ticks(GuestLoad):
         magic, counter, boot, *_ = state
         last = self.newest[vm]
         if magic != MAGIC or counter == 0 or (counter == last.counter and boot >= last.boot):
-            return  # a guest that was only started has not ticked yet
+            return  # the guest has booted, but not written a new tick
         if counter == last.counter - 1 and boot >= last.boot:
             # The lab can see a tick before it is synced and replicated, and a power cut can take that one tick back.
             # The guest's console shows whether it had been acknowledged.
@@ -89,7 +89,7 @@ class Ticks(GuestLoad):
 
 
 def _age(state: tuple[int, ...]) -> tuple[int, int]:
-    """To compare copies by: boot and counter."""
+    """Return the (boot, counter) key that orders replicas by recency."""
     return state[2], state[1]
 
 
@@ -98,5 +98,5 @@ def _state(path: Path) -> tuple[int, ...]:
         with path.open("rb", buffering=0) as disk:
             disk.seek(STATE_SECTOR * SECTOR_BYTES)
             return _NUMBERS.unpack(disk.read(_NUMBERS.size))
-    except (OSError, struct.error):  # it is just being made
+    except (OSError, struct.error):  # the file is still being created
         return (0,) * 6

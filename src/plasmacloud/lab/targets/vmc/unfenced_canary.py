@@ -1,8 +1,7 @@
-"""A VM plane that is broken on purpose: an old copy of the VM goes on, and nobody closes its way to the disk.
+"""Deliberately breaks fencing: a second instance of a VM keeps writing to its disk.
 
-No part of PlasmaVMC can be told to do that. So the lab starts the old copy itself, with the command line of the real
-one but for the disk, which it opens as a file, past every export and every lock. A judge that lets this pass proves
-nothing.
+PlasmaVMC cannot be configured to do this, so the lab starts the second QEMU itself. It uses the real instance's command
+line, but opens the disk file directly, bypassing all exports and locks. Checks that pass this run prove nothing.
 """
 
 from pathlib import Path
@@ -18,16 +17,19 @@ from plasmacloud.lab.targets.vmc.ticker_reader import Ticks
 
 _START_S = 30.0
 _OWN = "-name"
-"""What comes before it in the command line says where QEMU finds its files."""
+"""The first VM-specific QEMU option. The arguments before it tell QEMU where to find its own files."""
 
 
 async def start_second_copy(rig: VmRig, vm: str) -> ManagedProcess:
-    """Start it on the machine that has the disks, and wait until it ticks; the caller ends it. Raises `PlasmaError`."""
+    """Start a second instance on the storage machine and wait until it writes.
+
+    The caller must kill it. Raises `PlasmaError`.
+    """
     guest = next((guest for guest in rig.hosts.guests() if guest.name.rpartition(".g")[0] == vm), None)
     assert isinstance(rig.workload, Ticks)
     disk = rig.workload.disk_of(vm)
     if guest is None or disk is None:
-        raise PlasmaError(f"{vm} does not run, so there can be no second copy")
+        raise PlasmaError(f"cannot start a second instance of {vm}: it is not running")
     words = command_line(guest.pid)
     program = [*words[: words.index(_OWN)], "-name", "second copy", "-nodefaults", "-display", "none", "-vga", "none"]
     same = [word for option in ("-machine", "-accel", "-cpu", "-m") for word in _option(words, option)]
@@ -37,8 +39,8 @@ async def start_second_copy(rig: VmRig, vm: str) -> ManagedProcess:
     copy.start()
     boot = rig.workload.newest[vm].boot
     if not await rig.workload.wait(lambda: rig.workload.newest[vm].boot > boot, timeout=_START_S):
-        raise PlasmaError(f"the second copy of {vm} does not tick", hint=f"see {log}")
-    rig.note(f"a second copy of {vm} was started on purpose: {' '.join(copy.argv)}")
+        raise PlasmaError(f"the second instance of {vm} did not write to its disk", hint=f"see {log}")
+    rig.note(f"a second instance of {vm} was started on purpose: {' '.join(copy.argv)}")
     return copy
 
 

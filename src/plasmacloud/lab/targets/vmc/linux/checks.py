@@ -1,4 +1,4 @@
-"""What must hold for a Linux guest after a fault. Pure: from the loaded evidence to checks."""
+"""The checks for a Linux guest after a fault, as pure functions of the evidence."""
 
 from collections.abc import Callable, Sequence
 
@@ -34,7 +34,7 @@ def lost_transactions(evidence: Evidence, seen: Observations) -> list[str]:
 
 
 def count_checked(evidence: Evidence, seen: Observations) -> int:
-    """Return how many acknowledged transactions were looked for, by a later boot or on a replica."""
+    """Return how many acknowledged transactions were verified by a later boot or on a replica."""
     last_ns = {inspection.vm: inspection.at_ns for inspection in seen.inspections}
     last_boot = {boot.vm: boot.ordinal for boot in seen.boots}
     return sum(
@@ -45,14 +45,14 @@ def count_checked(evidence: Evidence, seen: Observations) -> int:
 
 
 def check_transactions(case: Case, evidence: Evidence, seen: Observations) -> Check:
-    """Every acknowledged transaction is on every in-sync replica, as the boot that acknowledged it wrote it."""
+    """Check that every acknowledged transaction is on every in-sync replica, with the boot that wrote it."""
     lost = lost_transactions(evidence, seen)
     measured = f"{len(lost)} of {count_checked(evidence, seen)} acknowledged transactions lost"
     return _check(case, seen.inspections, "rpo", lost, measured, "0 lost")
 
 
 def check_database(case: Case, inspections: Sequence[Inspection]) -> Check:
-    """SQLite's ``PRAGMA integrity_check`` passes, and every row has its correct payload."""
+    """Check that SQLite's ``PRAGMA integrity_check`` passes and that every row has the correct payload."""
 
     def problem(inspection: Inspection) -> str:
         report = inspection.report
@@ -64,14 +64,17 @@ def check_database(case: Case, inspections: Sequence[Inspection]) -> Check:
 
 
 def check_file_system(case: Case, inspections: Sequence[Inspection]) -> Check:
-    """A forced ``e2fsck`` finds nothing to repair after the journal was replayed."""
+    """Check that a forced ``e2fsck`` finds nothing to repair after the journal is replayed."""
     return _check_each(
-        case, inspections, "e2fsck", lambda each: "" if each.report.fsck_ok else each.report.fsck_output or "it failed"
+        case,
+        inspections,
+        "e2fsck",
+        lambda each: "" if each.report.fsck_ok else each.report.fsck_output or "e2fsck failed",
     )
 
 
 def check_one_guest(evidence: Evidence) -> Check:
-    """Two copies of a VM never committed: no boot reported a number twice, or anything after a later boot had."""
+    """Check that a VM never had two writers: no boot commits a number twice, or commits after a later boot has."""
     problems, seen = [], 0
     for vm, commits in evidence.ticks.items():
         newest_boot = 0
@@ -87,7 +90,9 @@ def check_one_guest(evidence: Evidence) -> Check:
         seen += len(commits)
     verdict, findings = bad_if(problems)
     measured = f"{len(problems)} contradictions in {seen} transactions"
-    return Check("one-writer", verdict if seen else Verdict.INCONCLUSIVE, measured, "never two copies", findings)
+    return Check(
+        "one-writer", verdict if seen else Verdict.INCONCLUSIVE, measured, "never two instances of a VM", findings
+    )
 
 
 def _check_each(
@@ -101,7 +106,7 @@ def _check_each(
 def _check(
     case: Case, inspections: Sequence[Inspection], name: str, problems: Sequence[str], measured: str, threshold: str
 ) -> Check:
-    """Without a problem, the check passes only if a replica was inspected after every fault."""
+    """Build a check that passes only if there are no problems and a replica was inspected after every fault."""
     verdict, findings = bad_if(problems)
     read = {inspection.trial for inspection in inspections}
     missed = [f"trial {trial.number}: no replica was inspected" for trial in case.trials if trial.number not in read]
@@ -111,7 +116,7 @@ def _check(
 
 
 def check_primary_hit(evidence: Evidence) -> Check:
-    """The machine that lost power had the VM's primary replica. Otherwise the trial was easier than its name says."""
+    """Check that the failed machine had the VM's primary replica; otherwise the trial tested an easier case."""
     problems = [
         f"trial {now.trial}: {vm} ran on {now.host}, and its primary replica was on {before.primary}"
         for now in evidence.situations

@@ -16,7 +16,7 @@ from plasmacloud.verify.files import encode_lines
 class Commits(GuestLoad):
     """Reads each VM's console log on every host. ``console_of`` returns that file for a host and a VM, if it exists.
 
-    A power cut leaves these logs intact, so they show what a guest was told up to its last moment.
+    A power cut leaves these logs intact, so they show every commit that a guest saw acknowledged.
     """
 
     unit = "transaction"

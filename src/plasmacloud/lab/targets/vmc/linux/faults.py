@@ -10,7 +10,7 @@ from plasmacloud.lab.targets.vmc.rig import VmRig
 
 
 class PrimaryPowerCut(PowerCut):
-    """The machine that has both the VM and its primary replica loses power."""
+    """Cuts the power of the machine that has both the VM and its primary replica."""
 
     async def arrange(self, rig: VmRig) -> None:
         (vm,) = rig.vms
@@ -24,7 +24,7 @@ class PrimaryPowerCut(PowerCut):
 
 
 class TotalPowerCut(PowerCut):
-    """All machines lose power at once, and two of them start again at once.
+    """Cuts the power of all machines at once, and immediately restarts two of them.
 
     The third has the primary replica in odd trials and the secondary in even ones. It stays off until the trial has
     been measured and the disks have been inspected; only the next trial needs it.
@@ -54,7 +54,7 @@ class TotalPowerCut(PowerCut):
 
 
 class ReplicatedMigration(Migrate):
-    """A user migrates the VM while it writes to both replicas."""
+    """Live-migrates the VM while it writes to both replicas."""
 
     async def arrange(self, rig: VmRig) -> None:
         await all_in_sync(rig)

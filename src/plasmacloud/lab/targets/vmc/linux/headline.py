@@ -1,4 +1,4 @@
-"""The first line of a run's summary: what became of a VM and its data. Pure."""
+"""Builds the first line of a run's summary, which says how a VM and its data survived."""
 
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import Judgement
 
 _LINUX = "Linux VM", "SQLite committed", "transaction"
-_TICKER = "ticker VM", "ticked", "tick"
+_TICKER = "ticker VM", "wrote", "write"
 
 
 def headline(judgement: "Judgement", fault: str) -> str:
@@ -24,9 +24,9 @@ def headline(judgement: "Judgement", fault: str) -> str:
         parts[0] += f" and {wrote} again after {_median(writing)}"
         parts[0] += f" (medians of {len(writing)})" if len(writing) > 1 else ""
     if running and Verdict.FAIL in (verdicts.get("running"), verdicts.get("rto")):
-        parts.append("TOO LATE, OR NOT ALWAYS")
+        parts.append("RECOVERY WAS TOO SLOW OR FAILED")
     if Verdict.FAIL in (verdicts.get("one-writer"), verdicts.get("runs-once")):
-        parts.append("A SECOND COPY RAN")
+        parts.append("TWO INSTANCES RAN")
     if verdicts.get("rpo") is Verdict.PASS:
         parts.append(f"none of {judgement.read_back:,} acknowledged {unit}s lost")
     elif judgement.lost:

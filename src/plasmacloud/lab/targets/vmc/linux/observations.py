@@ -1,4 +1,4 @@
-"""What the Linux scenarios add to the evidence: each boot of a guest, and each replica's contents after a fault."""
+"""The observations of the Linux scenarios: each boot of a guest, and each replica's contents after a fault."""
 
 from pathlib import Path
 from typing import Final
@@ -13,7 +13,7 @@ INSPECTIONS: Final = "inspections.jsonl"
 
 
 class BootSeen(msgspec.Struct, frozen=True):
-    """A guest has booted. ``ordinal`` is the lab's own count, which the history uses.
+    """One boot of a guest. ``ordinal`` is the lab's own count, which the history uses.
 
     The guest keeps its count in its database, so a disk that has lost data may make it repeat a number.
     """

@@ -1,4 +1,4 @@
-"""The two recovery times of a VM: until it runs again, and until its application writes again. Pure."""
+"""Computes a VM's two recovery times: until it runs again, and until its application writes again."""
 
 from collections.abc import Sequence
 
@@ -9,13 +9,13 @@ from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import summarize
 
 Times = list[tuple[Failover, float | None]]
-"""A time in milliseconds for each failover; None if it never ended."""
+"""A recovery time in milliseconds for each failover, or None if the VM never recovered."""
 
 
 def until_running(found: Sequence[Failover], evidence: Evidence) -> Times:
-    """Return the time from each fault until the lab saw a host report the VM's next guest as running.
+    """Return the time from each fault until the lab saw a host report the restarted VM as running.
 
-    That is the generation in which the application came back, not an earlier one that was given up.
+    Only the generation in which the application recovered counts, not an earlier one that was abandoned.
     """
     times: Times = []
     for each in found:
@@ -32,7 +32,7 @@ def until_running(found: Sequence[Failover], evidence: Evidence) -> Times:
 
 
 def paused_by_migration(found: Sequence[Failover], evidence: Evidence) -> Times:
-    """Return for how long each migration had the guest paused, by the records of the two hosts."""
+    """Return how long each migration paused the guest, according to the two hosts' records."""
     times: Times = []
     for each in found:
         moved = each.owner is not None and each.owner.generation > each.before.generation
@@ -43,7 +43,7 @@ def paused_by_migration(found: Sequence[Failover], evidence: Evidence) -> Times:
 
 
 def check_times(case: Case, name: str, times: Times, what: str) -> Check:
-    """Hold times against the thresholds ``NAME_p50_ms`` and ``NAME_max_ms``. ``what`` says what they end with."""
+    """Check times against the thresholds ``NAME_p50_ms`` and ``NAME_max_ms``. ``what`` describes the awaited event."""
     median, most = case.plan.threshold(f"{name}_p50_ms"), case.plan.threshold(f"{name}_max_ms")
     threshold = f"p50 <= {median:g} ms, max <= {most:g} ms"
     problems = [f"{each} never {what}" for each, ms in times if ms is None]

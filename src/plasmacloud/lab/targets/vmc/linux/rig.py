@@ -1,4 +1,4 @@
-"""The rig with Linux guests: their consoles are the workload, and their disks are inspected after each fault."""
+"""The rig for Linux guests. It reads their commits from their consoles and inspects their disks after each fault."""
 
 import asyncio
 import time
@@ -27,19 +27,19 @@ class LinuxRig(VmRig):
         self.workload = Commits(self.vms, hosts.console_file, recorder)
 
     async def inspect_disks(self) -> None:
-        """Pause each VM that runs, record what its in-sync replicas hold, and let it continue."""
+        """Pause each running VM, record the contents of its in-sync replicas, and resume it."""
         for vm in self.vms:
             owner = self.owner(vm)
             if owner is None or owner.phase != RUNNING:
                 continue
             self.doing("checking the file system and the database")
             at_ns = time.monotonic_ns()
-            await self._order(vm, "pause", "paused")
+            await self._set_state(vm, "pause", "paused")
             for inspection in await self._inspect(vm, at_ns):
                 self.fact(INSPECTIONS, inspection)
-            await self._order(vm, "resume", RUNNING)
+            await self._set_state(vm, "resume", RUNNING)
 
-    async def _order(self, vm: str, command: str, state: str) -> None:
+    async def _set_state(self, vm: str, command: str, state: str) -> None:
         def done() -> bool:
             report = self.store.newest("reports", vm, ReportSeen)
             return report is not None and report.state == state
@@ -48,7 +48,7 @@ class LinuxRig(VmRig):
         await self.until(done, what=f"{vm} is {state}")
 
     async def _inspect(self, vm: str, at_ns: int) -> list[Inspection]:
-        """A replica that falls out of sync meanwhile may be overwritten by a resync, so such a reading is discarded."""
+        """Inspect the in-sync replicas. Retry if one falls out of sync meanwhile, since a resync may overwrite it."""
         for _ in range(_ATTEMPTS):
             machines, found = self.replicas(vm), []
             for machine in machines:

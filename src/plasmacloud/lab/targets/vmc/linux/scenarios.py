@@ -1,4 +1,4 @@
-"""The three scenarios with the Linux guest. Where that guest cannot be built, they run the ticker and say so."""
+"""The three scenarios with the Linux guest. If that guest cannot be built, they use the ticker and report it."""
 
 import functools
 import sys
@@ -33,11 +33,11 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.run_request import RunRequest
 
 GUEST: Final = "guest"
-"""The option of the plan that names the guest's image."""
+"""The plan option that names the guest image."""
 
 
 class VmPowerCut(VmHostDeath):
-    """The machine with both the VM and its primary replica loses power."""
+    """Cuts the power of the machine that has both the VM and its primary replica."""
 
     name = "vm-power-cut"
     must_hold = (
@@ -75,7 +75,7 @@ class VmPowerCut(VmHostDeath):
         return LinuxRig if _is_linux(plan) else VmRig
 
     def load(self, case: Case, directory: Path) -> Evidence:
-        """A ticker prints its boot number only where it boots, so after a migration the trial has to supply it."""
+        """Load the evidence and fill in the ticker's boot numbers, which it does not print again after a migration."""
         evidence = super().load(case, directory)
         if _is_linux(case.plan):
             return replace(evidence, consoles={})
@@ -97,7 +97,7 @@ class VmPowerCut(VmHostDeath):
         return [(each, each.took_ms) for each in found]
 
     def checks_of_fault(self, found: list[Failover], evidence: Evidence) -> list[Check]:
-        """Return the checks that depend on the kind of fault."""
+        """Return the checks that are specific to the fault."""
         return [
             vm_checks.check_fenced_first(found, evidence),
             checks.check_primary_hit(evidence),
@@ -117,7 +117,7 @@ class VmPowerCut(VmHostDeath):
             ]
         else:
             data = [vm_checks.check_rpo(found, evidence), vm_checks.check_one_writer(found, evidence)]
-        wrote = "committed again" if _is_linux(case.plan) else "ticked again"
+        wrote = "committed again" if _is_linux(case.plan) else "wrote again"
         return [
             check_times(case, "running", self.running_times(found, evidence), "ran again"),
             check_times(case, "rto", self.writing_times(case, found, evidence), wrote),
@@ -150,7 +150,7 @@ class VmPowerCut(VmHostDeath):
 
 
 class VmPowerCutAll(VmPowerCut):
-    """All three machines lose power at once, and one of them does not come back."""
+    """Cuts the power of all three machines at once, and leaves one of them off."""
 
     name = "vm-power-cut-all"
     must_hold = (
@@ -173,7 +173,7 @@ class VmPowerCutAll(VmPowerCut):
         return []
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        """A rejoin is counted from the first restart, which here is part of the outage."""
+        """Omit ``rejoin_ms``: it is measured from the first restart, which is part of the outage here."""
         return {name: values for name, values in super().distributions(case, directory).items() if name != "rejoin_ms"}
 
     def headline(self, judgement: "Judgement") -> str:
@@ -182,7 +182,7 @@ class VmPowerCutAll(VmPowerCut):
 
 
 class VmMigrationUnderLoad(VmPowerCut):
-    """The VM migrates while it commits."""
+    """Live-migrates the VM while it commits transactions."""
 
     name = "vm-migration-under-load"
     must_hold = "a VM migrates while it writes: it pauses briefly, is not restarted, and keeps every acknowledged write"
@@ -221,7 +221,10 @@ def _is_linux(plan: ScenarioPlan) -> bool:
 
 @functools.lru_cache(maxsize=1)
 def guest_problem() -> str | None:
-    """Build the Linux guest unless it is cached, and return why that failed. The lab's machines cannot download it."""
+    """Build the Linux guest unless it is cached, and return why that failed, or None.
+
+    It is built here because the lab's machines cannot download anything.
+    """
     try:
         linux.ensure_image(functools.partial(print, file=sys.stderr))
     except ConfigError as error:
