@@ -64,7 +64,7 @@ class Hosts:
 
     @property
     def disks(self) -> tuple[Path, ...]:
-        """Where each server of the pool keeps the VMs' disks."""
+        """The disk directory of each storage server."""
         return tuple(self._pool(host) / "disks" for host in self.storages)
 
     def _pool(self, host: str) -> Path:

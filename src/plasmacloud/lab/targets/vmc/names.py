@@ -47,7 +47,7 @@ def disk_file(trial: int, vm: str) -> str:
 
 
 def console_file(trial: int, vm: str, host: str) -> str:
-    """What the VM had printed on its old host: the ticks that were acknowledged to it."""
+    """Return the evidence path for a VM's console log on its old host, which lists the acknowledged ticks."""
     return f"{CONSOLES}/trial-{trial}-{vm}-{host}.log"
 
 
