@@ -13,9 +13,8 @@ from typing import Final
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.cluster import Cluster
-from plasmacloud.lab.registry.targets import find_target
 from plasmacloud.lab.sandbox.network.base import Network, Way, both
-from plasmacloud.lab.targets.chainfire.target import PROGRAM
+from plasmacloud.lab.targets.chainfire.target import PROGRAM, ChainFire
 from plasmacloud.lab.targets.iam.administrators import NAME
 from plasmacloud.lab.targets.iam.servers import IdentityServers
 
@@ -30,10 +29,10 @@ _COMMAND_S: Final = 60.0
 class Site:
     """The processes and their network; initially only the network runs. ``asking`` selects `canary_service`."""
 
-    def __init__(self, store: str, data: Path, logs: Path, *, asking: bool = False) -> None:
+    def __init__(self, data: Path, logs: Path, *, asking: bool = False) -> None:
         self.ports = dict(zip((*SERVERS, SERVICE), free_ports(len(SERVERS) + 1), strict=True))
         beside = {name: (port,) for name, port in self.ports.items()}
-        self.store = Cluster(find_target(store), MEMBERS, data / "store", logs, cuttable=True, beside=beside)
+        self.store = Cluster(ChainFire(), MEMBERS, data / "store", logs, cuttable=True, beside=beside)
         assert self.store.network is not None, "the suite has checked that network namespaces are available"
         self.network: Network = self.store.network
         self.listening: set[str] = set()

@@ -16,8 +16,8 @@ from plasmacloud.lab.engine.checks import (
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite
-from plasmacloud.lab.registry.targets import find_target
 from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
+from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.iam.checks import (
     back_ms,
     check_back,
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import DegradedState, Judgement
     from plasmacloud.lab.engine.run_request import RunRequest
 
-STORE = "chainfire"
 STATES_TEXT = "states.md"
 ADMINISTRATORS = 4
 CHANGES_PER_S = 10
@@ -79,7 +78,7 @@ class IamFailover(Suite):
         problem = self.missing()
         if problem is not None:
             raise ConfigError(f"{self.name} cannot run here: network partitions are unavailable: {problem}")
-        store = find_target(STORE)
+        store = ChainFire()
         return ScenarioPlan(
             target=self.target,
             target_version=store.version(),
@@ -104,7 +103,7 @@ class IamFailover(Suite):
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        return IamRig(plan, recorder, Site(STORE, data, recorder.directory / LOGS, asking=self.asking))
+        return IamRig(plan, recorder, Site(data, recorder.directory / LOGS, asking=self.asking))
 
     async def drive(self, rig: AnyRig) -> None:
         assert isinstance(rig, IamRig)

@@ -16,12 +16,12 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
-from plasmacloud.lab.registry.targets import find_target
 from plasmacloud.lab.sandbox.network.pid_namespace import kill_all
 from plasmacloud.lab.targets.patroni.node import HOST, SCOPE, NodePlan, PatroniNode
 from plasmacloud.lab.targets.patroni.observations import Primaries
 from plasmacloud.lab.targets.patroni.programs import INSTALL, find_patroni
 from plasmacloud.lab.targets.patroni.workload import CREATE, KEY_PREFIX, READ, RowWriters
+from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.postgres import find_usable
 from plasmacloud.postgres.errors import PostgresError
 from plasmacloud.postgres.sessions import ask, command, open_session
@@ -47,7 +47,7 @@ class PatroniRig(ObservedLoad):
         self.patroni = patroni
         self.rng = random.Random(f"{plan.seed}/{plan.scenario}")
         logs = recorder.directory / LOGS
-        self.store = Cluster(find_target(plan.options[STORE]), 3, data / STORE, logs, cuts_power=True)
+        self.store = Cluster(STORES[plan.options[STORE]], 3, data / STORE, logs, cuts_power=True)
         self.power_cuts = self.store.power_cuts
         endpoints = [str(self.store[name].spec.client) for name in self.store.names]
         binaries = find_usable()

@@ -17,12 +17,12 @@ from plasmacloud.lab.engine.checks import (
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite
-from plasmacloud.lab.registry.targets import find_target
 from plasmacloud.lab.sandbox.network.machines import machines_problem
 from plasmacloud.lab.targets.patroni.checks import check_one_primary, check_rows, outages_ms, time_checks
 from plasmacloud.lab.targets.patroni.programs import find_patroni, patroni_problem
 from plasmacloud.lab.targets.patroni.rig import STORE, PatroniRig
 from plasmacloud.lab.targets.patroni.steps import CRASH, SWITCHOVER, drive
+from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.postgres import find_usable
 from plasmacloud.verify.checks import Check, Verdict, combine
 
@@ -56,7 +56,7 @@ class PatroniSuite(Suite):
     store = "chainfire"
 
     def missing(self) -> str | None:
-        problem = patroni_problem() or find_target(self.store).missing() or machines_problem()
+        problem = patroni_problem() or STORES[self.store].missing() or machines_problem()
         if problem is None:
             try:
                 find_usable()
@@ -70,7 +70,7 @@ class PatroniSuite(Suite):
             raise ConfigError(f"{self.name} cannot run here: {problem}")
         patroni = find_patroni()
         assert patroni is not None, "missing() has found Patroni"
-        store = find_target(self.store)
+        store = STORES[self.store]
         return ScenarioPlan(
             target=self.target,
             target_version=f"{patroni.version}, {find_usable()}, {store.version()}",

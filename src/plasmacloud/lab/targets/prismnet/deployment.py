@@ -12,8 +12,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
-from plasmacloud.lab.registry.targets import find_target
-from plasmacloud.lab.targets.chainfire.target import PROGRAM
+from plasmacloud.lab.targets.chainfire.target import PROGRAM, ChainFire
 from plasmacloud.lab.targets.prismnet.machines import OUTSIDE, Site
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import Hosts
@@ -31,7 +30,7 @@ class Cloud(Hosts):
         self.site = Site(
             (*names.HOSTS, OUTSIDE, *more), logs, {host: {port: names.STORE_PORT} for host, port in ports.items()}
         )
-        super().__init__(self.site, find_target("chainfire"), ports, data, logs)
+        super().__init__(self.site, ChainFire(), ports, data, logs)
         self.site.open()
 
     def start(self, host: str) -> None:

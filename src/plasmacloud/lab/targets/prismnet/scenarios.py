@@ -8,18 +8,12 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.lab.engine.checks import (
-    Case,
-    bad_if,
-    check_completed,
-    check_fault_landed,
-    check_longest,
-    check_traffic,
-)
+from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_landed, check_traffic
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.report.metrics import OF_FAULT, metric_words
+from plasmacloud.lab.targets.prismnet.checks import check_flows, time_checks
 from plasmacloud.lab.targets.prismnet.faults import Cut, CutLink, HitProcess, LoseQuorum, NetworkFault, PowerCut, Role
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, ovn_version, site_problem
 from plasmacloud.lab.targets.prismnet.observations import measure
@@ -80,17 +74,14 @@ class NetworkSuite(Suite):
         await drive(rig, self.faults)
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
-        measured, checks = measure(case, directory), []
-        for name in (threshold.removesuffix("_max_ms") for threshold in self.thresholds):
-            values = [(each.trial, each.times_ms[name]) for each in measured if name in each.times_ms]
-            if values or name == "interruption":
-                checks.append(check_longest(name, values, (), case.plan.threshold(f"{name}_max_ms")))
-        wrong = [f"trial {each.trial}: {flow} passed before it was allowed" for each in measured for flow in each.early]
-        waits = [wait for trial in case.trials for wait in (trial.resumed, trial.caught_up) if wait is not None]
-        wrong += [f"trial {wait.trial}: an allowed flow did not resume" for wait in waits if not wait.ok]
-        verdict, findings = bad_if(wrong)
-        checks.append(Check("flows", verdict, f"{len(wrong)} violations", "only allowed flows pass", findings))
-        return [*checks, check_fault_landed(case), check_traffic(case), check_completed(case, case.plan.trials)]
+        measured = measure(case, directory)
+        return [
+            *time_checks(case, measured, self.thresholds),
+            check_flows(case, measured),
+            check_fault_landed(case),
+            check_traffic(case),
+            check_completed(case, case.plan.trials),
+        ]
 
     def verdict(self, checks: Sequence[Check]) -> Verdict:
         """Return the worst verdict of all checks."""

@@ -16,8 +16,8 @@ from plasmacloud.lab.engine.checks import Case, check_completed, check_fault_lan
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
-from plasmacloud.lab.registry.targets import find_target
 from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.lab.targets.stores import STORES
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.checks import (
     check_agent_back,
@@ -93,7 +93,7 @@ class VmHostDeath(Suite):
         return machines_problem() or find_qemu()[1]
 
     def plan(self, request: "RunRequest") -> ScenarioPlan:
-        store = find_target(request.store)
+        store = STORES[request.store]
         problem = self.missing() or store.missing()
         if problem is not None:
             raise ConfigError(f"{self.name} cannot run here: {problem}")
@@ -123,7 +123,7 @@ class VmHostDeath(Suite):
         machines = Machines([*dict.fromkeys((*names.HOSTS, *self.storages))], logs, services)
         machines.open()
         try:
-            hosts = Hosts(machines, find_target(plan.options["store"]), ports, data, logs)
+            hosts = Hosts(machines, STORES[plan.options["store"]], ports, data, logs)
             hosts.storages, hosts.shared = self.storages, self.shared
             if self.fault().cuts_power:
                 hosts.track_unsynced_writes()
