@@ -12,17 +12,17 @@ from plasmacloud.lab.targets.election.val13x.names import NODE1, NODE2
 from plasmacloud.lab.targets.election.val13x.observations import (
     AnyFact,
     AuditRow,
-    Begun,
-    Ended,
+    CommandResult,
     EpochRow,
+    Evidence,
     Followed,
-    Gathered,
-    PoolerTried,
+    PoolerAttempt,
     Promoted,
-    QuorumSaid,
+    QuorumReport,
+    ScenarioEnded,
+    ScenarioStarted,
     StaleAttempt,
     Standby,
-    Told,
     append_fact,
 )
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
@@ -69,12 +69,12 @@ def plan() -> ScenarioPlan:
 
 def every() -> str:
     """The names of all scenarios."""
-    return " ".join(names.COURSES)
+    return " ".join(names.SCENARIOS)
 
 
 def faults() -> list[tuple[str, str]]:
     """Scenario and fault of every trial, in order."""
-    return [(name, fault) for name, course in names.COURSES.items() for fault in course.faults]
+    return [(name, fault) for name, course in names.SCENARIOS.items() for fault in course.faults]
 
 
 def trial_of(fault: str) -> int:
@@ -191,23 +191,23 @@ def good_facts() -> list[AnyFact]:
     """Everything as it should be."""
     facts: list[AnyFact] = []
     number = 0
-    for name, course in names.COURSES.items():
+    for name, course in names.SCENARIOS.items():
         first = number + 1
         before = at(number, 4200)
-        facts.append(Begun(at_ns=before, scenario=name, first_trial=first))
+        facts.append(ScenarioStarted(at_ns=before, scenario=name, first_trial=first))
         for fault in course.faults:
             number += 1
             facts += _facts_of(number, fault)
         if name == names.POOLER:
             said = "error: a connection pooler is in the way"
             facts.append(
-                PoolerTried(
+                PoolerAttempt(
                     at_ns=before + MS, trial=number, pooler="small", shared=True, status=6, said=said, acquired=0
                 )
             )
         if name == names.SPLIT_BRAIN:
             facts += _told(number)
-        facts.append(Ended(at_ns=max(at(number, 4150), before + 2 * MS), scenario=name, last_trial=number))
+        facts.append(ScenarioEnded(at_ns=max(at(number, 4150), before + 2 * MS), scenario=name, last_trial=number))
     return facts
 
 
@@ -224,7 +224,7 @@ def _facts_of(number: int, fault: str) -> list[AnyFact]:
     def quorum(wanted: str, ms: float) -> list[AnyFact]:
         ready = wanted == "healthy"
         return [
-            QuorumSaid(**moment(ms), server=each, wanted=wanted, health=wanted, write_ready=ready, after_ms=300)
+            QuorumReport(**moment(ms), server=each, wanted=wanted, health=wanted, write_ready=ready, after_ms=300)
             for each in names.NODES
         ]
 
@@ -266,12 +266,12 @@ def _told(number: int) -> list[AnyFact]:
         ("detect", 0, ()),
     )
     return [
-        Told(at_ns=at(number, 3000) + step, trial=number, command=command, status=status, findings=findings)
+        CommandResult(at_ns=at(number, 3000) + step, trial=number, command=command, status=status, findings=findings)
         for step, (command, status, findings) in enumerate(course)
     ]
 
 
-def good_gathered() -> Gathered:
+def good_gathered() -> Evidence:
     """The suite's own files."""
     count = len(faults()) + 1
     later = trial_of(names.KILL_PRIMARY) + 1
@@ -284,7 +284,7 @@ def good_gathered() -> Gathered:
         for what in ("promote-leader", "manual-reconcile", "release")
         for outcome in ("requested", "done")
     ]
-    return Gathered(good_facts(), epochs, audit)
+    return Evidence(good_facts(), epochs, audit)
 
 
 def good_case() -> Case:
@@ -292,7 +292,7 @@ def good_case() -> Case:
     return Case(good_record())
 
 
-def write_own_files(directory: Path, gathered: Gathered) -> None:
+def write_own_files(directory: Path, gathered: Evidence) -> None:
     """As a run leaves them."""
     for fact in gathered.facts:
         append_fact(directory, fact)
@@ -300,7 +300,7 @@ def write_own_files(directory: Path, gathered: Gathered) -> None:
     (directory / names.AUDIT).write_bytes(encode_lines(gathered.audit))
 
 
-def with_fact(gathered: Gathered, old: AnyFact, **changes: object) -> Gathered:
+def with_fact(gathered: Evidence, old: AnyFact, **changes: object) -> Evidence:
     """The same files with one fact changed."""
     new = msgspec.structs.replace(old, **changes)
     return msgspec.structs.replace(gathered, facts=[new if fact is old else fact for fact in gathered.facts])

@@ -16,7 +16,7 @@ from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.result import Judgement
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.observations import GuestProcess, OldCopy, Processes, Situation, VmBefore
+from plasmacloud.lab.targets.vmc.observations import ClusterState, GuestProcess, OldCopy, Processes, VmBefore
 from plasmacloud.lab.targets.vmc.scenarios import VmHostDeath, VmHostFreeze
 from plasmacloud.lab.targets.vmc.store_records import PREFIX, Change
 from plasmacloud.verify.checks import Check
@@ -103,7 +103,7 @@ class Story:
             recorder.op(Op(1, int(vm[2:]), counter, "", key, str(boot), at_ns, at_ns, Outcome.OK, counter))
         recorder.flush()
         before = {"vm1": VmBefore("h1", 1, 1, 36, self.primary), "vm2": VmBefore("h2", 1, 1, 36, self.primary)}
-        now = Situation(1, FAULT_MS * MS, WALL + FAULT_MS * MS, "h1", "h1", "h2", before)
+        now = ClusterState(1, FAULT_MS * MS, WALL + FAULT_MS * MS, "h1", "h1", "h2", before)
         (directory / names.SITUATIONS).write_bytes(encode_lines([now]))
         looked = Processes(1, 20_000 * MS, tuple(self.processes))
         (directory / names.PROCESSES).write_bytes(encode_lines([looked]))

@@ -12,7 +12,7 @@ from plasmacloud.lab.engine.result import DegradedState
 from plasmacloud.lab.evaluation import judge_record
 from plasmacloud.lab.registry.suites import SUITES
 from plasmacloud.lab.targets.iam import observations
-from plasmacloud.lab.targets.iam.observations import Entry, Evidence, LoginTried, Revocation, ServiceRequest, State
+from plasmacloud.lab.targets.iam.observations import Entry, Evidence, LoginAttempt, Revocation, ServiceRequest, State
 from plasmacloud.lab.targets.iam.scenarios import IamAskingService, IamFailover
 from plasmacloud.lab.targets.iam.table import render_states
 from plasmacloud.verify.checks import Verdict
@@ -71,7 +71,7 @@ def evidence() -> Evidence:
     leaver += [request(at, Entry.REFUSED, LEAVER, "401") for at in range(6100, 6500, 50)]
     return Evidence(
         requests=[*(request(at) for at in range(0, END_MS, 100)), *leaver],
-        logins=[LoginTried(1, at * MS, (at + 200) * MS) for at in (200, 5200, 6200)],
+        logins=[LoginAttempt(1, at * MS, (at + 200) * MS) for at in (200, 5200, 6200)],
         revocations=[
             Revocation(1, LEAVER, 1200 * MS, 2200 * MS, Outcome.FAIL, "store-unavailable"),
             Revocation(1, LEAVER, 5980 * MS, 6000 * MS, Outcome.OK),
@@ -138,7 +138,7 @@ def test_whoever_types_his_password_while_servers_run_is_logged_in(tmp_path: Pat
     one = State(1, "server-killed", "one identity server", FAULT_MS * MS, MENDED_MS * MS)
     right = msgspec.structs.replace(evidence(), states=[one])
     for problem, expected in (("", Verdict.PASS), ("no answer within 5 s", Verdict.FAIL)):
-        tried = [*right.logins, LoginTried(1, 2000 * MS, 2200 * MS, problem)]
+        tried = [*right.logins, LoginAttempt(1, 2000 * MS, 2200 * MS, problem)]
         assert judged(tmp_path, record(), msgspec.structs.replace(right, logins=tried))["log-ins"] is expected
 
 

@@ -13,7 +13,7 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.lab.engine.etcd_connection import Known, Seen
 from plasmacloud.lab.engine.recorder import Recorder, load_record
 from plasmacloud.lab.targets.election.api import ServerApi
-from plasmacloud.lab.targets.election.contended_keys import PREFIX, ContendedKeys, look, put
+from plasmacloud.lab.targets.election.contended_keys import PREFIX, ContendedKeys, put, read_key
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.linearizability import Answer
 from plasmacloud.verify.registers import Kind, RegisterOp, check_registers
@@ -76,12 +76,12 @@ def test_what_an_answer_to_a_read_means() -> None:
         ):
             async with Stub(handler) as stub:
                 api = ServerApi(HOST, stub.port)
-                assert await look(api, "k", timeout=5) == seen
+                assert await read_key(api, "k", timeout=5) == seen
                 api.close()
         for status, document in ((404, {"type": "about:blank"}), (503, {"detail": "no database"})):
             async with Stub(says(status, document)) as stub:
                 api = ServerApi(HOST, stub.port)
-                assert (await failed(look(api, "k", timeout=5))).known is Known.NOT_EXECUTED
+                assert (await failed(read_key(api, "k", timeout=5))).known is Known.NOT_EXECUTED
                 api.close()
 
     asyncio.run(life())

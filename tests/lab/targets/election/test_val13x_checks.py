@@ -36,18 +36,18 @@ from plasmacloud.lab.targets.election.val13x.epoch_rule import (
 )
 from plasmacloud.lab.targets.election.val13x.observations import (
     AnyFact,
-    Begun,
-    Ended,
+    CommandResult,
     EpochRow,
+    Evidence,
     Followed,
-    Gathered,
-    PoolerTried,
+    PoolerAttempt,
     Promoted,
-    QuorumSaid,
+    QuorumReport,
+    ScenarioEnded,
+    ScenarioStarted,
     StaleAttempt,
     Standby,
-    Told,
-    gather,
+    load_evidence,
 )
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.lab.targets.election.val13x.steps import COURSES
@@ -59,7 +59,7 @@ from plasmacloud.verify.observations import StatusSample
 PASS, FAIL, UNPROVEN = Verdict.PASS, Verdict.FAIL, Verdict.INCONCLUSIVE
 
 
-def found(case: Case, gathered: Gathered, name: str) -> Check:
+def found(case: Case, gathered: Evidence, name: str) -> Check:
     return next(check for check in scenario_checks(case, gathered) if check.name == names.title(name))
 
 
@@ -69,7 +69,7 @@ def changed(record: Record, **lists: object) -> Case:
 
 def test_good_evidence_passes_everything() -> None:
     checks = scenario_checks(good_case(), good_gathered())
-    assert [check.name for check in checks] == [names.title(name) for name in names.COURSES]
+    assert [check.name for check in checks] == [names.title(name) for name in names.SCENARIOS]
     assert {check.name: check.findings for check in checks if check.verdict is not PASS} == {}
 
 
@@ -85,7 +85,7 @@ def test_the_whole_suite_passes_and_its_reports_follow_from_the_files(tmp_path: 
     assert judgement.distributions["step_down_ms"] == [501.0]
     write_suite_reports(directory, judgement)
     text = (directory / names.REPORT_TEXT).read_text()
-    assert all(names.title(name) in text for name in names.COURSES)
+    assert all(names.title(name) in text for name in names.SCENARIOS)
     assert suite_reports_differ(directory, judgement) is None
     (directory / names.FACTS).write_bytes(b"")
     assert judge_directory(directory).verdict is not PASS
@@ -125,11 +125,17 @@ def of(kind: type, fault: str = "", **wanted: object) -> Pick:
             FAIL,
             "accepted a write in stale epoch",
         ),
-        (names.PG_STOP, of(QuorumSaid, names.STOP_POSTGRES, wanted="lost"), {"health": "degraded"}, FAIL, "'degraded'"),
-        (names.PG_KILL, of(QuorumSaid, names.KILL_POSTGRES, wanted="lost"), {"after_ms": 30_001.0}, FAIL, "30001 ms"),
+        (
+            names.PG_STOP,
+            of(QuorumReport, names.STOP_POSTGRES, wanted="lost"),
+            {"health": "degraded"},
+            FAIL,
+            "'degraded'",
+        ),
+        (names.PG_KILL, of(QuorumReport, names.KILL_POSTGRES, wanted="lost"), {"after_ms": 30_001.0}, FAIL, "30001 ms"),
         (
             names.PG_KILL,
-            of(QuorumSaid, names.KILL_POSTGRES, wanted="healthy"),
+            of(QuorumReport, names.KILL_POSTGRES, wanted="healthy"),
             {"trial": 0},
             UNPROVEN,
             "not every server",
@@ -157,7 +163,7 @@ def of(kind: type, fault: str = "", **wanted: object) -> Pick:
         ),
         (
             names.STANDBY_LOST,
-            of(QuorumSaid, names.KILL_STANDBY, wanted="lost"),
+            of(QuorumReport, names.KILL_STANDBY, wanted="lost"),
             {"write_ready": True},
             FAIL,
             "ready for",
@@ -165,22 +171,34 @@ def of(kind: type, fault: str = "", **wanted: object) -> Pick:
         (names.STANDBY_LOST, of(Standby, names.KILL_STANDBY), {"state": "streaming"}, UNPROVEN, "without its standby"),
         (names.SYNC_FAILOVER, of(Promoted), {"timeline": 1}, FAIL, "timeline 1 after 1"),
         (names.SYNC_FAILOVER, of(Promoted), {"timeline": 3}, FAIL, "no epoch was raised on timeline 3"),
-        (names.POOLER, of(PoolerTried), {"status": None}, FAIL, "went on"),
-        (names.POOLER, of(PoolerTried), {"status": 1}, FAIL, "status 1"),
-        (names.POOLER, of(PoolerTried), {"acquired": 1}, FAIL, "acquired leadership"),
-        (names.POOLER, of(PoolerTried), {"said": "error: sorry"}, FAIL, "does not name it"),
-        (names.POOLER, of(PoolerTried), {"shared": False}, UNPROVEN, "did not share"),
-        (names.SPLIT_BRAIN, of(Told, command="release"), {"status": 3}, FAIL, "exit status 3"),
+        (names.POOLER, of(PoolerAttempt), {"status": None}, FAIL, "went on"),
+        (names.POOLER, of(PoolerAttempt), {"status": 1}, FAIL, "status 1"),
+        (names.POOLER, of(PoolerAttempt), {"acquired": 1}, FAIL, "acquired leadership"),
+        (names.POOLER, of(PoolerAttempt), {"said": "error: sorry"}, FAIL, "does not name it"),
+        (names.POOLER, of(PoolerAttempt), {"shared": False}, UNPROVEN, "did not share"),
+        (names.SPLIT_BRAIN, of(CommandResult, command="release"), {"status": 3}, FAIL, "exit status 3"),
         (
             names.SPLIT_BRAIN,
-            of(Told, command="detect", status=1),
+            of(CommandResult, command="detect", status=1),
             {"findings": ()},
             FAIL,
             "found nothing, not holder-without-lock",
         ),
-        (names.KILLS, of(Ended, scenario=names.KILLS), {"problem": "x", "cause": "target"}, FAIL, "get to its end: x"),
-        (names.KILLS, of(Ended, scenario=names.KILLS), {"problem": "x", "cause": "lab"}, UNPROVEN, "get to its end: x"),
-        (names.KILLS, of(Begun, scenario=names.KILLS), {"scenario": "y"}, UNPROVEN, "did not get so far"),
+        (
+            names.KILLS,
+            of(ScenarioEnded, scenario=names.KILLS),
+            {"problem": "x", "cause": "target"},
+            FAIL,
+            "get to its end: x",
+        ),
+        (
+            names.KILLS,
+            of(ScenarioEnded, scenario=names.KILLS),
+            {"problem": "x", "cause": "lab"},
+            UNPROVEN,
+            "get to its end: x",
+        ),
+        (names.KILLS, of(ScenarioStarted, scenario=names.KILLS), {"scenario": "y"}, UNPROVEN, "did not get so far"),
     ],
 )
 def test_a_fact_that_is_wrong_or_missing(
@@ -374,11 +392,11 @@ def test_a_stale_write_after_a_newer_one_is_seen_in_the_history() -> None:
 
 
 def test_scenarios_are_chosen_by_name_or_number() -> None:
-    assert names.chosen(()) == tuple(names.COURSES)
+    assert names.chosen(()) == tuple(names.SCENARIOS)
     assert names.chosen(("val13x-10", names.SIGSTOP)) == (names.SIGSTOP, names.SPLIT_BRAIN)
     with pytest.raises(ConfigError, match="no scenario nothing"):
         names.chosen(("nothing",))
-    assert list(COURSES) == list(names.COURSES)
+    assert list(COURSES) == list(names.SCENARIOS)
     assert names.planned_trials(names.chosen(()), 3) == 3 * 9 + 2
 
 
@@ -392,7 +410,7 @@ def test_the_lab_sends_the_fence_that_is_documented() -> None:
 
 def test_facts_survive_their_file(tmp_path: Path) -> None:
     write_own_files(tmp_path, good_gathered())
-    assert gather(tmp_path).facts == good_facts()
+    assert load_evidence(tmp_path).facts == good_facts()
 
 
 def test_only_a_clean_sheet_passes() -> None:

@@ -30,7 +30,7 @@ from plasmacloud.lab.targets.service.processes import ServiceProcess, family
 from plasmacloud.lab.targets.service.python_class import PythonClient, load_class
 from plasmacloud.lab.targets.service.replies import Reply, check_written, value_in
 from plasmacloud.lab.targets.service.target_file import BadTargetFile, described_target, make_target, open_target
-from plasmacloud.lab.targets.service.template import WAYS, Answers, render
+from plasmacloud.lab.targets.service.template import TRANSPORT_SECTIONS, Answers, render
 
 EXAMPLES = Path(examples.__path__[0])
 GOOD = """\
@@ -116,7 +116,7 @@ def test_a_script_beside_the_file_is_not_found_from_a_nodes_folder(tmp_path: Pat
     assert "write {here}/server.py" in found
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", TRANSPORT_SECTIONS)
 def test_what_init_writes_is_right(way: str, tmp_path: Path) -> None:
     file = tmp_path / "target.toml"
     ran = CliRunner().invoke(lab, ["init", str(file), "--way", way, "--nodes", "3", "--start", "cat {port}"])

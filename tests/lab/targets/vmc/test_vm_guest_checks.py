@@ -9,12 +9,12 @@ import pytest
 from plasmacloud.lab.targets.vmc.checks import (
     check_agent_back,
     check_others,
-    check_stood_still,
+    check_paused,
     check_store_back,
     check_ticking_on,
 )
 from plasmacloud.lab.targets.vmc.failovers import Evidence
-from plasmacloud.lab.targets.vmc.observations import AgentBack, Situation, StoreBack, VmBefore
+from plasmacloud.lab.targets.vmc.observations import AgentBack, ClusterState, StoreBack, VmBefore
 from plasmacloud.lab.targets.vmc.store_records import PREFIX, Change
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.history import Op, Outcome
@@ -44,7 +44,7 @@ def evidence(**facts: Any) -> Evidence:
     known: dict[str, Any] = {
         "ticks": {vm: [tick(vm, at_ms, at_ms // 100) for at_ms in range(100, 2_000, 100)] for vm in before},
         "changes": owners,
-        "situations": [Situation(1, 50 * MS, 0, "h1", "h2", "h3", before)],
+        "situations": [ClusterState(1, 50 * MS, 0, "h1", "h2", "h3", before)],
         "processes": [],
         "old_copies": [],
         "agents": [AgentBack(1, "h1", 300.0)],
@@ -82,9 +82,9 @@ def test_an_agent_that_does_not_come_back_in_time_fails(took_ms: float | None) -
 
 
 def test_without_the_store_everybody_stands_still_and_then_goes_on() -> None:
-    assert check_stood_still(evidence()).verdict is Verdict.PASS
+    assert check_paused(evidence()).verdict is Verdict.PASS
     assert check_store_back(case(), evidence()).verdict is Verdict.PASS
-    ran_on = check_stood_still(evidence(store_back=[StoreBack(1, ("vm1",), 400.0)]))
+    ran_on = check_paused(evidence(store_back=[StoreBack(1, ("vm1",), 400.0)]))
     assert (ran_on.verdict, ran_on.findings) == (Verdict.FAIL, ("trial 1: vm2 went on without a lease",))
     assert check_store_back(case(), evidence(store_back=[StoreBack(1, (), None)])).verdict is Verdict.FAIL
-    assert check_stood_still(evidence(store_back=[])).verdict is Verdict.INCONCLUSIVE
+    assert check_paused(evidence(store_back=[])).verdict is Verdict.INCONCLUSIVE

@@ -94,7 +94,7 @@ class DataService(ServiceTarget):
             *both,
         ]
 
-    async def is_whole(self, node: NodeSpec) -> bool:
+    async def is_fully_replicated(self, node: NodeSpec) -> bool:
         return await self.gauge(node, "safe") == 1
 
     async def gauge(self, node: NodeSpec, name: str) -> float:

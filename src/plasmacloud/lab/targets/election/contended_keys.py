@@ -70,7 +70,7 @@ async def put(api: ServerApi, key: str, value: str, *, timeout: float) -> Put:
     return Put(outcome, kind=kind, said=f"status {answer.status}: {problem.detail or problem.title}")
 
 
-async def look(api: ServerApi, key: str, *, timeout: float) -> Seen:
+async def read_key(api: ServerApi, key: str, *, timeout: float) -> Seen:
     """Return the committed value and version of a key. Raises `AttemptFailed`."""
     answer = await api.get(f"/v1/probe/{quote(key, safe='')}", timeout=timeout)
     if answer.status == 404 and _decode(answer, _Document, _Document()).type == _NOT_FOUND:
@@ -168,7 +168,7 @@ class ContendedKeys:
                 done = await put(api, key, value, timeout=self._timeout_s)
                 self._learn(server, done.outcome)
             else:
-                seen = await look(api, key, timeout=self._timeout_s)
+                seen = await read_key(api, key, timeout=self._timeout_s)
                 done = Put(Outcome.OK)
         except AttemptFailed as error:  # only reads raise, and a read never changes anything
             done = Put(Outcome.FAIL, said=str(error), answered=error.answered)

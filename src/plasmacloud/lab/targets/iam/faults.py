@@ -252,7 +252,7 @@ def _list(keys: frozenset[str]) -> str:
     return ", ".join(sorted(keys))
 
 
-COURSE: Final[tuple[type[IamFault], ...]] = (
+FAULTS: Final[tuple[type[IamFault], ...]] = (
     StoreLeaderKilled,
     ServerKilled,
     ServersKilled,
@@ -268,6 +268,6 @@ COURSE: Final[tuple[type[IamFault], ...]] = (
 """The fault of each trial, in order. Further trials repeat the sequence."""
 
 
-def course_here() -> list[type[IamFault]]:
+def supported_faults() -> list[type[IamFault]]:
     """Return the faults in `FAULTS` that this machine supports."""
-    return [fault for fault in COURSE if not (issubclass(fault, ClockAhead) and clocks_problem())]
+    return [fault for fault in FAULTS if not (issubclass(fault, ClockAhead) and clocks_problem())]

@@ -42,7 +42,7 @@ class ServiceRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     renewed: bool = False
 
 
-class LoginTried(msgspec.Struct, frozen=True, omit_defaults=True):
+class LoginAttempt(msgspec.Struct, frozen=True, omit_defaults=True):
     """One password login. ``problem`` is empty if it succeeded."""
 
     trial: int
@@ -82,7 +82,7 @@ class Evidence(msgspec.Struct, frozen=True):
     """All observations of one run."""
 
     requests: list[ServiceRequest]
-    logins: list[LoginTried]
+    logins: list[LoginAttempt]
     revocations: list[Revocation]
     states: list[State]
 
@@ -98,7 +98,7 @@ def load(directory: Path) -> Evidence:
 
     return Evidence(
         requests=read(REQUESTS, ServiceRequest),
-        logins=read(LOGINS, LoginTried),
+        logins=read(LOGINS, LoginAttempt),
         revocations=read(REVOCATIONS, Revocation),
         states=read(STATES, State),
     )

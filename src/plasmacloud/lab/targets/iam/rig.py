@@ -26,7 +26,7 @@ from plasmacloud.lab.targets.iam.observations import (
     REVOCATIONS,
     STATES,
     Entry,
-    LoginTried,
+    LoginAttempt,
     Revocation,
     State,
 )
@@ -66,7 +66,7 @@ class IamRig(ObservedLoad):
         self.administrator = Administrator(site.servers(), self._login, _ASK_S)
         self.client = Client(site.endpoints)
         self.killed: set[int] = set()  # processes that a fault killed
-        self.newest_login = LoginTried(0, 0, 0, "no login has completed yet")
+        self.newest_login = LoginAttempt(0, 0, 0, "no login has completed yet")
         self._unflushed: list[object] = []
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -98,7 +98,7 @@ class IamRig(ObservedLoad):
             self.callers.add(caller)
         self.workload.start()
         self._tasks.append(asyncio.create_task(self._login_loop()))
-        await self.all_well()
+        await self.wait_until_healthy()
 
     def start(self, name: str) -> int:
         """Start a process and return its PID."""
@@ -176,7 +176,7 @@ class IamRig(ObservedLoad):
                 await Login(servers, "person-1", _PASSWORD).renew(timeout=_LOGIN_S)
             except AttemptFailed as failed:
                 problem = str(failed)
-            self.newest_login = LoginTried(self.trial, sent_ns, time.monotonic_ns(), problem)
+            self.newest_login = LoginAttempt(self.trial, sent_ns, time.monotonic_ns(), problem)
             self.fact(LOGINS, self.newest_login)
             await asyncio.sleep(max(0.0, begun + _LOGIN_PERIOD_S - loop.time()))
 
@@ -288,7 +288,7 @@ class IamRig(ObservedLoad):
 
         await self.poll(answer, what=f"{', '.join(names)} to respond")
 
-    async def all_well(self) -> None:
+    async def wait_until_healthy(self) -> None:
         """Wait until each caller's request, a login and a change, all sent after this call, have succeeded."""
         since_ns = time.monotonic_ns()
 

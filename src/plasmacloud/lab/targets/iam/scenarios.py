@@ -31,7 +31,7 @@ from plasmacloud.lab.targets.iam.checks import (
     taken_again_ms,
 )
 from plasmacloud.lab.targets.iam.deployment import MEMBERS, Site
-from plasmacloud.lab.targets.iam.faults import COURSE
+from plasmacloud.lab.targets.iam.faults import FAULTS
 from plasmacloud.lab.targets.iam.observations import load
 from plasmacloud.lab.targets.iam.rig import IamRig
 from plasmacloud.lab.targets.iam.steps import drive
@@ -61,7 +61,7 @@ class IamFailover(Suite):
         "no valid token is rejected during any fault; a disabled user is rejected within a second; changes "
         "that no server can accept fail as not executed; everything recovers automatically"
     )
-    default_trials = len(COURSE)
+    default_trials = len(FAULTS)
     thresholds: ClassVar[dict[str, float]] = {
         "revoked_max_ms": 1000,
         "refused_max_ms": 5000,

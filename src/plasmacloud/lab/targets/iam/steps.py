@@ -6,7 +6,7 @@ from typing import Final
 
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
 from plasmacloud.lab.targets.iam.callers import Caller
-from plasmacloud.lab.targets.iam.faults import course_here
+from plasmacloud.lab.targets.iam.faults import supported_faults
 from plasmacloud.lab.targets.iam.observations import Entry, State
 from plasmacloud.lab.targets.iam.rig import IamRig
 from plasmacloud.verify.events import CaughtUp, ServiceResumed, TrialBegan, WindowClosed
@@ -32,7 +32,7 @@ async def drive(rig: IamRig) -> None:
 
 
 async def _trial(rig: IamRig, number: int) -> None:
-    faults = course_here()
+    faults = supported_faults()
     fault = faults[(number - 1) % len(faults)]()
     leaver = await rig.add_machine(f"disabled-in-{number}")
     rig.callers.add(leaver, _OFTEN_S)
@@ -51,7 +51,7 @@ async def _trial(rig: IamRig, number: int) -> None:
     await fault.undo(rig)
 
     rig.doing("waiting for recovery")
-    await rig.all_well()
+    await rig.wait_until_healthy()
     rig.record(ServiceResumed, ok=True, waited_ms=(time.monotonic_ns() - mended_ns) / 1e6)
     if not revoked:
         await _disable(rig, leaver)

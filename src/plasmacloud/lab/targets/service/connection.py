@@ -15,7 +15,7 @@ from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.targets.service.definition import Definition, NodeRequest
 from plasmacloud.lab.targets.service.placeholders import fill
 from plasmacloud.lab.targets.service.python_class import PythonClient
-from plasmacloud.lab.targets.service.replies import Reply, check_written, says_yes, value_in
+from plasmacloud.lab.targets.service.replies import Reply, check_written, is_success, value_in
 from plasmacloud.lab.targets.service.sql_link import SqlLink
 from plasmacloud.lab.targets.service.transports import (
     CommandTransport,
@@ -103,15 +103,15 @@ class ServiceConnection:
     async def status(self, *, timeout: float) -> rpc_pb2.StatusResponse:
         """Return a status that names this node as the leader, or no leader. Raises `AttemptFailed` if not ready."""
         ready, leader = self._definition.ready, self._definition.leader
-        if ready.ways:
+        if ready.transports:
             reply = await self._ask("ready", timeout)
-            if not says_yes(ready, reply):
+            if not is_success(ready, reply):
                 raise AttemptFailed(f"not ready: {reply}", Known.NOT_EXECUTED, answered=True)
         elif leader is None:
             await self._accepts(timeout)
         leads = False
         if leader is not None:
-            leads = says_yes(leader, await self._ask("leader", timeout))
+            leads = is_success(leader, await self._ask("leader", timeout))
         elif self._client is not None and self._client.can_lead:
             leads = await self._client.leads(timeout)
         header = rpc_pb2.ResponseHeader(member_id=self._number)

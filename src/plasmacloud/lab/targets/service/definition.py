@@ -36,7 +36,7 @@ class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
     match: str = ""
 
     @property
-    def ways(self) -> list[str]:
+    def transports(self) -> list[str]:
         """The names of the transports that this request sets."""
         return [name for name in ("http", "command", "redis", "sql") if getattr(self, name)]
 

@@ -8,8 +8,8 @@ from typing import Final
 
 from plasmacloud.lab.engine.target import NodeSpec
 
-OF_A_MEMBER: Final = ("node", "number", "host", "port", "peer_port", "dir")
-OF_A_NODE: Final = (*OF_A_MEMBER, "here", "python", "peers", "members")
+MEMBER_PLACEHOLDERS: Final = ("node", "number", "host", "port", "peer_port", "dir")
+NODE_PLACEHOLDERS: Final = (*MEMBER_PLACEHOLDERS, "here", "python", "peers", "members")
 _PLACEHOLDER: Final = re.compile(r"\{([a-z_]+)(?::([\w-]+))?\}")
 
 

@@ -26,7 +26,7 @@ class Reply(msgspec.Struct, frozen=True):
         return f"status {self.status}" + (f": {text[:_SHOWN]}" if text else "")
 
 
-def says_yes(request: NodeRequest, reply: Reply) -> bool:
+def is_success(request: NodeRequest, reply: Reply) -> bool:
     """Return whether the reply has a success status and contains the request's ``match`` pattern."""
     good = reply.status in request.ok if request.ok else reply.status == 0 or 200 <= reply.status < 300
     return good and (not request.match or re.search(request.match, reply.text or "") is not None)
@@ -34,7 +34,7 @@ def says_yes(request: NodeRequest, reply: Reply) -> bool:
 
 def check_written(write: Write, reply: Reply) -> None:
     """Raise `AttemptFailed` unless the write was acknowledged."""
-    if not says_yes(write, reply):
+    if not is_success(write, reply):
         refused = reply.refused or reply.status in write.refused
         raise AttemptFailed(str(reply), Known.NOT_EXECUTED if refused else Known.UNKNOWN, answered=True)
 
@@ -43,7 +43,7 @@ def value_in(read: LocalRead, reply: Reply) -> str | None:
     """Return the value in a read's reply, or None if the key is absent. Raises `AttemptFailed` if the read failed."""
     if reply.text is None or (reply.status in read.absent and reply.status not in read.ok):
         return None
-    if not says_yes(msgspec.structs.replace(read, match=""), reply):
+    if not is_success(msgspec.structs.replace(read, match=""), reply):
         raise AttemptFailed(str(reply), Known.NOT_EXECUTED, answered=True)
     if not read.match:
         return reply.text.strip()

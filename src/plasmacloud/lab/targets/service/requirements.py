@@ -10,7 +10,7 @@ from plasmacloud.lab.targets.service.placeholders import named
 _LOOPBACK: Final = re.compile(r"127\.0\.0\.1|localhost|::1")
 
 
-class Abilities:
+class Capabilities:
     """The capabilities that a target file declares for its service."""
 
     def __init__(self, definition: Definition, *, class_leads: bool = False) -> None:
@@ -33,7 +33,7 @@ def has_own_addresses(definition: Definition) -> bool:
     return "host" in named(texts) and not _LOOPBACK.search(f"{texts} {joining}")
 
 
-Need = tuple[Callable[[Abilities], bool], str]
+Need = tuple[Callable[[Capabilities], bool], str]
 
 _NODES: Final[Need] = (lambda can: can.nodes > 1, "needs nodes = 2 or more")
 _MAJORITY: Final[Need] = (lambda can: can.nodes > 2, "needs nodes = 3 or more")
@@ -81,7 +81,7 @@ NEEDS: Final[Mapping[str, tuple[Need, ...]]] = {
 """The requirements of each scenario. Scenarios that are not listed need etcd's protocol."""
 
 
-def lacking(scenario: str, can: Abilities) -> str | None:
+def lacking(scenario: str, can: Capabilities) -> str | None:
     """Return the scenario's first requirement that the file does not meet, or None if it can run."""
     if scenario not in NEEDS:
         return "needs etcd's protocol"

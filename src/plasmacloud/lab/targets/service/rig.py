@@ -108,7 +108,7 @@ class ServiceRig(Rig):
         connection = self._target.connect(self.cluster[name].spec)
         try:
             shown = await connection.holds(key, timeout=_CALL_S) == value
-            return shown and await self._target.is_whole(self.cluster[name].spec)
+            return shown and await self._target.is_fully_replicated(self.cluster[name].spec)
         except AttemptFailed:
             return False
         finally:

@@ -10,7 +10,7 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.targets.service.definition import milliseconds
-from plasmacloud.lab.targets.service.replies import says_yes
+from plasmacloud.lab.targets.service.replies import is_success
 from plasmacloud.lab.targets.service.target import ServiceTarget
 
 _POLL_S: Final = 0.05
@@ -40,7 +40,7 @@ async def run_setup(target: ServiceTarget, cluster: Cluster) -> str:
             _check_running(cluster)
             try:
                 reply = await transport.ask(values, max(deadline - time.monotonic(), _RETRY_S))
-                if says_yes(setup, reply):
+                if is_success(setup, reply):
                     attempt = f" at attempt {len(failures) + 1}" if failures else ""
                     return f"succeeded on {first}{attempt}, {time.monotonic() - began:.1f} s after the start"
                 failures.append(str(reply))

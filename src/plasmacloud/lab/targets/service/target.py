@@ -20,7 +20,7 @@ from plasmacloud.lab.targets.service.definition import MEMBER, Definition, milli
 from plasmacloud.lab.targets.service.placeholders import fill, fill_all, named, quoted, values_for
 from plasmacloud.lab.targets.service.processes import ServiceProcess
 from plasmacloud.lab.targets.service.python_class import load_class
-from plasmacloud.lab.targets.service.requirements import Abilities, lacking
+from plasmacloud.lab.targets.service.requirements import Capabilities, lacking
 
 TEXT: Final = "target_file"
 HERE: Final = "target_folder"
@@ -46,7 +46,7 @@ class ServiceTarget(Target):
         self.op_timeout_ms = milliseconds(definition.load.timeout)
         client = load_class(definition.python, here) if definition.python else None
         self.context = ServiceContext(definition, client)
-        self._abilities = Abilities(definition, class_leads=hasattr(client, "leads"))
+        self._abilities = Capabilities(definition, class_leads=hasattr(client, "leads"))
         self.names_leader = self._abilities.leader and definition.nodes > 1
         leader = definition.leader
         self.polls_s = _COMMAND_POLLS_S if definition.ready.command or (leader and leader.command) else _POLLS_S
@@ -156,7 +156,7 @@ class ServiceTarget(Target):
         """Return the setup step's placeholder values, with all nodes' addresses as seen from node ``name``."""
         return self._values(name, self._seen_from[name], member)
 
-    async def is_whole(self, node: NodeSpec) -> bool:
+    async def is_fully_replicated(self, node: NodeSpec) -> bool:
         """Return whether the node reports full replication. A target file cannot express this, so assume it does."""
         return True
 

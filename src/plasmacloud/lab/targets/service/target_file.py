@@ -29,7 +29,7 @@ from plasmacloud.lab.targets.service.definition import (
     milliseconds,
     words,
 )
-from plasmacloud.lab.targets.service.placeholders import OF_A_MEMBER, OF_A_NODE, named, nodes_named
+from plasmacloud.lab.targets.service.placeholders import MEMBER_PLACEHOLDERS, NODE_PLACEHOLDERS, named, nodes_named
 from plasmacloud.lab.targets.service.target import HERE, TEXT, ServiceTarget
 
 SECTIONS: Final[Mapping[str, type[msgspec.Struct]]] = {
@@ -194,8 +194,8 @@ def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterato
             yield mistake("", "start", what)
     places = [*named(" ".join(line)), *(name for value in said.env.values() for name in named(value))]
     for name in places:
-        if name not in OF_A_NODE:
-            yield mistake("", "start", f"unknown placeholder {{{name}}}; choose from {', '.join(OF_A_NODE)}")
+        if name not in NODE_PLACEHOLDERS:
+            yield mistake("", "start", f"unknown placeholder {{{name}}}; choose from {', '.join(NODE_PLACEHOLDERS)}")
     texts = [*line, *said.env.values(), *(text for request in said.requests.values() for text in _all_texts(request))]
     strangers = {*nodes_named(" ".join(texts))} - {f"n{number}" for number in range(1, said.nodes + 1)}
     if strangers:
@@ -205,7 +205,7 @@ def _check_command_line(said: Definition, here: Path, mistake: Named) -> Iterato
 
 
 def _check_request(section: str, request: NodeRequest, said: Definition, mistake: Named) -> Iterator[Mistake]:
-    given = request.ways
+    given = request.transports
     if len(given) > 1:
         yield mistake(section, given[1], f"conflicts with {given[0]}; set only one of them")
     by_class = bool(said.python) and section in ("write", "read")
@@ -235,7 +235,7 @@ def _check_request(section: str, request: NodeRequest, said: Definition, mistake
         yield mistake(section, "redis", "write a port as :{peer_port}, followed by a command")
     for way in ("http", "redis", "sql"):
         for name in named(" ".join(_texts(getattr(request, way)))):
-            if name not in (*OF_A_NODE, "key", "value"):
+            if name not in (*NODE_PLACEHOLDERS, "key", "value"):
                 yield mistake(section, way, f"unknown placeholder {{{name}}}; choose from key, value, port and others")
     everything = " ".join(_all_texts(request))
     for needed in {"write": ("key", "value"), "read": ("key",), "local": ("key",)}.get(section, ()) if given else ():
@@ -245,11 +245,15 @@ def _check_request(section: str, request: NodeRequest, said: Definition, mistake
 
 def _check_setup(setup: Setup, mistake: Named) -> Iterator[Mistake]:
     for name in ("key", "value"):
-        if setup.ways and name in named(" ".join(_all_texts(setup))):
-            yield mistake("setup", setup.ways[0], f"{{{name}}} has no value here, because this step writes no key")
+        if setup.transports and name in named(" ".join(_all_texts(setup))):
+            yield mistake(
+                "setup", setup.transports[0], f"{{{name}}} has no value here, because this step writes no key"
+            )
     for name in named(setup.member):
-        if name not in OF_A_MEMBER:
-            yield mistake("setup", "member", f"unknown placeholder {{{name}}}; choose from {', '.join(OF_A_MEMBER)}")
+        if name not in MEMBER_PLACEHOLDERS:
+            yield mistake(
+                "setup", "member", f"unknown placeholder {{{name}}}; choose from {', '.join(MEMBER_PLACEHOLDERS)}"
+            )
 
 
 def _all_texts(request: NodeRequest) -> list[str]:

@@ -9,7 +9,7 @@ import msgspec
 
 from plasmacloud.lab.targets.service.placeholders import fill
 
-WAYS: Final[Mapping[str, str]] = {
+TRANSPORT_SECTIONS: Final[Mapping[str, str]] = {
     "http": """\
 [write]
 http = "PUT /items/{key}"       # keys contain letters, digits and hyphens; values also contain dots
@@ -151,7 +151,7 @@ class Answers(msgspec.Struct, frozen=True):
 
 def render(said: Answers, file: str, client: str) -> str:
     """Return the text of the target file. ``client`` is the name of the Python client file next to it."""
-    how = WAYS[said.way].replace("{client}", client)
+    how = TRANSPORT_SECTIONS[said.way].replace("{client}", client)
     common = _COMMON.format(file=file, name=json.dumps(said.name), start=json.dumps(said.start), nodes=said.nodes)
     ready = _request(said.ready) if said.ready else '# http = "GET /health"'
     leader = f"[leader]\n{_request(said.leader)}" if said.leader else '# [leader]\n# http = "GET /status"'

@@ -238,7 +238,7 @@ def check_store_back(case: Case, evidence: Evidence) -> Check:
     return check_longest("ticking-again", times, never, case.plan.threshold("back_max_ms"))
 
 
-def check_stood_still(evidence: Evidence) -> Check:
+def check_paused(evidence: Evidence) -> Check:
     """Check that every guest was paused while the store was down, since no other host could know that it runs."""
     problems = [
         f"trial {back.trial}: {vm} kept running without a lease"

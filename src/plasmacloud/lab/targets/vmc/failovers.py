@@ -17,7 +17,7 @@ import msgspec
 from plasmacloud.guests.ticker import Tick, TickLog, read_log
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.observations import AgentBack, OldCopy, Processes, Situation, StoreBack, VmBefore
+from plasmacloud.lab.targets.vmc.observations import AgentBack, ClusterState, OldCopy, Processes, StoreBack, VmBefore
 from plasmacloud.lab.targets.vmc.store_records import Change, MoveSeen, OwnerSeen
 from plasmacloud.verify.files import UnreadableEvidence, read_lines
 from plasmacloud.verify.history import Op
@@ -34,7 +34,7 @@ class Evidence(msgspec.Struct, frozen=True):
     ticks: dict[str, list[Op]]
     """The writes observed for each VM, in time order."""
     changes: list[Change]
-    situations: list[Situation]
+    situations: list[ClusterState]
     processes: list[Processes]
     old_copies: list[OldCopy]
     agents: list[AgentBack]
@@ -76,7 +76,7 @@ def load(case: Case, directory: Path) -> Evidence:
         [*case.record.history, *read_optional_lines(directory / names.OTHER_TICKS, Op)], key=lambda op: op.return_ns
     ):
         ticks.setdefault(tick.key.partition(" ")[0], []).append(tick)
-    situations = read_optional_lines(directory / names.SITUATIONS, Situation)
+    situations = read_optional_lines(directory / names.SITUATIONS, ClusterState)
     for now in situations:
         for vm, before in now.vms.items():
             disk = directory / names.disk_file(now.trial, vm)
@@ -139,7 +139,7 @@ def failovers(case: Case, evidence: Evidence) -> list[Failover]:
     return found
 
 
-def _failover(evidence: Evidence, now: Situation, vm: str, fault_ns: int, end_ns: int) -> Failover:
+def _failover(evidence: Evidence, now: ClusterState, vm: str, fault_ns: int, end_ns: int) -> Failover:
     before = now.vms[vm]
     first = next(
         (tick for tick in evidence.ticks.get(vm, []) if tick.return_ns > fault_ns and boot_of(tick) > before.boot), None

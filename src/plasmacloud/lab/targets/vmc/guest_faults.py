@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
-from plasmacloud.lab.targets.vmc.observations import AgentBack, Situation, StoreBack
+from plasmacloud.lab.targets.vmc.observations import AgentBack, ClusterState, StoreBack
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
@@ -55,7 +55,7 @@ class KillAgent(HostFault):
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
         return self._at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         async def is_back() -> bool:
             return bool(set(rig.hosts.agents(host)) - set(self._killed))
 
@@ -82,7 +82,7 @@ class LoseStore(HostFault):
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"killed {', '.join(map(str, pids))}")
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         lease_s = rig.plan.traits.election_timeout_ms / 1000
         await asyncio.sleep(lease_s + _STILL_S)
         seen = dict(rig.workload.seen)

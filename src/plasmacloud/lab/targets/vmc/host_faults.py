@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from plasmacloud.lab.sandbox.network import isolate
 from plasmacloud.lab.targets.vmc import names
-from plasmacloud.lab.targets.vmc.observations import GuestProcess, OldCopy, Situation
+from plasmacloud.lab.targets.vmc.observations import ClusterState, GuestProcess, OldCopy
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, NodeThawed, ProcessEnded
 
@@ -32,7 +32,7 @@ class HostFault(ABC):
     def close(self) -> None:  # noqa: B027
         """Stop whatever `prepare` started."""
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         """Wait until the host's VMs have recovered, by default by restarting. Returns False on timeout."""
         hit = {vm: was.boot for vm, was in before.vms.items() if was.host == host}
         return await rig.workload.wait(
@@ -94,7 +94,7 @@ class Freeze(HostFault):
             states_before=before,
             states_after=after,
         )
-        await old_copies_end(rig, old, at_ns)
+        await wait_for_stale_guests(rig, old, at_ns)
         for vm in vms:
             rig.keep_console(vm, host)
 
@@ -119,7 +119,7 @@ class CutOff(HostFault):
         old = guests_on(rig, host)
         at_ns = time.monotonic_ns()
         await rig.machines.heal()
-        await old_copies_end(rig, old, at_ns)
+        await wait_for_stale_guests(rig, old, at_ns)
         for vm in vms:
             rig.keep_console(vm, host)
 
@@ -156,7 +156,7 @@ def guests_on(rig: VmRig, host: str) -> list[GuestProcess]:
     return [guest for guest in rig.hosts.guests() if guest.host == host]
 
 
-async def old_copies_end(rig: VmRig, old: Sequence[GuestProcess], since_ns: int) -> None:
+async def wait_for_stale_guests(rig: VmRig, old: Sequence[GuestProcess], since_ns: int) -> None:
     """Wait until the stale QEMU processes exit, and record how long each took."""
     there = list(old)
 

@@ -10,7 +10,7 @@ from typing import Final
 from plasmacloud.lab.sandbox.network.base import both
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault, cut_power, restore_power
-from plasmacloud.lab.targets.vmc.observations import Situation
+from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.lab.targets.vmc.store_records import CopiesSeen
 from plasmacloud.verify.events import FaultInjected, FaultProof
@@ -38,7 +38,7 @@ class StorageDeath(HostFault):
         self._off = serving(rig, vms[0])
         return await cut_power(rig, self.name, [self._off])
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         return await _wait_for_ticks(rig, host, before)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
@@ -62,7 +62,7 @@ class StorageCutOff(HostFault):
         await rig.machines.heal()
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         return await _wait_for_ticks(rig, host, before)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
@@ -87,7 +87,7 @@ class RestartControlPlane(HostFault):
             rig.hosts.start_member(each)
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         await rig.store_leader()
         return await all_tick(rig)
 
@@ -110,7 +110,7 @@ async def all_in_sync(rig: VmRig) -> None:
     await rig.until(in_sync, timeout=_IN_SYNC_S, what="every disk has an in-sync secondary replica")
 
 
-async def _wait_for_ticks(rig: VmRig, host: str, before: Situation) -> bool:
+async def _wait_for_ticks(rig: VmRig, host: str, before: ClusterState) -> bool:
     over = await all_tick(rig)
     for vm, was in before.vms.items():
         if was.host == host:

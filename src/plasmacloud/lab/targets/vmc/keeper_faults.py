@@ -10,7 +10,7 @@ from plasmacloud.lab.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import HOST
 from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
-from plasmacloud.lab.targets.vmc.host_faults import HostFault, guests_on, old_copies_end
+from plasmacloud.lab.targets.vmc.host_faults import HostFault, guests_on, wait_for_stale_guests
 from plasmacloud.lab.targets.vmc.rig import VmRig
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
@@ -62,6 +62,6 @@ class FreezeKeeper(HostFault):
         old, at_ns = guests_on(rig, host), time.monotonic_ns()
         for pid in rig.hosts.running(host, _KEEPER):
             os.kill(pid, signal.SIGCONT)
-        await old_copies_end(rig, old, at_ns)
+        await wait_for_stale_guests(rig, old, at_ns)
         for vm in vms:
             rig.keep_console(vm, host)

@@ -12,7 +12,7 @@ from plasmacloud.lab.sandbox.network import isolate
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync, serving
-from plasmacloud.lab.targets.vmc.observations import Situation
+from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import RUNNING, VmRig
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
@@ -39,7 +39,7 @@ class Migrate(HostFault):
         rig.record(FaultProof, fault=self.name, landed=bool(moved), evidence=f"migrated: {', '.join(moved) or 'none'}")
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         hit = [vm for vm, was in before.vms.items() if was.host == host]
         gone = await rig.store.until(
             lambda: all(rig.host_of(vm) != host and _runs(rig, vm) for vm in hit), timeout=rig.plan.recovery_deadline_s
@@ -110,7 +110,7 @@ class MigrateAndFail(HostFault):
         rig.note(await migration)
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         """Wait until every VM runs on some host and writes again."""
         seen = dict(rig.workload.seen)
         over = await rig.workload.wait(

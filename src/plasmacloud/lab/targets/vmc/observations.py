@@ -16,7 +16,7 @@ class VmBefore(msgspec.Struct, frozen=True):
     """The machine with its primary replica, if the hosts serve the disks."""
 
 
-class Situation(msgspec.Struct, frozen=True):
+class ClusterState(msgspec.Struct, frozen=True):
     """The cluster's state just before a fault. ``at_ns`` and ``wall_ns`` are the same moment on both clocks."""
 
     trial: int

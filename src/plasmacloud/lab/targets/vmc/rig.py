@@ -17,7 +17,7 @@ from plasmacloud.lab.sandbox.network.machines import Machines
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.deployment import Hosts
 from plasmacloud.lab.targets.vmc.guest_load import GuestLoad
-from plasmacloud.lab.targets.vmc.observations import Processes, Situation, VmBefore
+from plasmacloud.lab.targets.vmc.observations import ClusterState, Processes, VmBefore
 from plasmacloud.lab.targets.vmc.store_records import (
     CopiesSeen,
     ExportSeen,
@@ -187,7 +187,7 @@ class VmRig(ObservedLoad):
         text = leader.value.decode(errors="replace") if leader is not None else ""
         return next((host for host in names.HOSTS if host in text), text)
 
-    async def situation(self, host: str) -> Situation:
+    async def situation(self, host: str) -> ClusterState:
         """Record and return the cluster's state before a fault on ``host``."""
         store_leader, controller = await self.store_leader(), await self.controller()
         vms = {}
@@ -196,7 +196,7 @@ class VmRig(ObservedLoad):
             if owner is not None:
                 primary = next(iter(self.replicas(vm)), "")
                 vms[vm] = VmBefore(owner.host, owner.generation, tick.boot, tick.counter, primary)
-        found = Situation(self.trial, time.monotonic_ns(), time.time_ns(), host, store_leader, controller, vms)
+        found = ClusterState(self.trial, time.monotonic_ns(), time.time_ns(), host, store_leader, controller, vms)
         self.fact(names.SITUATIONS, found)
         return found
 

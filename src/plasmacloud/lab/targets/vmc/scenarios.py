@@ -28,10 +28,10 @@ from plasmacloud.lab.targets.vmc.checks import (
     check_old_copies,
     check_one_writer,
     check_others,
+    check_paused,
     check_rpo,
     check_rto,
     check_runs_once,
-    check_stood_still,
     check_store_back,
     check_ticking_on,
     lost_ticks,
@@ -357,7 +357,7 @@ class VmStoreLost(VmHostDeath):
         undisturbed = check_others(case, evidence, everywhere=True)
         return [
             check_store_back(case, evidence),
-            check_stood_still(evidence),
+            check_paused(evidence),
             check_one_writer(failovers(case, evidence), evidence),
             check_runs_once(evidence),
             *([undisturbed] if undisturbed is not None else []),

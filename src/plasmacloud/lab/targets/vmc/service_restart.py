@@ -24,7 +24,7 @@ from plasmacloud.lab.targets.vmc.deployment import MEMBER, POOL
 from plasmacloud.lab.targets.vmc.guest_faults import kill_processes
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_tick
-from plasmacloud.lab.targets.vmc.observations import Situation
+from plasmacloud.lab.targets.vmc.observations import ClusterState
 from plasmacloud.lab.targets.vmc.rig import START_S, VmRig
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
@@ -76,7 +76,7 @@ class RestartServices(HostFault):
             process.start()
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: Situation) -> bool:
+    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
         return await self._works(rig) and await all_tick(rig)
 
     async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:

@@ -13,16 +13,16 @@ from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.observations import (
     AnyFact,
-    Begun,
-    Ended,
+    CommandResult,
+    Evidence,
     Followed,
-    Gathered,
-    PoolerTried,
+    PoolerAttempt,
     Promoted,
-    QuorumSaid,
+    QuorumReport,
+    ScenarioEnded,
+    ScenarioStarted,
     StaleAttempt,
     Standby,
-    Told,
 )
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.history import Op, Outcome
@@ -36,15 +36,15 @@ MIN_CLIENTS = 2
 class Scenario:
     """The evidence of one scenario, and the findings collected while checking it."""
 
-    def __init__(self, name: str, case: Case, gathered: Gathered) -> None:
+    def __init__(self, name: str, case: Case, evidence: Evidence) -> None:
         self.name = name
         self.case = case
-        self.gathered = gathered
+        self.evidence = evidence
         self.wrong: list[str] = []
         self.missing: list[str] = []
         self.measured: list[str] = []
-        self.began = next((f for f in gathered.facts if isinstance(f, Begun) and f.scenario == name), None)
-        self.ended = next((f for f in gathered.facts if isinstance(f, Ended) and f.scenario == name), None)
+        self.began = next((f for f in evidence.facts if isinstance(f, ScenarioStarted) and f.scenario == name), None)
+        self.ended = next((f for f in evidence.facts if isinstance(f, ScenarioEnded) and f.scenario == name), None)
         first = self.began.first_trial if self.began else 1
         last = self.ended.last_trial if self.ended else max((t.number for t in case.trials), default=0)
         self.trials = [t for t in case.trials if self.began and first <= t.number <= last]
@@ -52,7 +52,7 @@ class Scenario:
         begin_ns = self.began.at_ns if self.began else 0
         end_ns = self.ended.at_ns if self.ended else case.end_ns
         self.facts: list[AnyFact] = [
-            fact for fact in gathered.facts if fact.trial in numbers or begin_ns <= fact.at_ns <= end_ns
+            fact for fact in evidence.facts if fact.trial in numbers or begin_ns <= fact.at_ns <= end_ns
         ]
 
     def of_trial(self, trial: Trial) -> list[AnyFact]:
@@ -66,11 +66,11 @@ class Scenario:
         return Check(names.title(self.name), verdict, measured, threshold, shorten([*self.wrong, *self.missing]))
 
 
-def scenario_checks(case: Case, gathered: Gathered) -> list[Check]:
+def scenario_checks(case: Case, evidence: Evidence) -> list[Check]:
     """Return one check for each scenario of the plan, in order."""
     found = []
     for name in case.plan.options["scenarios"].split():
-        scenario = Scenario(name, case, gathered)
+        scenario = Scenario(name, case, evidence)
         _check_finished(scenario)
         threshold = _JUDGES[name](scenario) if scenario.began else "reached"
         found.append(scenario.check(threshold))
@@ -86,8 +86,8 @@ def _check_finished(scenario: Scenario) -> None:
     elif scenario.ended.problem:
         where = scenario.wrong if scenario.ended.cause == "target" else scenario.missing
         where.append(f"the scenario did not finish: {scenario.ended.problem}")
-    course = names.COURSES[scenario.name]
-    planned = len(course.faults) * (scenario.case.plan.trials if course.repeated else 1)
+    spec = names.SCENARIOS[scenario.name]
+    planned = len(spec.faults) * (scenario.case.plan.trials if spec.repeated else 1)
     done = [trial for trial in scenario.trials if trial.complete]
     if len(done) < planned:
         scenario.missing.append(f"{len(done)} of {planned} trials were completed")
@@ -293,8 +293,8 @@ def resume_ms(case: Case, trial: Trial) -> float | None:
 # -- databases -----------------------------------------------------------------------------------------------------
 
 
-def _quorum(scenario: Scenario, trial: Trial, wanted: str, limit_ms: float) -> list[QuorumSaid]:
-    said = [f for f in scenario.of_trial(trial) if isinstance(f, QuorumSaid) and f.wanted == wanted]
+def _quorum(scenario: Scenario, trial: Trial, wanted: str, limit_ms: float) -> list[QuorumReport]:
+    said = [f for f in scenario.of_trial(trial) if isinstance(f, QuorumReport) and f.wanted == wanted]
     if {each.server for each in said} != set(names.NODES):
         scenario.missing.append(f"trial {trial.number}: not every server was polled for quorum {wanted}")
     for each in said:
@@ -354,7 +354,7 @@ def _standby_lost(scenario: Scenario) -> str:
 
 
 def _sync_failover(scenario: Scenario) -> str:
-    epochs = scenario.gathered.epochs
+    epochs = scenario.evidence.epochs
     took = []
     for trial in scenario.trials:
         promoted = [fact for fact in scenario.of_trial(trial) if isinstance(fact, Promoted)]
@@ -387,7 +387,7 @@ def backwards(epochs: Sequence[tuple[int, int]]) -> list[str]:
 
 
 def _pooler(scenario: Scenario) -> str:
-    tried = [fact for fact in scenario.facts if isinstance(fact, PoolerTried)]
+    tried = [fact for fact in scenario.facts if isinstance(fact, PoolerAttempt)]
     if not tried:
         scenario.missing.append("no server was put behind a pooler")
     for each in tried:
@@ -419,7 +419,7 @@ _AUDITED = ("split-brain promote-leader", "split-brain manual-reconcile", "split
 
 
 def _split_brain(scenario: Scenario) -> str:
-    told = [fact for fact in scenario.facts if isinstance(fact, Told)]
+    told = [fact for fact in scenario.facts if isinstance(fact, CommandResult)]
     for number, (command, status, finding) in enumerate(_SPLIT_BRAIN):
         if number >= len(told):
             scenario.missing.append(f"{command}: was not run")
@@ -429,7 +429,7 @@ def _split_brain(scenario: Scenario) -> str:
             scenario.wrong.append(f"{each.command}: exit status {each.status}, not {status}")
         if finding and finding not in each.findings:
             scenario.wrong.append(f"{each.command} found {', '.join(each.findings) or 'nothing'}, not {finding}")
-    rows = {(row.action, row.outcome) for row in scenario.gathered.audit if row.operator == names.OPERATOR}
+    rows = {(row.action, row.outcome) for row in scenario.evidence.audit if row.operator == names.OPERATOR}
     for action in _AUDITED:
         for outcome in ("requested", "done"):
             if (action, outcome) not in rows:

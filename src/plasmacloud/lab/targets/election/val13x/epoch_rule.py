@@ -6,7 +6,7 @@ from itertools import combinations, pairwise
 from plasmacloud.lab.engine.checks import Case, bad_if
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.checks import backwards
-from plasmacloud.lab.targets.election.val13x.observations import EpochRow, Gathered
+from plasmacloud.lab.targets.election.val13x.observations import EpochRow, Evidence
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.history import acknowledged
 
@@ -14,9 +14,9 @@ _BY_OPERATOR = "raised by "
 """The notes prefix of an epoch that an operator raised to fence all servers. Such an epoch has no holder."""
 
 
-def check_epochs(gathered: Gathered) -> Check:
+def check_epochs(evidence: Evidence) -> Check:
     """Check that ``leader_epochs`` has consecutive numbers, timelines that never decrease, and known holders."""
-    rows = gathered.epochs
+    rows = evidence.epochs
     if rows is None:
         return Check("epochs", Verdict.INCONCLUSIVE, "not read", "no gap", ("leader_epochs was not read",))
     wrong = [f"epoch {a.epoch} is followed by {b.epoch}" for a, b in pairwise(rows) if b.epoch != a.epoch + 1]
@@ -33,13 +33,13 @@ def _holder_is_known(row: EpochRow) -> bool:
     return row.notes.startswith(_BY_OPERATOR)
 
 
-def check_one_writer_per_epoch(case: Case, gathered: Gathered) -> Check:
+def check_one_writer_per_epoch(case: Case, evidence: Evidence) -> Check:
     """Check that each epoch's writes were acknowledged only by its holder in ``leader_epochs``."""
     writers: dict[int, set[str]] = defaultdict(set)
     acked = acknowledged(case.record.history)
     for op in acked:
         writers[op.revision].add(op.node)
-    holders = {row.epoch: row.holder_id for row in gathered.epochs or ()}
+    holders = {row.epoch: row.holder_id for row in evidence.epochs or ()}
     wrong = [
         f"epoch {epoch}: writes were acknowledged by {', '.join(sorted(nodes))}"
         for epoch, nodes in sorted(writers.items())
@@ -49,10 +49,10 @@ def check_one_writer_per_epoch(case: Case, gathered: Gathered) -> Check:
         f"epoch {epoch}: {node} acknowledged a write, but the holder is {holders.get(epoch) or 'nobody'}"
         for epoch, nodes in sorted(writers.items())
         for node in sorted(nodes)
-        if gathered.epochs is not None and holders.get(epoch) != node
+        if evidence.epochs is not None and holders.get(epoch) != node
     ]
     verdict, findings = bad_if(wrong)
-    if verdict is Verdict.PASS and (not acked or gathered.epochs is None):
+    if verdict is Verdict.PASS and (not acked or evidence.epochs is None):
         verdict, findings = Verdict.INCONCLUSIVE, ("no acknowledged writes or no epochs to compare",)
     measured = f"{len(acked)} acknowledged writes in {len(writers)} epochs"
     return Check("one-writer-per-epoch", verdict, measured, "each epoch's writes by its holder", findings)

@@ -25,7 +25,7 @@ POOLER = "pooler_refused"
 SPLIT_BRAIN = "split_brain_detect_recover"
 
 
-class Course(msgspec.Struct, frozen=True):
+class ScenarioSpec(msgspec.Struct, frozen=True):
     """The definition of one scenario.
 
     ``faults`` names the faults that each repetition injects, in order. ``repeated`` says whether ``--trials`` repeats
@@ -42,17 +42,17 @@ TERM, KILL, OVERTAKE = "terminate", "kill", "epoch-raised"
 KILL_STANDBY, KILL_PRIMARY = "standby-kill", "primary-kill"
 FORGE_HOLDER, STEAL_LOCK = "forged-holder", "stolen-lock"
 
-COURSES = {
-    SIGSTOP: Course("VAL13X-01", (FREEZE,)),
-    PARTITION: Course("VAL13X-02", (CUT,)),
-    PG_STOP: Course("VAL13X-03", (STOP_POSTGRES,)),
-    PG_KILL: Course("VAL13X-04", (KILL_POSTGRES,)),
-    KILLS: Course("VAL13X-05", (TERM, KILL)),
-    STALE: Course("VAL13X-06", (OVERTAKE,)),
-    STANDBY_LOST: Course("VAL13X-07", (KILL_STANDBY,)),
-    SYNC_FAILOVER: Course("VAL13X-08", (KILL_PRIMARY,)),
-    POOLER: Course("VAL13X-09", (), repeated=False),
-    SPLIT_BRAIN: Course("VAL13X-10", (FORGE_HOLDER, STEAL_LOCK), repeated=False),
+SCENARIOS = {
+    SIGSTOP: ScenarioSpec("VAL13X-01", (FREEZE,)),
+    PARTITION: ScenarioSpec("VAL13X-02", (CUT,)),
+    PG_STOP: ScenarioSpec("VAL13X-03", (STOP_POSTGRES,)),
+    PG_KILL: ScenarioSpec("VAL13X-04", (KILL_POSTGRES,)),
+    KILLS: ScenarioSpec("VAL13X-05", (TERM, KILL)),
+    STALE: ScenarioSpec("VAL13X-06", (OVERTAKE,)),
+    STANDBY_LOST: ScenarioSpec("VAL13X-07", (KILL_STANDBY,)),
+    SYNC_FAILOVER: ScenarioSpec("VAL13X-08", (KILL_PRIMARY,)),
+    POOLER: ScenarioSpec("VAL13X-09", (), repeated=False),
+    SPLIT_BRAIN: ScenarioSpec("VAL13X-10", (FORGE_HOLDER, STEAL_LOCK), repeated=False),
 }
 """The scenarios in execution order. Those that need a standby run after those that do not."""
 WITH_STANDBY = (STANDBY_LOST, SYNC_FAILOVER)
@@ -71,7 +71,7 @@ REPORT_JSON = "val13x-report.json"
 
 def title(name: str) -> str:
     """Return a scenario's full title, such as ``VAL13X-01 sigstop_leader``."""
-    return f"{COURSES[name].identifier} {name}"
+    return f"{SCENARIOS[name].identifier} {name}"
 
 
 def session_log(number: int, session: int) -> str:
@@ -81,16 +81,16 @@ def session_log(number: int, session: int) -> str:
 
 def chosen(only: tuple[str, ...]) -> tuple[str, ...]:
     """Return the scenarios selected by name or identifier (default: all) in execution order. Raises `ConfigError`."""
-    by_identifier = {course.identifier: name for name, course in COURSES.items()}
+    by_identifier = {spec.identifier: name for name, spec in SCENARIOS.items()}
     wanted = {by_identifier.get(each.upper(), each) for each in only}
-    unknown = wanted - COURSES.keys()
+    unknown = wanted - SCENARIOS.keys()
     if unknown:
         raise ConfigError(
-            f"val13x has no scenario {', '.join(sorted(unknown))}", hint=f"choose from: {', '.join(COURSES)}"
+            f"val13x has no scenario {', '.join(sorted(unknown))}", hint=f"choose from: {', '.join(SCENARIOS)}"
         )
-    return tuple(name for name in COURSES if not wanted or name in wanted)
+    return tuple(name for name in SCENARIOS if not wanted or name in wanted)
 
 
 def planned_trials(names: tuple[str, ...], trials: int) -> int:
     """Return the number of faults that a complete run of these scenarios injects."""
-    return sum(len(COURSES[name].faults) * (trials if COURSES[name].repeated else 1) for name in names)
+    return sum(len(SCENARIOS[name].faults) * (trials if SCENARIOS[name].repeated else 1) for name in names)

@@ -20,14 +20,14 @@ class Fact(msgspec.Struct, frozen=True, tag_field="fact", kw_only=True):
     trial: int = 0
 
 
-class Begun(Fact, frozen=True, tag="begun"):
+class ScenarioStarted(Fact, frozen=True, tag="begun"):
     """The start of a scenario, whose trials are numbered from ``first_trial``."""
 
     scenario: str
     first_trial: int
 
 
-class Ended(Fact, frozen=True, tag="ended"):
+class ScenarioEnded(Fact, frozen=True, tag="ended"):
     """The end of a scenario. If it ended early, ``problem`` says why and ``cause`` blames the target or the lab."""
 
     scenario: str
@@ -59,7 +59,7 @@ class StaleAttempt(Fact, frozen=True, tag="stale-attempt"):
         return self.outcome is Outcome.OK and self.accepted == self.epoch and not self.current
 
 
-class QuorumSaid(Fact, frozen=True, tag="quorum"):
+class QuorumReport(Fact, frozen=True, tag="quorum"):
     """The quorum health that a server last reported while being polled for ``wanted``, and how long that took."""
 
     server: str
@@ -99,7 +99,7 @@ class Promoted(Fact, frozen=True, tag="promoted"):
     after_ms: float
 
 
-class PoolerTried(Fact, frozen=True, tag="pooler"):
+class PoolerAttempt(Fact, frozen=True, tag="pooler"):
     """The result of running an election server behind a transaction-mode pooler.
 
     ``status`` is its exit status (None if it kept running) and ``said`` is its error message. ``shared`` says whether
@@ -113,7 +113,7 @@ class PoolerTried(Fact, frozen=True, tag="pooler"):
     acquired: int
 
 
-class Told(Fact, frozen=True, tag="told"):
+class CommandResult(Fact, frozen=True, tag="told"):
     """The result of a `plasma` command: its exit status, and the kinds of findings or the actions that it reported."""
 
     command: str
@@ -123,7 +123,17 @@ class Told(Fact, frozen=True, tag="told"):
     leader_id: str = ""
 
 
-AnyFact = Begun | Ended | StaleAttempt | QuorumSaid | Followed | Standby | Promoted | PoolerTried | Told
+AnyFact = (
+    ScenarioStarted
+    | ScenarioEnded
+    | StaleAttempt
+    | QuorumReport
+    | Followed
+    | Standby
+    | Promoted
+    | PoolerAttempt
+    | CommandResult
+)
 
 
 class EpochRow(msgspec.Struct, frozen=True):
@@ -147,7 +157,7 @@ class AuditRow(msgspec.Struct, frozen=True):
     outcome: str
 
 
-class Gathered(msgspec.Struct, frozen=True):
+class Evidence(msgspec.Struct, frozen=True):
     """The contents of VAL13X's evidence files. ``epochs`` is None if the run ended before reading them."""
 
     facts: list[AnyFact]
@@ -161,13 +171,13 @@ def append_fact(directory: Path, fact: AnyFact) -> None:
         file.write(encode_lines([fact]))
 
 
-def gather(directory: Path) -> Gathered:
+def load_evidence(directory: Path) -> Evidence:
     """Load VAL13X's evidence files. Raises `UnreadableEvidence`."""
 
     def read(name: str, kind: object) -> list[object] | None:
         return read_lines(directory / name, kind) if (directory / name).exists() else None
 
-    return Gathered(
+    return Evidence(
         facts=read(names.FACTS, AnyFact) or [],  # type: ignore[arg-type]
         epochs=read(names.EPOCHS, EpochRow),  # type: ignore[arg-type]
         audit=read(names.AUDIT, AuditRow) or [],  # type: ignore[arg-type]

@@ -13,7 +13,7 @@ from plasmacloud.lab.targets.election.pgbouncer import find_pgbouncer, pgbouncer
 from plasmacloud.lab.targets.election.pooler import SharingPooler, shares_sessions
 from plasmacloud.lab.targets.election.servers import ElectionServer
 from plasmacloud.lab.targets.election.val13x import names
-from plasmacloud.lab.targets.election.val13x.observations import PoolerTried
+from plasmacloud.lab.targets.election.val13x.observations import PoolerAttempt
 from plasmacloud.lab.targets.election.val13x.rig import Val13xRig
 from plasmacloud.postgres import PostgresError, PostgresServer
 from plasmacloud.postgres.sessions import open_session
@@ -65,7 +65,7 @@ async def _try(rig: Val13xRig, pooler: str, url: str) -> None:
             f"$ plasma {' '.join(server.process.argv[3:])}\n{text.rstrip()}\nexit status {status}\n\n"
         )
     rig.fact(
-        PoolerTried(
+        PoolerAttempt(
             at_ns=time.monotonic_ns(),
             trial=rig.trial,
             pooler=pooler,

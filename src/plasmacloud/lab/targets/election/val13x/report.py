@@ -34,7 +34,7 @@ class Val13xReport(msgspec.Struct, frozen=True):
 
 
 def make_report(judgement: "Judgement") -> Val13xReport:
-    titles = {names.title(name) for name in names.COURSES}
+    titles = {names.title(name) for name in names.SCENARIOS}
     times = {name: values for name, values in judgement.distributions.items() if values and name != "write_ms"}
     return Val13xReport(
         verdict=judgement.verdict,

@@ -27,7 +27,7 @@ from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.observations import (
     AnyFact,
     Followed,
-    QuorumSaid,
+    QuorumReport,
     StaleAttempt,
     append_fact,
 )
@@ -182,7 +182,7 @@ class Val13xRig(ElectionRig):
             api.close()
         after_ms = (time.monotonic_ns() - since_ns) / 1e6
         self.fact(
-            QuorumSaid(
+            QuorumReport(
                 at_ns=time.monotonic_ns(),
                 trial=self.trial,
                 server=name,

@@ -38,7 +38,7 @@ from plasmacloud.lab.targets.election.val13x.epoch_rule import (
     check_never_two_leaders,
     check_one_writer_per_epoch,
 )
-from plasmacloud.lab.targets.election.val13x.observations import gather
+from plasmacloud.lab.targets.election.val13x.observations import load_evidence
 from plasmacloud.lab.targets.election.val13x.report import reports
 from plasmacloud.lab.targets.election.val13x.rig import MIN_SYNC, Val13xRig
 from plasmacloud.lab.targets.election.val13x.steps import drive
@@ -86,7 +86,7 @@ class Val13x(ElectionSuite):
             _ports(request.port_base),
             len(names.NODES),
             {"network": mechanism, "network_why": why, "scenarios": " ".join(scenarios)},
-            shortened="" if len(scenarios) == len(names.COURSES) else f"val13x: only {', '.join(scenarios)}",
+            shortened="" if len(scenarios) == len(names.SCENARIOS) else f"val13x: only {', '.join(scenarios)}",
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> Val13xRig:
@@ -128,10 +128,10 @@ class Val13x(ElectionSuite):
         await drive(rig)
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
-        gathered = gather(directory)
+        evidence = load_evidence(directory)
         scenarios = tuple(case.plan.options["scenarios"].split())
         planned = names.planned_trials(scenarios, case.plan.trials)
-        checks = [*scenario_checks(case, gathered)]
+        checks = [*scenario_checks(case, evidence)]
         if names.KILLS in scenarios:
             checks += [check_client_rto(case), check_clean_stops(case)]
         checks += [
@@ -141,8 +141,8 @@ class Val13x(ElectionSuite):
             check_fence(case),
             check_one_leader_per_epoch(case),
             check_never_two_leaders(case),
-            check_one_writer_per_epoch(case, gathered),
-            check_epochs(gathered),
+            check_one_writer_per_epoch(case, evidence),
+            check_epochs(evidence),
             check_assumptions(case),
             check_completed(case, planned),
         ]

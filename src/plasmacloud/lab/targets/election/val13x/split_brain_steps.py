@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.lab.targets.election.val13x import names
-from plasmacloud.lab.targets.election.val13x.observations import Told
+from plasmacloud.lab.targets.election.val13x.observations import CommandResult
 from plasmacloud.lab.targets.election.val13x.rig import Val13xRig
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
@@ -104,7 +104,7 @@ async def run_command(rig: Val13xRig, transcript: Path, *words: str) -> None:
     except msgspec.DecodeError:
         said = _Answer()
     rig.fact(
-        Told(
+        CommandResult(
             at_ns=time.monotonic_ns(),
             trial=rig.trial,
             command=" ".join(words[: 3 if words[0] == "recover" else 1]),

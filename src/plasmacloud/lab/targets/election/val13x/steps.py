@@ -18,7 +18,7 @@ from plasmacloud.lab.targets.election.val13x.leader_steps import (
     stale_leader_write_refused,
     writes_through_kills,
 )
-from plasmacloud.lab.targets.election.val13x.observations import AuditRow, Begun, Ended, EpochRow
+from plasmacloud.lab.targets.election.val13x.observations import AuditRow, EpochRow, ScenarioEnded, ScenarioStarted
 from plasmacloud.lab.targets.election.val13x.pooler_steps import pooler_refused
 from plasmacloud.lab.targets.election.val13x.rig import Val13xRig
 from plasmacloud.lab.targets.election.val13x.split_brain_steps import split_brain_detect_recover
@@ -38,7 +38,7 @@ STEPS: dict[str, Step] = {
     names.POOLER: pooler_refused,
     names.SPLIT_BRAIN: split_brain_detect_recover,
 }
-assert list(STEPS) == list(names.COURSES)
+assert list(STEPS) == list(names.SCENARIOS)
 _EPOCHS = (
     "SELECT epoch, timeline, holder_id, acquired_at::text, coalesce(resigned_at::text, ''), notes FROM leader_epochs "
     "WHERE election = 'default' ORDER BY epoch"
@@ -63,8 +63,8 @@ async def drive(rig: Val13xRig) -> None:
 
 async def _scenario(rig: Val13xRig, name: str) -> None:
     rig.contended.scenario = name
-    trials = rig.plan.trials if names.COURSES[name].repeated else 1
-    rig.fact(Begun(at_ns=time.monotonic_ns(), scenario=name, first_trial=rig.trial + 1))
+    trials = rig.plan.trials if names.SCENARIOS[name].repeated else 1
+    rig.fact(ScenarioStarted(at_ns=time.monotonic_ns(), scenario=name, first_trial=rig.trial + 1))
     problem, cause = "", ""
     try:
         for number in range(1, trials + 1):
@@ -73,7 +73,9 @@ async def _scenario(rig: Val13xRig, name: str) -> None:
     except (PlasmaError, *SESSION_FAILURES) as error:
         cause = "target" if isinstance(error, WaitedTooLong) else "lab"
         problem = str(error) + (f" ({error.hint})" if isinstance(error, PlasmaError) and error.hint else "")
-    rig.fact(Ended(at_ns=time.monotonic_ns(), scenario=name, last_trial=rig.trial, problem=problem, cause=cause))
+    rig.fact(
+        ScenarioEnded(at_ns=time.monotonic_ns(), scenario=name, last_trial=rig.trial, problem=problem, cause=cause)
+    )
     rig.recorder.flush()
     if problem:
         rig.note(f"{name} did not finish: {problem}")
