@@ -106,9 +106,9 @@ def test_what_had_not_left_a_crashed_primary_is_said_and_nothing_else_may_be_los
 def test_two_primaries_at_once_fail() -> None:
     old_one_goes_on = judge(record(rows(1, "p1", 1, 3030, count=1)))["one-primary"]
     assert old_one_goes_on.verdict is Verdict.FAIL
-    assert "p1 took lab/0001/000/003030 when timeline 2 had taken writes" in old_one_goes_on.findings
+    assert "p1 accepted lab/0001/000/003030 after timeline 2 had accepted writes" in old_one_goes_on.findings
     same_timeline = judge(record(rows(1, "p3", 2, 3030, count=1)))["one-primary"]
-    assert "timeline 2: p2 and p3 took writes" in same_timeline.findings
+    assert "timeline 2: p2 and p3 accepted writes" in same_timeline.findings
 
 
 def test_being_too_slow_fails() -> None:

@@ -43,7 +43,12 @@ def test_good_evidence_passes_all_ten() -> None:
 @pytest.mark.parametrize(
     ("file", "text", "check", "words"),
     [
-        (names.NODE1_STATUS, status_text(NODE1, "", f"x.log: 1 x '{names.ACQUIRED}'\n"), "01", "names nobody"),
+        (
+            names.NODE1_STATUS,
+            status_text(NODE1, "", f"x.log: 1 x '{names.ACQUIRED}'\n"),
+            "01",
+            "reports nobody as the leader",
+        ),
         (
             names.NODE1_STATUS,
             status_text(NODE1, NODE1, f"x.log: 0 x '{names.ACQUIRED}'\n"),
@@ -54,13 +59,13 @@ def test_good_evidence_passes_all_ten() -> None:
         (names.PRE_KILL_WRITE, "INSERT INTO t;\nERROR\n", "02", "not inserted"),
         (names.TERM_TIMING, names.timing_line(5001, "TERM"), "03", "5001 ms"),
         (names.TERM_TIMING, names.timing_line(99999, "TERM"), "03", "never"),
-        (names.DATA_PROBE, "SELECT;\n(0 rows)\n", "04", "not there"),
-        (names.STATUS_AFTER, status_text(NODE2, NODE1), "05", f"names {NODE1}"),
+        (names.DATA_PROBE, "SELECT;\n(0 rows)\n", "04", "is missing"),
+        (names.STATUS_AFTER, status_text(NODE2, NODE1), "05", f"reports {NODE1} as the leader"),
         (names.QUORUM_LOST, quorum_text("healthy"), "06", "not 'lost'"),
         (names.QUORUM_LOST, quorum_text("lost", 30_001), "06", "only after 30001 ms"),
-        (names.QUORUM_LOST, quorum_text("lost", reached=False), "06", "did not say"),
+        (names.QUORUM_LOST, quorum_text("lost", reached=False), "06", "did not report"),
         (names.QUORUM_HEALTHY, quorum_text("degraded"), "07", "not 'healthy'"),
-        (names.DATA_AFTER_RESTART, "(0 rows)\n", "07", "not there"),
+        (names.DATA_AFTER_RESTART, "(0 rows)\n", "07", "is missing"),
         (
             names.CYCLES[1],
             f"{names.timing_line(5001, 'TERM')}stopped=a  leader={NODE2}\n{names.NOTE}\n",
@@ -75,9 +80,9 @@ def test_good_evidence_passes_all_ten() -> None:
         ),
         (names.CYCLES[2], f"{names.timing_line(1, 'TERM')}stopped=a  leader={NODE1}\n", "08", "the row is lost"),
         (names.POST_CYCLE_STATUS, status_text(NODE1, ""), "08", "nobody leads"),
-        (names.DATA_AFTER_RAPID, "", "08", "not there"),
+        (names.DATA_AFTER_RAPID, "", "08", "is missing"),
         (names.KILL_TIMING, names.timing_line(6000, "KILL"), "09", "6000 ms"),
-        (names.FINAL_STATUS, status_text(NODE2, NODE1), "10", f"names {NODE1}"),
+        (names.FINAL_STATUS, status_text(NODE2, NODE1), "10", f"reports {NODE1} as the leader"),
     ],
 )
 def test_what_is_wrong_fails_its_check_and_no_other(file: str, text: str, check: str, words: str) -> None:
@@ -141,7 +146,7 @@ def test_two_leaders_of_one_epoch_are_found() -> None:
     second = StatusSample(1, 1, NODE2, 1, 2, 2, 1)
     check = check_one_leader_per_epoch(Case(msgspec.structs.replace(record, statuses=[*record.statuses, second])))
     assert check.verdict is FAIL
-    assert check.findings == (f"epoch 1: {NODE1}, {NODE2} each say that they lead",)
+    assert check.findings == (f"epoch 1: {NODE1}, {NODE2} each claimed leadership",)
 
 
 def test_a_server_that_does_not_stop_cleanly_is_found() -> None:
@@ -207,4 +212,4 @@ def test_a_gap_in_the_epochs_is_found(tmp_path: Path) -> None:
     rows = [EpochRow(number, 1, NODE1, "t", "", "") for number in (1, 2, 4)]
     (tmp_path / "val13" / names.EPOCHS).write_bytes(encode_lines(rows))
     (check,) = (check for check in judge_directory(tmp_path / "val13").checks if check.name == "epochs")
-    assert check.findings == ("after epoch 2 comes 4",)
+    assert check.findings == ("epoch 2 is followed by 4",)

@@ -50,7 +50,7 @@ from plasmacloud.lab.targets.election.val13x.observations import (
     load_evidence,
 )
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
-from plasmacloud.lab.targets.election.val13x.steps import COURSES
+from plasmacloud.lab.targets.election.val13x.steps import STEPS
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import CaughtUp, FaultProof, NodeThawed, ServiceResumed
 from plasmacloud.verify.history import Op, Outcome
@@ -116,8 +116,8 @@ def of(kind: type, fault: str = "", **wanted: object) -> Pick:
         ),
         (names.SIGSTOP, of(StaleAttempt, names.FREEZE), {"outcome": Outcome.INFO}, UNPROVEN, "a stale write through"),
         (names.SIGSTOP, of(StaleAttempt, names.FREEZE), {"kind": ""}, UNPROVEN, "no stale write was refused"),
-        (names.SIGSTOP, of(Followed, names.FREEZE), {"leader": ""}, FAIL, "followed nobody"),
-        (names.PARTITION, of(Followed, names.CUT), {"trial": 99}, UNPROVEN, "whom it follows"),
+        (names.SIGSTOP, of(Followed, names.FREEZE), {"leader": ""}, FAIL, "knew no leader"),
+        (names.PARTITION, of(Followed, names.CUT), {"trial": 99}, UNPROVEN, "asked for its leader"),
         (
             names.PARTITION,
             of(StaleAttempt, names.CUT),
@@ -152,29 +152,29 @@ def of(kind: type, fault: str = "", **wanted: object) -> Pick:
             of(StaleAttempt, names.OVERTAKE, via="server"),
             {"kind": "not-leader"},
             UNPROVEN,
-            "had stepped down before the fence was tried",
+            "stepped down before the fence was tested",
         ),
         (
             names.STALE,
             of(StaleAttempt, names.OVERTAKE, current=True),
             {"outcome": Outcome.FAIL},
             UNPROVEN,
-            "in the newest epoch was not accepted",
+            "in the current epoch also failed",
         ),
         (
             names.STANDBY_LOST,
             of(QuorumReport, names.KILL_STANDBY, wanted="lost"),
             {"write_ready": True},
             FAIL,
-            "ready for",
+            "write-ready",
         ),
         (names.STANDBY_LOST, of(Standby, names.KILL_STANDBY), {"state": "streaming"}, UNPROVEN, "without its standby"),
         (names.SYNC_FAILOVER, of(Promoted), {"timeline": 1}, FAIL, "timeline 1 after 1"),
         (names.SYNC_FAILOVER, of(Promoted), {"timeline": 3}, FAIL, "no epoch was raised on timeline 3"),
-        (names.POOLER, of(PoolerAttempt), {"status": None}, FAIL, "went on"),
+        (names.POOLER, of(PoolerAttempt), {"status": None}, FAIL, "kept running"),
         (names.POOLER, of(PoolerAttempt), {"status": 1}, FAIL, "status 1"),
         (names.POOLER, of(PoolerAttempt), {"acquired": 1}, FAIL, "acquired leadership"),
-        (names.POOLER, of(PoolerAttempt), {"said": "error: sorry"}, FAIL, "does not name it"),
+        (names.POOLER, of(PoolerAttempt), {"said": "error: sorry"}, FAIL, "does not mention a pooler"),
         (names.POOLER, of(PoolerAttempt), {"shared": False}, UNPROVEN, "did not share"),
         (names.SPLIT_BRAIN, of(CommandResult, command="release"), {"status": 3}, FAIL, "exit status 3"),
         (
@@ -189,16 +189,22 @@ def of(kind: type, fault: str = "", **wanted: object) -> Pick:
             of(ScenarioEnded, scenario=names.KILLS),
             {"problem": "x", "cause": "target"},
             FAIL,
-            "get to its end: x",
+            "did not finish: x",
         ),
         (
             names.KILLS,
             of(ScenarioEnded, scenario=names.KILLS),
             {"problem": "x", "cause": "lab"},
             UNPROVEN,
-            "get to its end: x",
+            "did not finish: x",
         ),
-        (names.KILLS, of(ScenarioStarted, scenario=names.KILLS), {"scenario": "y"}, UNPROVEN, "did not get so far"),
+        (
+            names.KILLS,
+            of(ScenarioStarted, scenario=names.KILLS),
+            {"scenario": "y"},
+            UNPROVEN,
+            "did not reach this scenario",
+        ),
     ],
 )
 def test_a_fact_that_is_wrong_or_missing(
@@ -224,7 +230,7 @@ def test_the_audit_must_have_every_step() -> None:
     gathered = good_gathered()
     check = found(good_case(), msgspec.structs.replace(gathered, audit=gathered.audit[1:]), names.SPLIT_BRAIN)
     assert check.verdict is FAIL
-    assert any("no 'split-brain promote-leader' that was requested" in each for each in check.findings)
+    assert any("no 'split-brain promote-leader' entry with outcome requested" in each for each in check.findings)
 
 
 def test_a_fault_without_proof_is_not_judged() -> None:
@@ -281,7 +287,7 @@ def test_a_takeover_that_takes_too_long() -> None:
         ]
         check = found(changed(record, history=history), good_gathered(), name)
         assert check.verdict is FAIL
-        assert any("came after 2102 ms" in each for each in check.findings), check.findings
+        assert any("came only after 2102 ms" in each for each in check.findings), check.findings
 
 
 def test_a_thawed_leader_that_still_says_it_leads() -> None:
@@ -323,22 +329,22 @@ def test_a_write_acknowledged_without_the_standby() -> None:
     ]
     check = found(changed(record, history=history), good_gathered(), names.STANDBY_LOST)
     assert check.verdict is FAIL
-    assert any("while no standby had it" in each for each in check.findings)
+    assert any("while the standby was down" in each for each in check.findings)
 
 
 def test_epochs_never_go_back() -> None:
     assert backwards([(1, 1), (1, 2), (2, 3)]) == []
-    assert backwards([(1, 2), (2, 2)]) == ["after epoch 1.2 comes 2.2"]
-    assert backwards([(2, 2), (1, 3)]) == ["after epoch 2.2 comes 1.3"]
+    assert backwards([(1, 2), (2, 2)]) == ["epoch 1.2 is followed by 2.2"]
+    assert backwards([(2, 2), (1, 3)]) == ["epoch 2.2 is followed by 1.3"]
 
 
 @pytest.mark.parametrize(
     ("number", "row", "words"),
     [
-        (3, EpochRow(4, 1, names.NODE1, "", "", ""), "after epoch 2 comes 4"),
+        (3, EpochRow(4, 1, names.NODE1, "", "", ""), "epoch 2 is followed by 4"),
         (3, EpochRow(3, 1, names.INTRUDER, "", "", ""), "is held by 'cp-val13x-intruder'"),
         (3, EpochRow(3, 1, "", "", "", "resigned"), "is held by ''"),
-        (2, EpochRow(2, 3, names.NODE1, "", "", ""), "after epoch 3.2 comes 1.3"),
+        (2, EpochRow(2, 3, names.NODE1, "", "", ""), "epoch 3.2 is followed by 1.3"),
     ],
 )
 def test_the_epoch_rule(number: int, row: EpochRow, words: str) -> None:
@@ -396,7 +402,7 @@ def test_scenarios_are_chosen_by_name_or_number() -> None:
     assert names.chosen(("val13x-10", names.SIGSTOP)) == (names.SIGSTOP, names.SPLIT_BRAIN)
     with pytest.raises(ConfigError, match="no scenario nothing"):
         names.chosen(("nothing",))
-    assert list(COURSES) == list(names.SCENARIOS)
+    assert list(STEPS) == list(names.SCENARIOS)
     assert names.planned_trials(names.chosen(()), 3) == 3 * 9 + 2
 
 

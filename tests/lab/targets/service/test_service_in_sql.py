@@ -13,10 +13,10 @@ SQL = render(Answers("shop", "cat {port}", 3, "sql"), "target.toml", "client.py"
 @pytest.mark.parametrize(
     ("right", "wrong", "said"),
     [
-        ("database = ", "# database = ", "say where it goes"),
-        ("{host}:{port}/postgres", "db.example:5432/postgres", "not the database of a node"),
-        ("key = '{key}'", "key = '{kye}'", "there is no placeholder {kye}"),
-        ("# [leader]", '[leader]\nsql = "SELECT NOT pg_is_in_recovery()"', "which answer means yes"),
+        ("database = ", "# database = ", "needs a setting above all sections"),
+        ("{host}:{port}/postgres", "db.example:5432/postgres", "must be the URL of a node's database"),
+        ("key = '{key}'", "key = '{kye}'", "unknown placeholder {kye}"),
+        ("# [leader]", '[leader]\nsql = "SELECT NOT pg_is_in_recovery()"', "set the leader's reply"),
     ],
 )
 def test_mistakes_are_named_with_their_line(right, wrong, said) -> None:

@@ -253,10 +253,10 @@ notes.main()
 @pytest.mark.parametrize(
     ("server", "said"),
     [
-        (FORKS_AWAY, "start: n1 ended with status 0; it printed nothing; it left process"),
-        (NEVER_READY, "the last that it printed: waiting for a database"),
-        (ENDS_AT_ONCE, r"the last that it printed: no licence \x1b[31m<script>alert(1)</script>"),
-        (ACKNOWLEDGES_NOTHING, "write: no node acknowledged a write: n1 did not: status 507: disk full"),
+        (FORKS_AWAY, "start: n1 exited with status 0; it printed nothing; it left process"),
+        (NEVER_READY, "its last output: waiting for a database"),
+        (ENDS_AT_ONCE, r"its last output: no licence \x1b[31m<script>alert(1)</script>"),
+        (ACKNOWLEDGES_NOTHING, "write: no node acknowledged a write: n1 failed: status 507: disk full"),
     ],
     ids=["forks away", "never ready", "ends at once", "acknowledges nothing"],
 )
@@ -272,9 +272,9 @@ def test_a_service_that_cannot_be_tested_is_refused_with_the_cause(server: str, 
 @pytest.mark.parametrize(
     ("right", "wrong", "said"),
     [
-        ('"GET /notes/{key}"', """'GET /notes/{key}'\nmatch = 'v: (.+)'""", "its whole answer: status 200: 1.1.c0ffee"),
-        ("GET /notes/{key}", "GET /nowhere-{key}", "it shows nothing in place of '1.1.c0ffee'"),
-        ("PUT /notes/{key}", "POST /notes/{key}", "no node acknowledged a write: n1 did not: status 501"),
+        ('"GET /notes/{key}"', """'GET /notes/{key}'\nmatch = 'v: (.+)'""", "full reply: status 200: 1.1.c0ffee"),
+        ("GET /notes/{key}", "GET /nowhere-{key}", "the read returned nothing instead of '1.1.c0ffee'"),
+        ("PUT /notes/{key}", "POST /notes/{key}", "no node acknowledged a write: n1 failed: status 501"),
     ],
 )
 def test_check_names_the_section_that_is_wrong_and_the_answer(
@@ -324,7 +324,7 @@ def test_noise_deaf_ears_children_and_litter_do_no_harm(tmp_path: Path) -> None:
     assert {*tmp_path.iterdir()} - before == {out}
     assert {each.name for each in out.iterdir() if each.is_dir()} == {"notes"}
     assert (out / "notes/power-loss/logs/n1.log").stat().st_size < 20 << 20
-    assert "its log was cut" in (out / "notes/power-loss/events.jsonl").read_text()
+    assert "grew too large and was truncated" in (out / "notes/power-loss/events.jsonl").read_text()
     assert left_over(str(tmp_path)) == []
 
 

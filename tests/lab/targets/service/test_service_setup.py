@@ -109,7 +109,7 @@ def test_a_run_sets_the_cluster_up_before_it_waits_for_readiness(tmp_path: Path)
     # There are two clusters: that of the check before the run, and that of the scenario.
     assert re.fullmatch(r"(1 127\.0\.0\.1:\d+,127\.0\.0\.1:\d+\n){2}", (tmp_path / "setups").read_text())
     events = map(json.loads, (out / "joined/write-replicate-commit/events.jsonl").read_text().splitlines())
-    assert sum(event.get("text", "").startswith("setup: it succeeded on n1,") for event in events) == 1
+    assert sum(event.get("text", "").startswith("setup: succeeded on n1,") for event in events) == 1
 
 
 @pytest.mark.slow
@@ -133,12 +133,12 @@ def test_a_step_that_keeps_failing_is_reported_with_its_output(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("setup", "mistake"),
     [
-        ("", "[setup] does not say how"),
-        ('comand = "init"', "line 6: [setup] there is no 'comand': did you mean 'command'?"),
+        ("", "[setup] needs one of http"),
+        ('comand = "init"', "line 6: [setup] unknown key 'comand': did you mean 'command'?"),
         ('command = "init {key}"', "line 6: [setup] command: {key} has no value here"),
-        ('command = "init {port:n3}"', "there is no node n3"),
+        ('command = "init {port:n3}"', "refers to node n3, which does not exist"),
         ('command = "init"\nwithin = "soon"', "line 7: [setup] within:"),
-        ('command = "init"\nmember = "{address}"', "line 7: [setup] member: there is no placeholder {address}"),
+        ('command = "init"\nmember = "{address}"', "line 7: [setup] member: unknown placeholder {address}"),
     ],
 )
 def test_mistakes_in_the_step_are_found_before_anything_starts(setup: str, mistake: str) -> None:

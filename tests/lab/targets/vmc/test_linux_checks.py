@@ -103,7 +103,7 @@ def test_a_guest_that_runs_but_never_commits_again_fails(tmp_path):
     story.ticks = [tick for tick in story.ticks if tick[3] == 1]
     result = judge(story, tmp_path, SOUND)
     assert (check(result, "running").verdict, check(result, "rto").verdict) == (Verdict.PASS, Verdict.FAIL)
-    assert "TOO LATE, OR NOT ALWAYS" in first_line(result)
+    assert "RECOVERY WAS TOO SLOW OR FAILED" in first_line(result)
 
 
 def test_a_cut_that_missed_the_primary_replica_proves_nothing(tmp_path):

@@ -26,7 +26,7 @@ def test_a_vm_that_ticks_elsewhere_in_time_once_and_complete_passes(tmp_path: Pa
     assert result.distributions["rto_ms"] == [BACK_MS - FAULT_MS]
     assert [result.distributions[part] for part in PARTS] == [[3_000], [100], [50], [450]]
     assert headlines([result])[0][0] == (
-        "host lost: its VM ticked elsewhere after 3.6 s; never a second copy; no acknowledged tick lost"
+        "host lost: its VM ticked elsewhere after 3.6 s; never two instances; no acknowledged write lost"
     )
 
 
@@ -35,7 +35,7 @@ def test_a_vm_that_never_ticks_again_fails(tmp_path: Path) -> None:
     story.ticks = [tick for tick in story.ticks if tick[3] == 1]
     result = story.judge(tmp_path / "x")
     assert check(result, "rto").verdict is Verdict.FAIL
-    assert check(result, "rto").findings == ("trial 1: vm1 never ticked again: generation 2 is running on h3",)
+    assert check(result, "rto").findings == ("trial 1: vm1 never resumed writing: generation 2 is running on h3",)
     assert headlines([result])[0][0] == "host lost: its VM never ticked elsewhere"
 
 
@@ -43,8 +43,8 @@ def test_a_vm_that_takes_too_long_fails(tmp_path: Path) -> None:
     story = Story()
     story.thresholds["rto_max_ms"] = 3_500
     result = story.judge(tmp_path / "x")
-    assert check(result, "rto").findings == ("trial 1: vm1 ticked on h3 after 3600 ms",)
-    assert "TOO LATE" in headlines([result])[0][0]
+    assert check(result, "rto").findings == ("trial 1: vm1 resumed writing on h3 only after 3600 ms",)
+    assert "TOO SLOW" in headlines([result])[0][0]
 
 
 def test_a_vm_that_only_starts_again_where_it_was_fails(tmp_path: Path) -> None:
@@ -61,7 +61,7 @@ def test_an_acknowledged_tick_that_is_not_on_the_disk_is_lost(tmp_path: Path) ->
     assert check(result, "rpo").verdict is Verdict.FAIL
     assert check(result, "rpo").findings == ("trial 1: vm1: tick 37 of boot 1 was acknowledged and is lost",)
     assert result.lost == 1
-    assert "1 ACKNOWLEDGED TICKS LOST" in headlines([result])[0][0]
+    assert "1 ACKNOWLEDGED WRITES LOST" in headlines([result])[0][0]
 
 
 def test_a_console_without_ticks_proves_nothing(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_an_old_copy_that_writes_behind_the_new_one_fails(tmp_path: Path) -> Non
     story.rings["vm1"][40] = Tick(41, 1)
     result = story.judge(tmp_path / "x")
     assert "two copies ran" in " ".join(check(result, "one-writer").findings)
-    assert "A SECOND COPY RAN" in headlines([result])[0][0]
+    assert "TWO INSTANCES RAN" in headlines([result])[0][0]
 
 
 def test_an_old_copy_that_was_seen_once_fails_though_the_disk_was_overwritten_since(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_a_start_before_the_proof_fails(tmp_path: Path) -> None:
     story = Story()
     story.exports[1] = (25, *story.exports[1][1:])
     assert check(story.judge(tmp_path / "x"), "fenced-first").findings == (
-        "trial 1: vm1: generation 2 was started at revision 22, the proof came at 25",
+        "trial 1: vm1: generation 2 was started at revision 22, but fenced at 25",
     )
 
 

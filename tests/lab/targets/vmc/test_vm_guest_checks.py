@@ -60,7 +60,7 @@ def test_guests_that_notice_nothing_pass() -> None:
     assert check_agent_back(case(), evidence()).verdict is Verdict.PASS
     undisturbed = check_others(case(), evidence(), everywhere=True)
     assert undisturbed is not None
-    assert (undisturbed.verdict, undisturbed.measured) == (Verdict.PASS, "2 of 2 went on")
+    assert (undisturbed.verdict, undisturbed.measured) == (Verdict.PASS, "2 of 2 kept running")
 
 
 def test_a_guest_that_stands_still_for_too_long_fails() -> None:
@@ -85,6 +85,6 @@ def test_without_the_store_everybody_stands_still_and_then_goes_on() -> None:
     assert check_paused(evidence()).verdict is Verdict.PASS
     assert check_store_back(case(), evidence()).verdict is Verdict.PASS
     ran_on = check_paused(evidence(store_back=[StoreBack(1, ("vm1",), 400.0)]))
-    assert (ran_on.verdict, ran_on.findings) == (Verdict.FAIL, ("trial 1: vm2 went on without a lease",))
+    assert (ran_on.verdict, ran_on.findings) == (Verdict.FAIL, ("trial 1: vm2 kept running without a lease",))
     assert check_store_back(case(), evidence(store_back=[StoreBack(1, (), None)])).verdict is Verdict.FAIL
     assert check_paused(evidence(store_back=[])).verdict is Verdict.INCONCLUSIVE

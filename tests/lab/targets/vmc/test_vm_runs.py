@@ -63,7 +63,7 @@ def test_a_vm_ticks_elsewhere_when_its_host_dies(tmp_path: Path) -> None:
     ran = run(VmHostDeath.name, out)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "host lost: its VM ticked elsewhere after" in ran.stdout
-    assert "never a second copy; no acknowledged tick lost" in " ".join(ran.stdout.replace("│", "").split())
+    assert "never two instances; no acknowledged write lost" in " ".join(ran.stdout.replace("│", "").split())
     assert set(verdicts(out).values()) == {"PASS"}
     assert processes_of(out) == []
     again = subprocess.run([*LAB, "report", str(out)], capture_output=True, text=True, timeout=60)
@@ -99,7 +99,7 @@ def test_a_second_copy_is_found_out(tmp_path: Path) -> None:
     ran = run(VmSecondCopy.name, out)
     assert ran.returncode == 1, ran.stdout + ran.stderr
     assert verdicts(out)["one-writer"] == "FAIL"
-    assert "A SECOND COPY RAN" in ran.stdout
+    assert "TWO INSTANCES RAN" in ran.stdout
     assert processes_of(out) == []
 
 

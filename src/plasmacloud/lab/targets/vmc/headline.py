@@ -9,17 +9,17 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import Judgement
 
 
-def headline(judgement: "Judgement", fault: str, *, place: str = "on another host") -> str:
+def headline(judgement: "Judgement", fault: str, *, place: str = "elsewhere") -> str:
     """Return the headline. ``fault`` names the fault, and ``place`` says where the VMs had to resume.
 
-    The headline claims only what passed. Failed checks are called out, and inconclusive ones are omitted.
+    The headline claims only what passed. The release compatibility tests match "ticked elsewhere after N s".
     """
     verdicts = {check.name: check.verdict for check in judgement.checks}
     times = judgement.distributions.get("rto_ms")
     if not times:
-        return f"{fault}: its VM never wrote {place}" if verdicts.get("rto") is Verdict.FAIL else ""
+        return f"{fault}: its VM never ticked {place}" if verdicts.get("rto") is Verdict.FAIL else ""
     summary = summarize(times)
-    parts = [f"{fault}: its VM was writing {place} after {summary.p50 / 1e3:.1f} s"]
+    parts = [f"{fault}: its VM ticked {place} after {summary.p50 / 1e3:.1f} s"]
     if summary.n > 1:
         parts[0] += f" (p50 of {summary.n}), {summary.maximum / 1e3:.1f} s at most"
     if verdicts.get("rto") is Verdict.FAIL:
