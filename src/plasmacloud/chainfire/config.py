@@ -1,4 +1,4 @@
-"""The settings of one ChainFire member, checked before anything is opened or started."""
+"""The configuration of a ChainFire member, validated before anything is opened or started."""
 
 from collections.abc import Sequence
 from enum import Enum
@@ -19,23 +19,23 @@ from plasmacloud.chainfire.tuning import Tuning
 MIN_ELECTION_TIMEOUT_S = 0.05
 MAX_ELECTION_TIMEOUT_S = 60.0
 MAX_MEMBERS = 15
-_HISTORY_SHARE = 4  # the past takes at most this part of the quota
+_HISTORY_SHARE = 4  # history may use at most 1/N of the quota
 _TICK_FRACTION = 30  # ticks in an election timeout: fine enough to stagger candidates, coarse enough to cost nothing
 
 
 class Start(Enum):
-    """How a member comes by its place in a cluster when its data directory is empty."""
+    """How a member with an empty data directory becomes part of a cluster."""
 
     FOUND = "found"  # the founders are known: --initial-cluster, --bootstrap, or none of the flags
     JOIN = "join"  # ask a member: --join
-    EXPECT = "expect"  # agree with others on who founds: --bootstrap-expect
+    EXPECT = "expect"  # agree with other machines on the founders: --bootstrap-expect
 
 
 class ServerConfig(msgspec.Struct, frozen=True):
-    """What `serve` needs to know. Build it with `make_config`, which checks it.
+    """The configuration for `serve`. Build it with `make_config`, which validates it.
 
-    ``member`` and ``cluster`` are complete for `Start.FOUND`; otherwise ids and founders are found out at the start,
-    and ``contacts`` are members to dial before the cluster has told who belongs to it.
+    ``member`` and ``cluster`` are complete for `Start.FOUND`; otherwise the IDs and founders are resolved at startup.
+    ``contacts`` are the members to dial until the member list has been replicated.
     """
 
     member: Member
@@ -46,7 +46,7 @@ class ServerConfig(msgspec.Struct, frozen=True):
     advertise_client: tuple[str, ...]
     start: Start = Start.FOUND
     flags_name_cluster: bool = True
-    """Whether the flags say which cluster this is; if not, a data directory that exists decides."""
+    """Whether the flags identify the cluster. If not, an existing data directory decides."""
     contacts: tuple[Member, ...] = ()
     join: tuple[Address, ...] = ()
     join_timeout_s: float = 60.0
@@ -64,13 +64,13 @@ class ServerConfig(msgspec.Struct, frozen=True):
     checkpoint_interval_s: float = 1.0
     history_limit_bytes: int = 512 << 20
     quota_bytes: int = DEFAULT_QUOTA_BYTES
-    """Of the applied state; 0: there is none."""
+    """The size limit of the applied state; 0 means no limit."""
     corrupt_check_s: float = 600.0
-    """Between two comparisons of all records with the other members; 0: this member compares nothing."""
+    """The interval between corruption checks against the other members; 0 disables them on this member."""
     hold_version: bool = False
-    """The cluster keeps its version while this member runs (`cluster_version`)."""
+    """Whether to keep the cluster version from being raised while this member runs (`cluster_version`)."""
     founding_version: int = 0
-    """Of a cluster that is founded now; 0: the newest."""
+    """The version of a newly founded cluster; 0 means the newest."""
     max_inflight_commands: int = 20_000
     max_inflight_bytes: int = 64 << 20
     tuning: Tuning = Tuning()
@@ -118,9 +118,9 @@ def make_config(
     auth: AuthOptions | None = None,
     insecure: bool = False,
 ) -> ServerConfig:
-    """Check the settings against each other. Raises `ConfigError` that names the flag and says what to write.
+    """Validate the settings and return the configuration.
 
-    ``insecure``: plaintext may leave this machine.
+    ``insecure`` allows plaintext on non-loopback addresses. Raises `ConfigError`, naming the flag to correct.
     """
     security = security or Security()
     client = parse_address(listen_client, what="--listen-client")
@@ -136,7 +136,8 @@ def make_config(
         cluster = found_cluster(initial_cluster or f"{name}={peer}", cluster_token)
         if len(cluster.members) > MAX_MEMBERS:
             raise ConfigError(
-                f"--initial-cluster has {len(cluster.members)} members", hint=f"at most {MAX_MEMBERS} vote"
+                f"--initial-cluster has {len(cluster.members)} members",
+                hint=f"use at most {MAX_MEMBERS} voting members",
             )
         member = cluster.member(name)
     else:
@@ -181,17 +182,17 @@ def _start(initial_cluster: str, bootstrap: bool, join: Sequence[str], expect: i
     chosen = [flag for flag, given in ways.items() if given]
     if len(chosen) > 1:
         raise ConfigError(
-            f"{' and '.join(chosen)} exclude each other",
-            hint="a member founds a cluster alone, founds it with others, or joins one",
+            f"{' and '.join(chosen)} are mutually exclusive",
+            hint="choose one: found a cluster alone, found it with other machines, or join an existing one",
         )
     if seeds and not expect:
-        raise ConfigError("--seeds without --bootstrap-expect", hint="how many machines shall found the cluster?")
+        raise ConfigError("--seeds requires --bootstrap-expect", hint="set it to the number of founding members")
     if expect:
         if not 0 < expect <= MAX_MEMBERS:
             raise ConfigError(f"--bootstrap-expect {expect} is out of range", hint=f"use 1 to {MAX_MEMBERS}")
         if not seeds and expect > 1:
             raise ConfigError(
-                "--bootstrap-expect without --seeds", hint="name client addresses of some of the machines"
+                "--bootstrap-expect requires --seeds", hint="list the client addresses of some of the machines"
             )
         return Start.EXPECT
     return Start.JOIN if join else Start.FOUND
@@ -205,7 +206,7 @@ def _check_timeouts(election_timeout_s: float, heartbeat_interval_s: float) -> N
         )
     if not 0 < heartbeat_interval_s <= election_timeout_s / 3:
         raise ConfigError(
-            f"--heartbeat-interval {format_duration(heartbeat_interval_s)} does not fit "
+            f"--heartbeat-interval {format_duration(heartbeat_interval_s)} is out of range for "
             f"--election-timeout {format_duration(election_timeout_s)}",
-            hint="a heartbeat is at most a third of the election timeout, so that one lost message starts no election",
+            hint="use at most a third of the election timeout, so that one lost heartbeat starts no election",
         )

@@ -1,27 +1,27 @@
-"""A member's data directory: what is in it, whose it is, and how often it has been opened.
+"""A member's data directory: its layout, its owner, and the incarnation of each start.
 
 ::
 
     DATA_DIR/
       LOCK          held by the process that uses the directory
-      member.json   whose directory this is, its store id, and the incarnations of its starts
-      peers.json    what this member remembers of the others, see `peer_identity`
-      reserve       space for these two, given up when the disk is full
+      member.json   the owning member, the store ID, and the incarnations
+      peers.json    what this member remembers about its peers, see `peer_identity`
+      reserve       space for these two files, released when the disk is full
       wal/          the write-ahead log
       state/        the applied state
 
-The *store id* is drawn at random when the log is created and never changes: a directory that was emptied, or whose log
-was taken away, has another one. The *incarnation* numbers the lives of a member. Commands are numbered within an
-incarnation, so that a command of an earlier life that surfaces late (from another member's log) is never confused with
-one of this life. It grows with every start, also when the clock was set back. The incarnations of the lives before are
-kept: a disk that was set back to an earlier day does not know of lives that others have met (`peer_identity`).
+The *store ID* is chosen at random when the log is created and never changes, so a directory that was emptied or lost
+its log gets a new one. The *incarnation* identifies one run of a member. Commands are numbered within an incarnation,
+so that a command of an earlier run that surfaces late (from another member's log) is never confused with one of this
+run. The incarnation grows with every start, even if the clock was set back. Earlier incarnations are kept: a disk that
+was rolled back lacks incarnations that its peers have seen (`peer_identity`).
 
-A founder's directory also says of which version its cluster is (`cluster_version`), as long as there is no saved state
-that does. Those of version 1 are written as plasmacloud 0.1.0 writes them. The others have a format of their own, so
-that it does not open them; nor does it the state of a member that has joined such a cluster.
+A founder's directory also records the cluster version (`cluster_version`) until a checkpoint does. Version 1
+directories use the format of plasmacloud 0.1.0. Later versions use a different format so that 0.1.0 refuses to open
+them; it also refuses the state of a member that joined such a cluster.
 
-A new life is durable before anybody hears of it, and only the holder of the lock begins one. A life that was refused
-is withdrawn, so that a member that is started again and again cannot fill its past with lives nobody wanted.
+A new incarnation is durable before any peer hears of it, and only the lock holder starts one. An incarnation that the
+peers refused is withdrawn, so that a restart loop cannot fill the history with refused incarnations.
 """
 
 import contextlib
@@ -43,24 +43,26 @@ from plasmacloud.storage.small_files import keep_reserve, read_file, write_file
 from plasmacloud.storage.wal_errors import UPGRADE, UnsupportedFormat
 
 _FORMATS = {1: cluster_version.FIRST, 2: cluster_version.FIRST, 3: cluster_version.LEASES}
-"""What this program reads, with the version of the clusters whose founders write it. 1 has no store id and no earlier
-incarnations; 3 is as 2, and keeps 0.1.0 out."""
+"""The readable directory formats, mapped to the cluster version whose founders write them.
+
+Format 1 has no store ID and no earlier incarnations. Format 3 equals format 2, but 0.1.0 refuses it.
+"""
 _TEMPORARY = "member.tmp"  # may be left by a crash during the very first start
 _IDENTITY = "member.json"
 _LOCK = "LOCK"
 JOIN_NOTE = "join.json"
-"""Which place in the cluster this member was given; see `identity`."""
+"""The file with the IDs that the cluster assigned to this member; see `identity`."""
 PROMISE_NOTE = "promise.json"
-"""With whom this machine has promised to found a cluster; see `discovery_rpc`."""
-_JUMP_BITS = 30  # with a clock that stands still, two lives that continue the same one still differ
+"""The file with the founders that this machine has promised; see `discovery_rpc`."""
+_JUMP_BITS = 30  # keeps two successors of the same incarnation distinct even if the clock is stopped
 
 
 class Life(NamedTuple):
-    """One life of one data directory."""
+    """The store ID and incarnation history that identify one run of a data directory."""
 
     store_id: int
     incarnation: int
-    earlier: tuple[int, ...]  # incarnations of the lives before, newest first, at most `MAX_EARLIER`
+    earlier: tuple[int, ...]  # previous incarnations, newest first, at most `MAX_EARLIER`
 
 
 class DataDir(msgspec.Struct, frozen=True):
@@ -71,11 +73,11 @@ class DataDir(msgspec.Struct, frozen=True):
     lock: DirectoryLock
     disk: Disk
     founding_version: int
-    """Of the cluster, where this member has founded it."""
+    """The initial cluster version, if this member is a founder."""
 
     @property
     def incarnation(self) -> int:
-        """Of the life that has begun."""
+        """The incarnation of this run."""
         return self.life.incarnation
 
     @property
@@ -90,16 +92,16 @@ class DataDir(msgspec.Struct, frozen=True):
 
     @property
     def snapshots(self) -> Path:
-        """Directory for snapshots that come and go."""
+        """Directory for temporary snapshot files."""
         return self.path / "snapshots"
 
     @property
     def peers(self) -> Path:
-        """File with what is remembered of the other members."""
+        """File with what this member remembers about its peers."""
         return self.path / "peers.json"
 
     def withdraw(self) -> None:
-        """Take this life out of the disk's past: the others have refused it. Best effort, it is ending anyway."""
+        """Remove this incarnation from the history after the peers refused it. Best effort: the member is exiting."""
         identity_file = self.path / _IDENTITY
         with contextlib.suppress(OSError, ConfigError, StorageError):
             found = _read(identity_file, self.disk)
@@ -108,7 +110,7 @@ class DataDir(msgspec.Struct, frozen=True):
                 _write(identity_file, found, self.disk)
 
     def close(self) -> None:
-        """Let another process use the directory."""
+        """Release the directory lock."""
         self.lock.release()
 
 
@@ -124,11 +126,11 @@ class _Identity(msgspec.Struct):
     incarnation: int
     store_id: str = msgspec.field(default="", name="birth")
     earlier: tuple[int, ...] = ()
-    withdrawn: bool = False  # the last life does not belong to the past of the next one
+    withdrawn: bool = False  # the next run omits this incarnation from its history
 
     @property
     def life(self) -> Life:
-        """The last life that began here."""
+        """The most recent run of this directory."""
         return Life(int(self.store_id or "0", 16), self.incarnation, self.earlier)
 
 
@@ -144,13 +146,14 @@ def open_data_dir(
     disk: Disk | None = None,
     randbits: Callable[[int], int] = secrets.randbits,
 ) -> DataDir:
-    """Create the directory or check that it belongs to this member, and begin a new incarnation.
+    """Create the directory or check that it belongs to this member, and start a new incarnation.
 
-    ``now_ns`` is the wall clock in nanoseconds, ``randbits(n)`` gives n random bits. ``founding_version``: of the
-    cluster that is founded with a new directory. ``repair`` is called with the path
-    under the directory's lock, before anything in it is believed, to finish what a crash interrupted. Raises
-    `ConfigError` when the directory belongs to another member or cluster, is not a data directory at all, or is in use;
-    `StorageError` when the disk refuses.
+    ``now_ns`` is the wall clock in nanoseconds, and ``randbits(n)`` returns n random bits. ``founding_version`` is the
+    cluster version to record in a new directory. ``repair`` is called with the path, under the directory lock and
+    before anything is read, to finish work that a crash interrupted.
+
+    Raises `ConfigError` if the directory belongs to another member or cluster, is not a data directory, or is in use,
+    and `StorageError` on disk errors.
     """
     disk = OsDisk() if disk is None else disk
     identity_file = path / _IDENTITY
@@ -160,7 +163,7 @@ def open_data_dir(
             names = contents(disk.list_directory(path))
             if not (_IDENTITY in names or PENDING_NAME in names or _is_fresh(names)):
                 raise ConfigError(
-                    f"{path} is not empty, and not a ChainFire data directory",
+                    f"{path} is not empty and is not a ChainFire data directory",
                     hint="choose an empty or a new directory for --data-dir",
                 )
             lock = disk.lock_directory(path)
@@ -202,7 +205,7 @@ def open_data_dir(
 
 
 class Place(NamedTuple):
-    """Whose data directory this is."""
+    """The member and cluster that a data directory belongs to."""
 
     name: str
     cluster_id: int
@@ -210,25 +213,25 @@ class Place(NamedTuple):
 
 
 def read_place(path: Path, *, disk: Disk | None = None) -> Place | None:
-    """Whose data directory ``path`` is; None when it is nobody's yet. Raises `ConfigError` when it cannot be read."""
+    """Return the owner of a data directory, or None if it has none yet. Raises `ConfigError` if it is unreadable."""
     try:
         found = _read(path / _IDENTITY, OsDisk() if disk is None else disk)
     except OSError as error:
         raise ConfigError(
             f"{path / _IDENTITY} cannot be read: {error.strerror}",
-            hint="is --data-dir the right directory, and may the user that runs the server read it?",
+            hint="check that --data-dir is correct and readable by the user that runs the server",
         ) from error
     return None if found is None else Place(found.name, int(found.cluster_id, 16), int(found.member_id, 16))
 
 
 def write_note(path: Path, name: str, content: bytes, *, disk: Disk | None = None) -> None:
-    """Keep a note in a data directory that is still to be made, durably. Raises `ConfigError` or `StorageError`."""
+    """Durably write a file into an uninitialized data directory. Raises `ConfigError` or `StorageError`."""
     disk = OsDisk() if disk is None else disk
     try:
         disk.make_directory(path)
         if not _is_fresh(contents(disk.list_directory(path))):
             raise ConfigError(
-                f"{path} is not empty, and not a ChainFire data directory",
+                f"{path} is not empty and is not a ChainFire data directory",
                 hint="choose an empty or a new directory for --data-dir",
             )
         write_file(path / name, content, disk=disk, temporary=_TEMPORARY)
@@ -255,21 +258,21 @@ def next_life(
     now_ns: int,
     randbits: Callable[[int], int] = secrets.randbits,
 ) -> Life:
-    """The life that begins on a disk that ``last`` was written to, if any."""
+    """Return the store ID and incarnation for a new run. ``last`` is the previous run on this disk, if any."""
     if last is None:
-        return Life(_draw_birth(randbits), max(now_ns, 1), ())
+        return Life(_random_store_id(randbits), max(now_ns, 1), ())
     incarnation = now_ns
     if now_ns <= last.incarnation:
         incarnation = last.incarnation + 1 + randbits(_JUMP_BITS)
     if not last.store_id or not has_log:
-        # Without its log the member has forgotten what it promised, whatever member.json says; and before there was
-        # one it promised nothing, so that nobody will miss the store id before.
-        return Life(_draw_birth(randbits), incarnation, ())
+        # Without its log the member has forgotten its promises, whatever member.json says. If it never had a log, it
+        # promised nothing, so no peer depends on the previous store ID.
+        return Life(_random_store_id(randbits), incarnation, ())
     past = last.earlier if withdrawn else (last.incarnation, *last.earlier)
     return Life(last.store_id, incarnation, past[:MAX_EARLIER])
 
 
-def _draw_birth(randbits: Callable[[int], int]) -> int:
+def _random_store_id(randbits: Callable[[int], int]) -> int:
     return randbits(64) or 1
 
 
@@ -279,14 +282,14 @@ def _read(identity_file: Path, disk: Disk) -> _Identity | None:
         _check_format(msgspec.json.decode(data, type=_Format).format, identity_file.parent)
         found = msgspec.json.decode(data, type=_Identity)
         if any(old <= older for old, older in itertools.pairwise((found.incarnation, *found.earlier))):
-            raise ValueError("the incarnations do not grow")
+            raise ValueError("the incarnations are not in increasing order")
         _ = found.life, int(found.cluster_id, 16), int(found.member_id, 16)
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, ValueError) as error:
         raise ConfigError(
             f"{identity_file} cannot be read: {error}",
-            hint="the file says whose data this is; restore it from a backup, or use a new data directory",
+            hint="the file identifies the member; restore it from a backup, or use a new data directory",
         ) from error
     return found
 
@@ -302,18 +305,18 @@ def _check(found: _Identity, path: Path, *, name: str, cluster_id: int, member_i
     if found.cluster_id != f"{cluster_id:x}" or found.member_id != f"{member_id:x}":
         raise ConfigError(
             f"{path} belongs to member {found.name} ({found.member_id}) of cluster {found.cluster_id}, "
-            f"and this is member {name} ({member_id:x}) of cluster {cluster_id:x}",
+            f"but this is member {name} ({member_id:x}) of cluster {cluster_id:x}",
             hint="--data-dir, --name, --initial-cluster and --cluster-token must be those of the first start",
         )
 
 
 def data_format(version: int) -> int:
-    """The newest format of directories for founders of a cluster of that version."""
+    """Return the newest directory format for founders of a cluster with this version."""
     return max(known for known, founded in _FORMATS.items() if founded == version)
 
 
 def version_of_founders(data_format: int) -> int:
-    """The version of the cluster that was founded with a directory of that format. An unknown one is newer."""
+    """Return the initial cluster version that a directory format implies. An unknown format counts as the newest."""
     return _FORMATS.get(data_format, cluster_version.NEWEST)
 
 

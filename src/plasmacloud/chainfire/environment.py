@@ -1,8 +1,8 @@
-"""Everything a member needs from outside that is not its configuration: disk, network, wall clock, chance.
+"""A member's injectable dependencies: disk, network, wall clock and randomness.
 
-A running member opens no file and no socket, reads no clock and draws no number but through this and the event loop it
-runs on: the loop is its monotonic clock, its timers and (``run_in_executor``) its worker threads. So whoever gives it
-another environment decides what happens to it, and the member cannot tell.
+A running member reaches files, sockets, clocks and random numbers only through its environment and its event loop. The
+loop provides the monotonic clock, timers and worker threads (``run_in_executor``). Replacing both gives a simulator
+full control over an unmodified member.
 """
 
 import secrets
@@ -23,14 +23,15 @@ from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.workers import ThreadWorkers, Workers
 
 RandBits: TypeAlias = Callable[[int], int]
-"""So many random bits as a number."""
+"""A function that returns an integer of n random bits."""
 
 
 class Environment(msgspec.Struct, frozen=True, kw_only=True):
-    """``now_ns``: the wall clock, nanoseconds since 1970. It orders the lives of a data directory, and nothing else.
+    """The external dependencies of a member.
 
-    ``stopwatch``: seconds of any clock that never goes back, to measure with what the loop's clock is too coarse for;
-    any thread. ``alarms``: timers for waits of that length.
+    ``now_ns`` is the wall clock in nanoseconds since 1970, used only to order incarnations. ``stopwatch`` is a
+    thread-safe monotonic clock in seconds, for intervals that are too short for the loop's clock. ``alarms`` creates
+    timers for such intervals.
     """
 
     disk: Disk
@@ -44,7 +45,7 @@ class Environment(msgspec.Struct, frozen=True, kw_only=True):
 
     @staticmethod
     def production(security: Security | None = None) -> "Environment":
-        """The machine as it is. Members talk to each other as ``security`` says. Raises `ConfigError`."""
+        """Return the real environment, with peer TLS as set in ``security``. Raises `ConfigError` for bad TLS files."""
         tls = None if security is None else security.for_peers()
         return Environment(
             disk=OsDisk(),

@@ -1,7 +1,7 @@
-"""The sizes a member works with: limits, batches, how much of the log it keeps.
+"""A member's internal size limits: batches, slices and log retention.
 
-Not settings: an operator has no reason to change them, and no flag does. They are values, and not constants where they
-are used, so that a run with small ones goes through every branch that takes gigabytes with these.
+No flag changes them. They are values rather than constants so that tests with small limits can reach branches that
+would otherwise take gigabytes of data.
 """
 
 import msgspec
@@ -15,20 +15,23 @@ from plasmacloud.storage.wal import DEFAULT_QUICK_S, DEFAULT_SEGMENT_BYTES, DEFA
 
 
 class Tuning(msgspec.Struct, frozen=True, kw_only=True):
-    """``raft``: its ids and timeouts are filled in. ``transfer``: its rate is. ``newest_version``: of clusters that the
-    program understands; lower only to stand for an older program in simulations."""
+    """The internal limits of a member.
+
+    The IDs and timeouts of ``raft`` and the rate of ``transfer`` are filled in from the configuration.
+    ``newest_version`` is the newest supported cluster version; simulations lower it to imitate an older release.
+    """
 
     newest_version: int = NEWEST
     raft: RaftConfig = RaftConfig(id=1)
     transfer: TransferConfig = TransferConfig()
     segment_bytes: int = DEFAULT_SEGMENT_BYTES
-    window_bytes: int = DEFAULT_WINDOW_BYTES  # of the log's newest entries, kept in memory
-    quick_sync_s: float = DEFAULT_QUICK_S  # a disk that answers faster than this may be waited for
+    window_bytes: int = DEFAULT_WINDOW_BYTES  # the newest log entries, kept in memory
+    quick_sync_s: float = DEFAULT_QUICK_S  # a sync faster than this may be waited for inline
     batch_bytes: int = 1 << 20  # a batch of commands is closed beyond this size
-    entry_bytes: int = 4 << 20  # so is an entry of several batches
-    gather_s: float = DEFAULT_LIMIT_S  # commands wait at most so long for others, to share an entry with them
+    entry_bytes: int = 4 << 20  # an entry of several batches is closed beyond this size
+    gather_s: float = DEFAULT_LIMIT_S  # longest wait for more commands to share an entry with
     slice_keys: int = SLICE_KEYS  # an entry that changes more keys is applied in slices
-    unsaved_bytes: int = 64 << 20  # applied state beyond this does not wait for the checkpoint interval
-    keep_entries: int = 10_000  # kept in the log behind what every member has, for one that was only just restarted
-    max_entries: int = 200_000  # kept at most for a member that lacks them; then it gets a snapshot instead
-    max_log_bytes: int = 512 << 20  # and the log is no larger than this, roughly
+    unsaved_bytes: int = 64 << 20  # more unsaved state than this triggers an early checkpoint
+    keep_entries: int = 10_000  # entries kept beyond what all members have, for a member that just restarted
+    max_entries: int = 200_000  # most entries kept for a lagging member; beyond that it gets a snapshot
+    max_log_bytes: int = 512 << 20  # approximate size limit of the log

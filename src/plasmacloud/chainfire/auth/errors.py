@@ -1,6 +1,6 @@
-"""etcd's answers "no" about users, roles and permissions: codes and texts of its 3.5, which clients compare.
+"""Authentication and authorization errors, with the codes and texts of etcd 3.5, which clients compare.
 
-Those whose code is UNKNOWN are in no table of etcd's: it passes the inner error on.
+Errors with the code UNKNOWN have no entry in etcd's error table; etcd passes its internal error through.
 """
 
 from plasmacloud.chainfire.mvcc.errors import RefusalKind
@@ -14,7 +14,7 @@ NO_ROOT_USER = RefusalKind(_STATE, "etcdserver: root user does not exist")
 NO_ROOT_ROLE = RefusalKind(_STATE, "etcdserver: root user does not have root role")
 USER_EXISTS = RefusalKind(_STATE, "etcdserver: user name already exists")
 USER_EMPTY = RefusalKind(_INVALID, "etcdserver: user name is empty")
-"""Also to requests of nobody, while users are on."""
+"""Also returned for anonymous requests while authentication is enabled."""
 USER_NOT_FOUND = RefusalKind(_STATE, "etcdserver: user name not found")
 ROLE_EXISTS = RefusalKind(_STATE, "etcdserver: role name already exists")
 ROLE_NOT_FOUND = RefusalKind(_STATE, "etcdserver: role name not found")

@@ -1,19 +1,18 @@
-"""A set of keys, made of ranges: what a user may read, or write."""
+"""A set of key ranges: the keys that a user may read or write."""
 
 from bisect import bisect_right
 from collections.abc import Iterable
 
 
 class KeyRanges:
-    """Ranges that overlap or touch each other are one.
+    """A set of keys, built from (first key, end) ranges. Overlapping and adjacent ranges are merged.
 
-    Ends are as the key index has them: ``None`` is "this key only", ``b""`` "to the last key".
+    As in the key index, the end ``None`` means "this key only" and ``b""`` means "up to the last key".
     """
 
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes | None]] = ()) -> None:
-        """Of (first key, end); one that is empty has no part in it."""
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
         for start, end in sorted((key, key + b"\0" if end is None else end) for key, end in ranges if key):
@@ -27,12 +26,12 @@ class KeyRanges:
                 self._ends.append(end)
 
     def has(self, key: bytes) -> bool:
-        """Whether the key is in the set."""
+        """Return whether the key is in the set."""
         at = bisect_right(self._starts, key) - 1
         return at >= 0 and (not self._ends[at] or key < self._ends[at])
 
     def covers(self, key: bytes, end: bytes | None) -> bool:
-        """Whether all keys of a range are in the set. One that ends before it begins has its first key, as in etcd."""
+        """Return whether the whole range is in the set. An inverted range counts as its first key, as in etcd."""
         at = bisect_right(self._starts, key) - 1
         if at < 0:
             return False

@@ -1,7 +1,8 @@
-"""Who may write every key of a lease: asked whenever a key is put under it, so it must not take as long as it has keys.
+"""A cached check of whether a user may write every key of a lease.
 
-The answer is kept, with how many keys had been attached to the lease by then. While none has been attached since but
-those that were asked about themselves, it is still right.
+The check runs on every put with a lease, so its cost must not grow with the number of keys. The result is cached with
+the lease's attach counter, and stays valid as long as only keys that were checked individually have been attached
+since.
 """
 
 from collections.abc import Collection
@@ -13,7 +14,7 @@ _MOST_KNOWN = 10_000
 
 
 class KeySet(Protocol):
-    """The keys that a user may write. Another object after every change of his rights."""
+    """The keys that a user may write. The object is replaced whenever the user's permissions change."""
 
     def has(self, key: bytes) -> bool: ...
 
@@ -24,17 +25,17 @@ class _Known:
     def __init__(self, writable: KeySet, attached: int) -> None:
         self.writable = writable
         self.attached = attached
-        self.asked: set[bytes] = set()  # not of the lease then, and writable
+        self.asked: set[bytes] = set()  # writable keys that were not attached to the lease when checked
 
 
 class LeaseChecks:
-    """Of one member; holds nothing that another could not find out."""
+    """A member-local cache of lease permission checks. It holds only derived data."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[int, int], _Known] = {}
 
     def covers(self, writable: KeySet, lease: Lease, attaching: Collection[bytes] = ()) -> bool:
-        """Whether all keys of the lease are writable. ``attaching``: keys that are, and may be attached to it next."""
+        """Return whether all keys of the lease are writable. ``attaching`` are writable keys about to be attached."""
         name = lease.id, lease.granted_at
         known = self._known.get(name)
         if known is None or known.writable is not writable or not _is_right(known, lease):
@@ -48,8 +49,11 @@ class LeaseChecks:
 
 
 def _is_right(known: _Known, lease: Lease) -> bool:
-    """Each key that was asked about and is there now was attached since, at least once. So if that is how often any key
-    was attached, no other has been."""
+    """Return whether the cached result is still valid.
+
+    Each checked key that is now on the lease was attached at least once. If those keys account for the whole increase
+    of the attach counter, no other key was attached.
+    """
     if not known.asked:
         return known.attached == lease.attached
     there = [key for key in known.asked if key in lease.keys]

@@ -1,8 +1,8 @@
-"""Passwords and their hashes: bcrypt, as etcd has it, so that hashes of one are good for the other.
+"""Password hashing with bcrypt, compatible with etcd's hashes.
 
-A hash is slow on purpose, tens of milliseconds of a core. So it is made and checked on a thread of its own, one after
-the other; whoever finds too many waiting is sent away. A password that was right is not computed again as long as the
-hash is the same: after a failover all clients of a user log in at once.
+A hash deliberately takes tens of milliseconds of CPU time, so hashes are computed one at a time on a dedicated thread,
+and requests are rejected when the queue is full. Successful checks are cached per hash, because all clients of a user
+log in at once after a failover.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 from plasmacloud.chainfire.auth.errors import PASSWORD_TOO_LONG
 from plasmacloud.rpc.status import RpcError, StatusCode
 
-_MOST_BYTES: Final = 72  # bcrypt looks at no more
+_MOST_BYTES: Final = 72  # bcrypt ignores anything longer
 _MOST_WAITING: Final = 1000
 _MOST_KNOWN: Final = 10_000
 
@@ -23,49 +23,49 @@ T = TypeVar("T")
 
 
 class Passwords:
-    """Of one member. ``cost``: the hash takes twice as long with each step more."""
+    """A member's password hasher. Each increment of ``cost`` doubles the hashing time."""
 
     def __init__(self, cost: int, *, too_many: str) -> None:
-        """``too_many``: what those are told who are sent away."""
+        """Create the hasher. ``too_many`` is the error message for a full queue."""
         self._cost = cost
         self._too_many = too_many
         self._thread = ThreadPoolExecutor(1, "plasma-passwords")
         self._waiting = 0
         self._key = secrets.token_bytes(32)
-        self._known: dict[bytes, bytes] = {}  # by hash: a keyed digest of the password that it is of
+        self._known: dict[bytes, bytes] = {}  # hash -> keyed digest of the matching password
 
     def close(self) -> None:
-        """What waits is dropped."""
+        """Stop the hashing thread and cancel queued work."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def hash(self, password: str) -> bytes:
-        """A new hash. Raises `RpcError`."""
+        """Return a new hash of the password. Raises `RpcError` for an invalid password or a full queue."""
         data = password.encode()
         if len(data) > _MOST_BYTES:
             raise RpcError(*PASSWORD_TOO_LONG)
 
         def compute() -> bytes:
-            import bcrypt  # not for members without users
+            import bcrypt  # imported lazily: only needed with authentication
 
             return bcrypt.hashpw(data, bcrypt.gensalt(self._cost, prefix=b"2a"))
 
         try:
             return await self._run(compute)
         except ValueError as error:
-            raise RpcError(StatusCode.INVALID_ARGUMENT, f"chainfire: this cannot be a password: {error}") from None
+            raise RpcError(StatusCode.INVALID_ARGUMENT, f"chainfire: invalid password: {error}") from None
 
     async def is_right(self, password: str, hashed: bytes) -> bool:
-        """Whether the hash is of this password. Raises `RpcError`."""
+        """Return whether the password matches the hash. Raises `RpcError` if the queue is full."""
         data = password.encode()[:_MOST_BYTES]
 
         def compute() -> bool:
             import bcrypt
 
-            if self._is_known(data, hashed):  # somebody who asked before has found out
+            if self._is_known(data, hashed):  # an earlier request in the queue has verified it
                 return True
             try:
                 right = bcrypt.checkpw(data, hashed)
-            except ValueError:  # no hash: he has no password
+            except ValueError:  # not a hash: the user has no password
                 return False
             if right:
                 if len(self._known) >= _MOST_KNOWN:

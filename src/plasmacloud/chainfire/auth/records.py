@@ -1,4 +1,4 @@
-"""Users and roles as the replicated state keeps them."""
+"""User and role records in the replicated state."""
 
 from collections.abc import Iterable
 
@@ -7,7 +7,7 @@ import msgspec
 from plasmacloud.rpc.proto import auth_pb2
 
 ROOT = "root"
-"""The user who must exist, and the role that may do everything."""
+"""The name of the mandatory superuser and of the role that permits everything."""
 
 READ = int(auth_pb2.Permission.READ)
 WRITE = int(auth_pb2.Permission.WRITE)
@@ -15,7 +15,7 @@ READWRITE = int(auth_pb2.Permission.READWRITE)
 
 
 class Permission(msgspec.Struct, frozen=True):
-    """What may be done with a key or a range; ``kind`` and ``range_end`` as in etcd's message."""
+    """A permission on a key or range. ``kind`` and ``range_end`` are as in etcd's message."""
 
     kind: int
     key: bytes
@@ -23,16 +23,17 @@ class Permission(msgspec.Struct, frozen=True):
 
 
 class Role(msgspec.Struct, frozen=True):
-    """A name for some permissions, in the order of their keys."""
+    """A named set of permissions, sorted by key."""
 
     name: str
     permissions: tuple[Permission, ...] = ()
 
 
 class User(msgspec.Struct, frozen=True):
-    """``password``: its bcrypt hash; empty for one who never logs in with a password.
+    """A user account.
 
-    ``password_revision``: of the users, when it was set: a new password ends what an old one has begun.
+    ``password`` is the bcrypt hash, or empty for a user without password login. ``password_revision`` is the auth
+    revision at which it was set; a new password invalidates logins made with the old one.
     """
 
     name: str
@@ -43,12 +44,12 @@ class User(msgspec.Struct, frozen=True):
 
     @property
     def is_root(self) -> bool:
-        """Whether he may do everything."""
+        """Whether the user has the root role."""
         return ROOT in self.roles
 
 
 class SavedUsers(msgspec.Struct, frozen=True):
-    """All of it, for checkpoints."""
+    """All users and roles, as stored in a checkpoint."""
 
     enabled: bool
     revision: int
@@ -56,19 +57,19 @@ class SavedUsers(msgspec.Struct, frozen=True):
     roles: tuple[Role, ...] = ()
 
     def encode(self) -> bytes:
-        """For `decode_users`."""
+        """Serialize the users and roles for `decode_users`."""
         return msgspec.msgpack.encode(self)
 
 
 def decode_users(data: bytes) -> SavedUsers:
-    """What `SavedUsers.encode` wrote. Raises `msgspec.MsgspecError` for anything else."""
+    """Decode the output of `SavedUsers.encode`. Raises `msgspec.MsgspecError` for invalid data."""
     return msgspec.msgpack.decode(data, type=SavedUsers)
 
 
 def from_etcd(
     *, enabled: bool, revision: int, users: Iterable[auth_pb2.User], roles: Iterable[auth_pb2.Role]
 ) -> SavedUsers:
-    """The records of an etcd's database."""
+    """Convert the user and role records of an etcd database."""
     return SavedUsers(
         enabled,
         revision,
@@ -93,10 +94,10 @@ def from_etcd(
 
 
 def permission_of(message: auth_pb2.Permission) -> Permission:
-    """From etcd's message."""
+    """Convert etcd's permission message."""
     return Permission(int(message.permType), message.key, message.range_end)
 
 
 def order_of(permission: Permission) -> tuple[bytes, bytes]:
-    """In a role they come in the order of their keys."""
+    """Return the sort key of a permission within a role."""
     return permission.key, permission.range_end

@@ -1,10 +1,10 @@
-"""May this user do that? For each kind of request, with all that it touches. Raises `RpcRefusal` where he may not.
+"""Permission checks for each kind of request. They raise `RpcRefusal` if the user lacks a permission.
 
-As etcd 3.5 does since its last patches: the operations of a transaction are asked about as the same requests outside of
-one, in both branches and in nested transactions, and so is what its comparisons look at.
+As in recent patch releases of etcd 3.5, the operations of a transaction are checked like standalone requests, in both
+branches and in nested transactions. The keys of its comparisons are checked too.
 
-A lease ends with all of its keys. So whoever attaches a key to a lease, revokes or renews it must be allowed to write
-every key that it has.
+Ending a lease deletes its keys, so attaching a key to a lease, revoking it or renewing it requires write permission on
+all of them.
 """
 
 from collections.abc import Collection, Iterable
@@ -16,7 +16,7 @@ from plasmacloud.rpc.proto.rpc_pb2 import DeleteRangeRequest, PutRequest, Reques
 
 
 def check_put(users: UserStore, leases: LeaseTable, who: Identity, request: PutRequest) -> None:
-    """The key, the other keys of its lease, and the previous value if the answer has it."""
+    """Require write access to the key and the other keys of its lease, and read access for ``prev_kv``."""
     users.check_write(who, request.key)
     if request.lease:
         check_lease(users, who, leases.get(request.lease), (request.key,))
@@ -25,14 +25,14 @@ def check_put(users: UserStore, leases: LeaseTable, who: Identity, request: PutR
 
 
 def check_delete(users: UserStore, who: Identity, request: DeleteRangeRequest) -> None:
-    """The range, and the previous values if the answer has them."""
+    """Require write access to the range, and read access for ``prev_kv``."""
     users.check_write(who, request.key, request.range_end)
     if request.prev_kv:
         users.check_read(who, request.key, request.range_end)
 
 
 def check_txn(users: UserStore, leases: LeaseTable, who: Identity, request: TxnRequest) -> None:
-    """All that the transaction could look at or change."""
+    """Require access to everything that the transaction could read or write."""
     for comparison in request.compare:
         users.check_read(who, comparison.key, comparison.range_end)
     for branch in (request.success, request.failure):
@@ -53,7 +53,7 @@ def _check_operations(users: UserStore, leases: LeaseTable, who: Identity, opera
 
 
 def check_lease(users: UserStore, who: Identity, lease: Lease | None, attaching: Collection[bytes] = ()) -> None:
-    """He has to be allowed to write every key of a lease. ``attaching``: keys that he is, and may put under it now."""
+    """Require write access to every key of a lease. ``attaching`` are writable keys about to be attached."""
     if lease is not None and users.enabled:
         rights = users.rights(who.name)
         if (rights is None or not rights.is_root) and lease.keys:
@@ -63,7 +63,7 @@ def check_lease(users: UserStore, who: Identity, lease: Lease | None, attaching:
 
 
 def check_lease_keys(users: UserStore, who: Identity, lease: Lease) -> None:
-    """He wants to know which keys a lease has: he has to be allowed to read them."""
+    """Require read access to every key of a lease before its keys are listed."""
     if users.enabled and lease.keys:
         rights = users.rights(who.name)
         if (rights is None or not rights.is_root) and not all(map(users.current_rights(who).read.has, lease.keys)):

@@ -1,7 +1,7 @@
-"""Tokens that prove themselves: JSON Web Tokens (RFC 7519), with the claims of etcd's.
+"""Signed auth tokens: JSON Web Tokens (RFC 7519) with etcd's claims.
 
-They name the revision of the users. So every change of users and roles outdates them all, and clients log in again.
-Whoever has the private key can make one for anybody; a member with the public key alone can check and not make them.
+A token contains the auth revision, so any change to users or roles invalidates all tokens and clients log in again. The
+private key can issue a token for any user; a member with only the public key can verify tokens but not issue them.
 """
 
 from collections import OrderedDict
@@ -22,15 +22,15 @@ _MOST_KNOWN: Final = 10_000
 
 
 class SignedTokens:
-    """Makes and checks them. Raises `ConfigError` for keys that do not fit."""
+    """An issuer and verifier of JWTs. Raises `ConfigError` for unsuitable keys."""
 
     def __init__(self, options: JwtOptions, now: Callable[[], float]) -> None:
-        """``now``: seconds since 1970, which tokens expire by."""
+        """Load and test the keys. ``now`` returns the Unix time, which is used for expiry."""
         self._method = options.sign_method
         self._ttl_s = options.ttl_s
         self._now = now
         self._signing, self._checking = _load_keys(options)
-        self._known: OrderedDict[str, tuple[Claims, float]] = OrderedDict()  # checked before, with their end
+        self._known: OrderedDict[str, tuple[Claims, float]] = OrderedDict()  # verified tokens and their expiry
         algorithm = jwt.get_algorithm_by_name(self._method)
         try:
             for key in (self._signing, self._checking):
@@ -39,12 +39,12 @@ class SignedTokens:
             if self._signing is not None:
                 self._parse(self._sign("check", 1))
         except jwt.InvalidSignatureError as error:
-            raise ConfigError("--auth-token: the public key is not that of the private key") from error
+            raise ConfigError("--auth-token: the public key does not match the private key") from error
         except (jwt.PyJWTError, TypeError, ValueError) as error:
-            raise ConfigError(f"--auth-token: the key does not fit {self._method}: {error}", hint=EXAMPLE) from error
+            raise ConfigError(f"--auth-token: the key is invalid for {self._method}: {error}", hint=EXAMPLE) from error
 
     def make(self, who: Claims) -> str:
-        """A token for who has shown his password. Raises `RpcRefusal` without the private key."""
+        """Issue a token for an authenticated user. Raises `RpcRefusal` if there is no private key."""
         if self._signing is None:
             raise CANNOT_SIGN()
         return self._sign(*who)
@@ -54,7 +54,7 @@ class SignedTokens:
         return jwt.encode(claims, self._signing, algorithm=self._method)
 
     def claims_of(self, token: str) -> Claims | None:
-        """Whose it is; None: it is none, or over."""
+        """Return the claims of a token, or None if it is invalid or expired."""
         known = self._known.get(token)
         if known is None:
             try:
@@ -74,19 +74,22 @@ class SignedTokens:
         )
         name, revision, end = claims.get("username"), claims.get("revision"), claims.get("exp", float("inf"))
         if not isinstance(name, str) or not isinstance(revision, int | float) or not isinstance(end, int | float):
-            raise jwt.InvalidTokenError("it does not say whose it is")
+            raise jwt.InvalidTokenError("missing or invalid username, revision or exp claim")
         return Claims(name, int(revision)), float(end)
 
 
 def _load_keys(options: JwtOptions) -> tuple[Any, Any]:
-    """(to sign with, to check with). Shared secrets are in the file of the private key, as in etcd."""
+    """Return (signing key, verification key). A shared secret is read from the private key file, as in etcd."""
     private, public = (None if file is None else _read(file) for file in (options.private_key, options.public_key))
     if options.sign_method.startswith("HS"):
         if not private:
-            raise ConfigError(f"--auth-token: {options.sign_method} needs a secret", hint="priv-key=FILE, any bytes")
+            raise ConfigError(
+                f"--auth-token: {options.sign_method} needs a secret",
+                hint="add priv-key=FILE; the content of the file is the secret",
+            )
         return private, private
     if private is None and public is None:
-        raise ConfigError("--auth-token: no key is named", hint=EXAMPLE)
+        raise ConfigError("--auth-token: neither priv-key nor pub-key is set", hint=EXAMPLE)
     signing = None if private is None else _parse_key(options.private_key, lambda: load_pem_private_key(private, None))
     if public is None:
         assert signing is not None
@@ -109,4 +112,6 @@ def _parse_key(file: Path | None, load: Callable[[], Any]) -> Any:
     try:
         return load()
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise ConfigError(f"--auth-token: {file} has no such key: {error}", hint="PEM, without a password") from error
+        raise ConfigError(
+            f"--auth-token: {file} contains no valid key: {error}", hint="use an unencrypted PEM file"
+        ) from error

@@ -1,9 +1,7 @@
-"""Tokens that mean something only because this member remembers them.
+"""Simple auth tokens: random strings that are kept in each member's memory.
 
-A log-in is a command in the log, so every member gets to know the token, and a client may go on at any of them.
-
-Each member forgets a token that it has not seen for a while, and all of them when it starts anew. Clients that are told
-so log in again.
+A login is a command in the Raft log, so every member learns the token and a client can use it at any of them. A member
+drops a token that has been idle for its TTL, and all tokens when it restarts. Clients then log in again.
 """
 
 from collections import OrderedDict
@@ -13,19 +11,19 @@ _MAX_TOKENS = 100_000  # some 25 MB
 
 
 class SimpleTokens:
-    """Of one member. ``ttl_s``: how long an unused one is good for; ``now``: monotonic seconds."""
+    """A member's token table. ``ttl_s`` is the idle lifetime of a token; ``now`` returns monotonic seconds."""
 
     def __init__(self, ttl_s: float, now: Callable[[], float], *, most: int = _MAX_TOKENS) -> None:
         self._ttl_s = ttl_s
         self._now = now
         self._most = most
-        self._tokens: OrderedDict[str, tuple[str, float]] = OrderedDict()  # to name and end; the next to end is first
+        self._tokens: OrderedDict[str, tuple[str, float]] = OrderedDict()  # (user, expiry), soonest expiry first
 
     def __len__(self) -> int:
         return len(self._tokens)
 
     def assign(self, token: str, name: str) -> None:
-        """The user has logged in. The token that was unused for longest gives way to too many."""
+        """Record a login. If the table is full, the least recently used token is evicted."""
         now = self._now()
         tokens = self._tokens
         tokens[token] = name, now + self._ttl_s
@@ -33,7 +31,7 @@ class SimpleTokens:
             tokens.popitem(last=False)
 
     def name_of(self, token: str) -> str | None:
-        """Whose it is; None: it is none, or none any more. It is good for its full time again."""
+        """Return the token's user and renew its TTL, or return None if it is unknown or expired."""
         found = self._tokens.get(token)
         if found is None:
             return None
@@ -47,10 +45,10 @@ class SimpleTokens:
         return name
 
     def forget(self, name: str) -> None:
-        """The user's tokens count no more."""
+        """Invalidate all tokens of a user."""
         for token in [token for token, (owner, _) in self._tokens.items() if owner == name]:
             del self._tokens[token]
 
     def forget_all(self) -> None:
-        """Nobody's do."""
+        """Invalidate all tokens."""
         self._tokens.clear()

@@ -1,11 +1,11 @@
-"""Who may do what: the users, the roles, and whether anybody asks. A part of the replicated state.
+"""The auth store: users, roles and whether authentication is enabled. It is part of the replicated state.
 
-Commands in the log change it, so every member decides alike, at the same place in the log, whether a write may be
-executed: by the rights that the user has there. Its *revision* grows with every change. A request says since which
-revision its user has had his password. If he has got another one since, or is another user of that name, it is refused:
-whoever is sent away with `OLD_REVISION` logs in again.
+Only commands in the Raft log change it, so every member authorizes a write identically, using the user's permissions at
+that log position. The *auth revision* grows with every change. A request carries the revision at which its user's
+password was set. If the password has changed since, or the user was re-created, the request fails with `OLD_REVISION`
+and the client logs in again.
 
-Meanings and the order of the checks are those of etcd 3.5 (``server/auth/store.go``).
+The semantics and the order of the checks follow etcd 3.5 (``server/auth/store.go``).
 """
 
 from typing import NamedTuple, Protocol
@@ -30,7 +30,7 @@ _FIRST_REVISION = 1
 
 
 class Identity(NamedTuple):
-    """Who asks, and since which revision of the users he has had his password; 0: nobody has said who he is."""
+    """The caller's user name and the auth revision at which their password was set. Revision 0 means anonymous."""
 
     name: str
     revision: int
@@ -41,20 +41,20 @@ _NEVER = 1  # no user is older than the second revision
 
 
 class TokenHolder(Protocol):
-    """Is told what happens to tokens that only a member's memory knows (`simple_tokens`)."""
+    """A listener for changes that affect in-memory tokens (`simple_tokens`)."""
 
     def assign(self, token: str, name: str) -> None:
-        """The user has logged in."""
+        """Record a login."""
 
     def forget(self, name: str) -> None:
-        """His tokens count no more."""
+        """Invalidate all tokens of a user."""
 
     def forget_all(self) -> None:
-        """Nobody's do."""
+        """Invalidate all tokens."""
 
 
 class Rights:
-    """What a user may do, put together from his roles."""
+    """A user's effective permissions, merged from their roles."""
 
     __slots__ = ("is_root", "read", "write")
 
@@ -68,11 +68,11 @@ class Rights:
 
 
 class UserStore:
-    """Changes raise `RpcRefusal`, and then nothing has changed."""
+    """The users and roles of a cluster. A method that raises `RpcRefusal` has changed nothing."""
 
     def __init__(self) -> None:
         self.enabled = False
-        """Whether requests are asked who sends them."""
+        """Whether authentication is enabled."""
         self.revision = _FIRST_REVISION
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}
@@ -84,7 +84,7 @@ class UserStore:
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def saved(self) -> SavedUsers:
-        """All of it, in an order that is the same on all members."""
+        """Return all users and roles, in the same order on every member."""
         return SavedUsers(
             self.enabled,
             self.revision,
@@ -93,13 +93,13 @@ class UserStore:
         )
 
     def encode(self) -> bytes:
-        """`saved` as bytes; empty where there have never been any users."""
+        """Return `saved` as bytes, or empty bytes if the store has never changed."""
         if not self._saved and self.revision > _FIRST_REVISION:
             self._saved = self.saved().encode()
         return self._saved
 
     def load(self, saved: SavedUsers) -> None:
-        """What a checkpoint has saved."""
+        """Replace the contents with those of a checkpoint."""
         self.enabled, self.revision = saved.enabled, saved.revision
         self.users = {user.name: user for user in saved.users}
         self.roles = {role.name: role for role in saved.roles}
@@ -111,10 +111,10 @@ class UserStore:
         self._rights.clear()
         self._saved = b""
 
-    # -- questions -------------------------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------------
 
     def rights(self, name: str) -> Rights | None:
-        """What a user may do; None: there is no such user."""
+        """Return a user's permissions, or None if the user does not exist."""
         rights = self._rights.get(name)
         if rights is None:
             user = self.users.get(name)
@@ -124,14 +124,17 @@ class UserStore:
         return rights
 
     def identity(self, name: str, as_of: int | None = None) -> Identity:
-        """The user as he is now. ``as_of``: what says who it is dates from this revision, and ends with any change."""
+        """Return a user's current identity.
+
+        ``as_of`` is the auth revision of a credential that any later change to the store invalidates.
+        """
         if as_of is not None and as_of < self.revision:
             return Identity(name, _NEVER)
         user = self.users.get(name)
         return Identity(name, self.revision if user is None else user.password_revision)
 
     def check_root(self, who: Identity) -> None:
-        """Raise `RpcRefusal` unless he may do everything. An old revision does not matter, as in etcd."""
+        """Raise `RpcRefusal` unless the caller has the root role. An old revision is accepted, as in etcd."""
         if not self.enabled:
             return
         if not who.name:
@@ -143,21 +146,21 @@ class UserStore:
             raise errors.PERMISSION_DENIED()
 
     def check_read(self, who: Identity, key: bytes, end: bytes) -> None:
-        """Raise `RpcRefusal` unless he may read the range; ``end`` as in requests."""
+        """Raise `RpcRefusal` unless the caller may read the range. ``end`` is the request's ``range_end``."""
         if self.enabled:
             rights = self.current_rights(who)
             if not (rights.is_root or rights.read.covers(key, range_end(end))):
                 raise errors.PERMISSION_DENIED()
 
     def check_write(self, who: Identity, key: bytes, end: bytes = b"") -> None:
-        """Raise `RpcRefusal` unless he may write the range."""
+        """Raise `RpcRefusal` unless the caller may write the range."""
         if self.enabled:
             rights = self.current_rights(who)
             if not (rights.is_root or rights.write.covers(key, range_end(end))):
                 raise errors.PERMISSION_DENIED()
 
     def current_rights(self, who: Identity) -> Rights:
-        """What he may do now. Raises `RpcRefusal` when he is nobody, or not the one any more who has asked."""
+        """Return the caller's permissions. Raises `RpcRefusal` if the identity is anonymous, unknown or outdated."""
         if not who.revision:
             raise errors.USER_EMPTY()
         rights = self.rights(who.name)
@@ -168,14 +171,14 @@ class UserStore:
         return rights
 
     def user(self, name: str) -> User:
-        """Raises `RpcRefusal` when there is none."""
+        """Return a user. Raises `RpcRefusal` if the user does not exist."""
         user = self.users.get(name)
         if user is None:
             raise errors.USER_NOT_FOUND()
         return user
 
     def role(self, name: str) -> Role:
-        """Raises `RpcRefusal` when there is none."""
+        """Return a role. Raises `RpcRefusal` if the role does not exist."""
         role = self.roles.get(name)
         if role is None:
             raise errors.ROLE_NOT_FOUND()
@@ -184,7 +187,7 @@ class UserStore:
     # -- on and off ------------------------------------------------------------------------------------------------
 
     def enable(self) -> None:
-        """From now on every request is asked who sends it."""
+        """Enable authentication. The root user must exist and have the root role."""
         if self.enabled:
             return
         root = self.users.get(ROOT)
@@ -196,7 +199,7 @@ class UserStore:
         self._saved = b""
 
     def disable(self) -> None:
-        """Everybody may do everything."""
+        """Disable authentication and invalidate all tokens."""
         if not self.enabled:
             return
         self.enabled = False
@@ -205,7 +208,7 @@ class UserStore:
             self.tokens.forget_all()
 
     def log_in(self, name: str, token: str, password_revision: int) -> bool:
-        """The user has shown his password; False: it is another one by now."""
+        """Register the token of a verified login. Return False if the password has changed since it was verified."""
         if not self.enabled:
             raise errors.NOT_ENABLED()
         user = self.users.get(name)
@@ -220,7 +223,7 @@ class UserStore:
     # -- users -----------------------------------------------------------------------------------------------------
 
     def add_user(self, name: str, password: bytes, *, no_password: bool) -> None:
-        """``password``: its hash."""
+        """Add a user. ``password`` is the bcrypt hash."""
         if not name:
             raise errors.USER_EMPTY()
         if name in self.users:
@@ -229,7 +232,7 @@ class UserStore:
         self.users[name] = User(name, b"" if no_password else password, (), no_password, self.revision)
 
     def delete_user(self, name: str) -> None:
-        """He and his tokens are gone."""
+        """Delete a user and invalidate their tokens."""
         if self.enabled and name == ROOT:
             raise errors.INVALID_MANAGEMENT()
         self.user(name)
@@ -238,7 +241,7 @@ class UserStore:
         self._forget_tokens(name)
 
     def change_password(self, name: str, password: bytes) -> None:
-        """``password``: its hash. Who has no password still has none."""
+        """Set a user's password hash. A user created with ``no_password`` still has none."""
         user = self.user(name)
         self._changed()
         password = b"" if user.no_password else password
@@ -250,7 +253,7 @@ class UserStore:
             self.tokens.forget(name)
 
     def grant_role(self, name: str, role: str) -> None:
-        """The role ``root`` need not exist to be granted."""
+        """Grant a role to a user. The ``root`` role can be granted without being created first."""
         user = self.user(name)
         if role != ROOT:
             self.role(role)
@@ -259,7 +262,7 @@ class UserStore:
             self._changed()
 
     def revoke_role(self, name: str, role: str) -> None:
-        """His other roles stay."""
+        """Revoke a role from a user."""
         if self.enabled and name == role == ROOT:
             raise errors.INVALID_MANAGEMENT()
         user = self.user(name)
@@ -274,7 +277,7 @@ class UserStore:
     # -- roles -----------------------------------------------------------------------------------------------------
 
     def add_role(self, name: str) -> None:
-        """One that permits nothing yet."""
+        """Add a role without permissions."""
         if not name:
             raise errors.ROLE_EMPTY()
         if name in self.roles:
@@ -283,7 +286,7 @@ class UserStore:
         self._changed()
 
     def delete_role(self, name: str) -> None:
-        """Nobody has it any more."""
+        """Delete a role and revoke it from all users."""
         if self.enabled and name == ROOT:
             raise errors.INVALID_MANAGEMENT()
         self.role(name)
@@ -294,7 +297,7 @@ class UserStore:
         self._changed()
 
     def grant_permission(self, name: str, permission: Permission | None) -> None:
-        """One on the same range is replaced."""
+        """Grant a permission to a role, replacing any permission on the same range."""
         if permission is None:
             raise errors.PERMISSION_NOT_GIVEN()
         key, end = permission.key, range_end(permission.range_end)
@@ -306,7 +309,7 @@ class UserStore:
         self._changed()
 
     def revoke_permission(self, name: str, key: bytes, end: bytes) -> None:
-        """That on exactly this range."""
+        """Revoke a role's permission on exactly this range."""
         role = self.role(name)
         left = tuple(one for one in role.permissions if order_of(one) != (key, end))
         if len(left) == len(role.permissions):

@@ -1,21 +1,22 @@
-"""How machines that know only some of each other's addresses found one cluster, and never two.
+"""The bootstrap protocol: machines that know only some of each other's addresses form exactly one cluster.
 
-With ``--bootstrap-expect N`` every machine gets the same flags but for its name and addresses. Each asks everybody it
-has heard of, again and again, and tells what it knows. When a machine has heard of N that want the same, itself
-included, it *proposes* to found the cluster with the N that come first by name. It *promises* to do so, durably, when
-all N propose the same; it *founds* the cluster when all N have promised the same. It joins a cluster that exists.
+With ``--bootstrap-expect N``, all machines get the same flags except for their name and addresses. Each machine
+repeatedly exchanges what it knows with every machine it has discovered. Once it knows N machines with the same N,
+including itself, it *proposes* the first N by name as founders. It durably *promises* that set when all N propose it,
+and *founds* the cluster when all N have promised it. If a cluster already exists, the machine joins it.
 
-**Never two.** Founding a set needs the promise of each of its members, and a machine promises at most once in its
-life. So of two sets that share a machine at most one is ever founded. With N more than half of the machines any two
-sets share one; with fewer, the operator has asked for the possibility of two clusters.
+**Safety.** Founding needs the promise of every machine in the set, and a machine promises at most once. So at most one
+of two overlapping sets is ever founded. If N is more than half of the machines, any two sets overlap; with a smaller N,
+the operator accepts that two clusters may form.
 
-**No dead end, almost.** What machines have heard of only grows, so proposals converge, and the shell lets a machine
-propose only when it has heard of nobody new for a while. Should some promise a set that others have moved on from, a
-promise by somebody else goes before one's own proposal, the first by name if there are several. A machine whose set
-can never be founded, because one of it has promised another, *gives up* founding (for ever: it has promised once) and
-joins the cluster that the others found. If no cluster can come of it, every machine says what the operator has to do.
+**Liveness (not guaranteed).** The set of discovered machines only grows, so proposals converge, and `discovery_rpc`
+lets a machine propose only after it has discovered no new machine for a while. If some machines promise a set that
+others have abandoned, an existing promise takes precedence over a machine's own proposal (the first by name, if there
+are several). If a machine's set can never be founded because one of its machines promised another set, the machine
+permanently gives up founding and joins the cluster of the others. If no cluster can form, every machine logs what the
+operator has to do.
 
-Pure: what is known in, what to do out.
+This module is pure: it maps the known reports to the next step.
 """
 
 from collections.abc import Mapping
@@ -27,7 +28,7 @@ from plasmacloud.chainfire.state.cluster_version import FIRST
 
 
 class Machine(NamedTuple):
-    """One machine that takes part. Ordered by name, which has to be unique."""
+    """A machine that takes part in the bootstrap. Machines are ordered by name, which must be unique."""
 
     name: str
     peer: Address
@@ -35,14 +36,14 @@ class Machine(NamedTuple):
 
 
 Founders = tuple[Machine, ...]
-"""A set of founders, in order."""
+"""A sorted set of founding members."""
 
 
 class Report(NamedTuple):
-    """What one machine says of itself. ``promised`` is empty while it has promised nothing, and never changes after.
+    """A machine's bootstrap state. ``promised`` is empty until the machine promises, and never changes afterwards.
 
-    ``version``: the newest version of clusters that it can found, or, of a member, that of its cluster's beginning; 0:
-    it is of 0.1.0, which does not say.
+    ``version`` is the newest cluster version that the machine can found or, for a member, the version its cluster was
+    founded with. Release 0.1.0 does not send it, which reads as 0.
     """
 
     sender: Machine
@@ -54,17 +55,17 @@ class Report(NamedTuple):
 
 
 class Step(Enum):
-    """What a machine does next."""
+    """The next action of a bootstrapping machine."""
 
     WAIT = "wait"
-    PROPOSE = "propose"  # say that these would be the founders
-    PROMISE = "promise"  # write it down, then say so
+    PROPOSE = "propose"  # announce these machines as the founders
+    PROMISE = "promise"  # persist the promise, then announce it
     FOUND = "found"
     JOIN = "join"  # the cluster exists; ``founders`` are members of it
 
 
 class Decision(NamedTuple):
-    """A step, whom it concerns, and the reason in words for the log."""
+    """A step, the machines it concerns, and the reason to log."""
 
     step: Step
     founders: Founders
@@ -72,7 +73,7 @@ class Decision(NamedTuple):
 
 
 def decide(own: Report, others: Mapping[str, Report]) -> Decision:
-    """The next step of a machine that says ``own`` of itself and has heard ``others`` (by name, the newest of each)."""
+    """Return a machine's next step, given its own report and the latest report of each other machine by name."""
     assert own.sender.name not in others
     members = tuple(sorted(report.sender for report in others.values() if report.member))
     if own.promised:
@@ -84,18 +85,18 @@ def decide(own: Report, others: Mapping[str, Report]) -> Decision:
             return _agree(own, founders, others, f"promised by {_names(_promisers(founders, others))}")
     fresh = sorted([own.sender, *(r.sender for r in others.values() if r.expect == own.expect)])
     if len(fresh) < own.expect:
-        return Decision(Step.WAIT, (), f"{len(fresh)} of {own.expect} machines heard of")
-    return _agree(own, tuple(fresh[: own.expect]), others, "all have been heard of")
+        return Decision(Step.WAIT, (), f"{len(fresh)} of {own.expect} machines discovered")
+    return _agree(own, tuple(fresh[: own.expect]), others, "all expected machines discovered")
 
 
 def common_version(own: Report, founders: Founders, others: Mapping[str, Report]) -> int:
-    """The version that a cluster begins with: all founders understand it, and all come to the same."""
+    """Return the initial cluster version: the newest that all founders support. All compute the same value."""
     reports = [own, *(others[machine.name] for machine in founders if machine.name in others)]
     return min(max(report.version, FIRST) for report in reports)
 
 
 def _keep(own: Report, others: Mapping[str, Report], members: Founders) -> Decision:
-    """A promise is out: found when everybody has made it; when somebody cannot make it any more, join the others."""
+    """Decide after promising: found the cluster once all have promised, or join another if that is impossible."""
     founders = own.promised
     missing = [m for m in founders if m != own.sender and not _has_promised(m, founders, others)]
     if not missing:
@@ -107,21 +108,21 @@ def _keep(own: Report, others: Mapping[str, Report], members: Founders) -> Decis
     return Decision(
         Step.WAIT,
         founders,
-        "the machines have promised to found different clusters, and wait for one of them to come about; if none does, "
-        "stop them all, remove their data directories, and start them with equal --seeds",
+        "the machines have promised to found different clusters, and are waiting for one to form; if none does, "
+        "stop them all, remove their data directories, and start them with the same --seeds",
     )
 
 
 def _agree(own: Report, founders: Founders, others: Mapping[str, Report], why: str) -> Decision:
     """Propose the set, or promise it when everybody in it proposes the same."""
     if own.sender not in founders:
-        return Decision(Step.WAIT, founders, f"{_names(founders)} will found the cluster; this machine joins it then")
+        return Decision(Step.WAIT, founders, f"{_names(founders)} will found the cluster; this machine will join it")
     if own.proposed != founders:
         return Decision(Step.PROPOSE, founders, why)
     behind = [m for m in founders if m != own.sender and not _would_promise(m, founders, others)]
     if behind:
-        return Decision(Step.WAIT, founders, f"waiting for {_names(behind)} to propose the same")
-    return Decision(Step.PROMISE, founders, f"{_names(founders)} propose the same")
+        return Decision(Step.WAIT, founders, f"waiting for {_names(behind)} to propose the same founders")
+    return Decision(Step.PROMISE, founders, f"{_names(founders)} propose the same founders")
 
 
 def _would_promise(machine: Machine, founders: Founders, others: Mapping[str, Report]) -> bool:
@@ -135,7 +136,7 @@ def _has_promised(machine: Machine, founders: Founders, others: Mapping[str, Rep
 
 
 def _broken(founders: Founders, others: Mapping[str, Report]) -> bool:
-    """Whether a founder has promised another set, or is a member already: then this one will never be founded."""
+    """Return whether the set can never be founded, because a founder promised another set or is already a member."""
     reports = [others[machine.name] for machine in founders if machine.name in others]
     return any(report.promised != founders and (report.promised or report.member) for report in reports)
 

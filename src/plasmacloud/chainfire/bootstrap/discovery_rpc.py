@@ -1,7 +1,7 @@
-"""The shell around `discovery`: machines that were started with --bootstrap-expect talk until they agree.
+"""Network and disk I/O for the `discovery` protocol (``--bootstrap-expect``).
 
-Each machine serves one call on its client port, in which both sides tell what they know, and calls everybody it has
-heard of several times a second. The promise is on disk before it is told to anybody.
+Each machine serves one RPC on its client port, in which both sides exchange their reports, and calls every known
+machine several times a second. A promise is written to disk before it is sent.
 """
 
 import asyncio
@@ -28,16 +28,15 @@ from plasmacloud.storage.small_files import read_file
 EXCHANGE = "/plasmacloud.chainfire.v1.Formation/Exchange"
 _ROUND_S = 0.2
 _CALL_S = 1.0
-_SETTLED_S = 1.0  # nobody new was heard of for so long: now a proposal is worth making
+_SETTLED_S = 1.0  # propose only after no new machine was discovered for this long
 _REMIND_S = 10.0
-_MAX_MACHINES = 256  # that are asked, whatever anybody says who else there is
+_MAX_MACHINES = 256  # limit on the machines contacted, however many the peers report
 
 log = get_logger("formation")
 
 
 class Formed(msgspec.Struct, frozen=True):
-    """The outcome: with whom to found the cluster, and with which version, or else whom (client addresses) to ask to
-    join it."""
+    """The bootstrap result: the founders and version of a new cluster, or the client addresses of one to join."""
 
     founders: Founders = ()
     version: int = 0
@@ -45,7 +44,7 @@ class Formed(msgspec.Struct, frozen=True):
 
 
 def register_member(table: ServiceTable, config: ServerConfig, *, disk: Disk, version: int) -> None:
-    """A member answers machines that are still looking for a cluster: here is one. ``version``: of its beginning."""
+    """Register the RPC that tells bootstrapping machines that a cluster exists. ``version`` is its initial version."""
     own = Machine(config.member.name, config.member.peer, _client_address(config))
     report = Report(own, expect=config.expect, promised=_read_promise(config, disk), member=True, version=version)
 
@@ -56,8 +55,10 @@ def register_member(table: ServiceTable, config: ServerConfig, *, disk: Disk, ve
 
 
 async def form(config: ServerConfig, *, disk: Disk) -> Formed:
-    """Talk until it is clear with whom this machine founds a cluster, or which one it joins. Waits for ever: whoever
-    started only some of the machines sees in the log who is missing. Raises `ConfigError`."""
+    """Run the protocol until this machine can found or join a cluster.
+
+    There is no timeout; the log shows which machines are missing. Raises `ConfigError` for conflicting settings.
+    """
     forming = _Forming(config, disk)
     await forming.listen()
     try:
@@ -95,7 +96,7 @@ class _Forming:
         except OSError as error:
             raise ConfigError(
                 f"cannot listen for clients on {address}: {error.strerror}",
-                hint="another process uses the port, or the address is not this machine's; see --listen-client",
+                hint="check --listen-client: the port may be in use, or the address may not belong to this machine",
             ) from error
 
     async def agree(self) -> Formed:
@@ -116,7 +117,7 @@ class _Forming:
             await asyncio.sleep(_ROUND_S)
 
     async def _tell_everybody(self, others: Iterable[Address]) -> None:
-        """One more round, so that the others see our promise too before this port is closed for a moment."""
+        """Keep exchanging reports briefly, so that the others see our promise before this port closes temporarily."""
         for _ in range(2):
             await asyncio.gather(*(self._ask(address) for address in others))
             await asyncio.sleep(_ROUND_S)
@@ -146,7 +147,7 @@ class _Forming:
             answer = await channel.unary(EXCHANGE, self._own_report().SerializeToString(), timeout=_CALL_S)
             self._hear(formation_pb2.FormationReport.FromString(answer))
         except (RpcError, DecodeError, ValueError, ConfigError) as error:
-            log.debug("no answer", address=str(address), error=str(error))
+            log.debug("bootstrap peer did not answer", address=str(address), error=str(error))
 
     def _own_report(self) -> formation_pb2.FormationReport:
         return _encode(self.report, [self.report.sender, *(report.sender for report in self._reports.values())])
@@ -167,13 +168,13 @@ class _Forming:
         if report.sender.name == own.name or (known is not None and known.sender != report.sender):
             other = own if known is None else known.sender
             self._conflict = ConfigError(
-                f"two machines are called {report.sender.name}: {other.client} and {report.sender.client}",
-                hint="give every machine a --name of its own",
+                f"two machines are named {report.sender.name}: {other.client} and {report.sender.client}",
+                hint="give every machine a unique --name",
             )
             return
         if known is None:
             if len(self._reports) >= _MAX_MACHINES:
-                raise ConfigError(f"more than {_MAX_MACHINES} machines want to found this cluster")
+                raise ConfigError(f"more than {_MAX_MACHINES} machines are trying to bootstrap this cluster")
             self._news_at = self._loop.time()
         self._reports[report.sender.name] = report
         for machine in (report.sender, *(_machine(founder) for founder in message.known)):
@@ -204,7 +205,7 @@ def _read_promise(config: ServerConfig, disk: Disk) -> Founders:
     except (OSError, msgspec.MsgspecError) as error:
         raise ConfigError(
             f"{config.data_dir / PROMISE_NOTE} cannot be read: {error}",
-            hint="the file says with whom this machine founds a cluster; if the cluster runs without it, remove the "
+            hint="the file lists the founding members; if the cluster is running without this machine, remove the "
             "data directory and join the cluster",
         ) from error
 
@@ -226,5 +227,5 @@ def _founder(machine: Machine) -> formation_pb2.Founder:
 
 
 def _machine(founder: formation_pb2.Founder) -> Machine:
-    """Raises `ConfigError` for addresses that are none."""
+    """Convert a ``Founder`` message. Raises `ConfigError` for an invalid address."""
     return Machine(founder.name, parse_address(founder.peer), parse_address(founder.client))

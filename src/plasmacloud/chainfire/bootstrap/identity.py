@@ -1,8 +1,8 @@
-"""A member's place in a cluster: found out before anything of the cluster is opened.
+"""Resolution of a member's cluster ID and member ID, before any storage is opened.
 
-An existing data directory has its place and keeps it. For an empty one the flags say what to do: found a cluster,
-agree with others on who founds it, or ask one that exists. What was found out by asking is written to ``join.json``
-before it is acted on, so that a crash in between does not ask for a second place.
+An existing data directory keeps its identity. For an empty one, the flags decide whether to found a cluster, bootstrap
+one with other machines, or join one. An identity obtained by joining is written to ``join.json`` before it is used, so
+that a crash does not add the member twice.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ _ASK_S = 1.0
 
 
 async def resolve_identity(config: ServerConfig, environment: Environment) -> ServerConfig:
-    """The configuration with member id, cluster id and founders filled in. Raises `ConfigError`."""
+    """Return the configuration with member ID, cluster ID and founders filled in. Raises `ConfigError` on failure."""
     placed = read_place(config.data_dir, disk=environment.disk)
     if placed is not None and config.start is Start.JOIN:
         await _check_same_cluster(config, placed)
@@ -39,7 +39,7 @@ async def resolve_identity(config: ServerConfig, environment: Environment) -> Se
                 config, cluster=cluster, member=cluster.member(config.member.name), founding_version=outcome.version
             )
         config = msgspec.structs.replace(config, join=outcome.join)
-    from plasmacloud.chainfire.bootstrap.join import ask_to_join  # with a client: most starts need none
+    from plasmacloud.chainfire.bootstrap.join import ask_to_join  # lazy: imports the client
 
     membership = await ask_to_join(
         config.join,
@@ -54,19 +54,19 @@ async def resolve_identity(config: ServerConfig, environment: Environment) -> Se
 
 
 def known_identity(config: ServerConfig, *, disk: Disk) -> ServerConfig | None:
-    """The complete configuration, where flags and data directory say enough; None when somebody has to be asked.
+    """Return the complete configuration if the flags and the data directory determine it, otherwise None.
 
-    Raises `ConfigError` when they contradict each other.
+    Raises `ConfigError` if they contradict each other.
     """
     noted, placed = _read_note(config.data_dir, disk), read_place(config.data_dir, disk=disk)
-    # A member that was recovered into another cluster has left the place that the note speaks of.
+    # The join note is obsolete if the member has since been recovered into another cluster.
     if noted is not None and placed in (None, (config.member.name, noted.cluster_id, noted.member_id)):
         return _joined(config, noted)
     if placed is not None and not _founds(config, placed):
         if placed.name != config.member.name:
             raise ConfigError(
-                f"{config.data_dir} belongs to member {placed.name}, and --name is {config.member.name}",
-                hint="every member has a data directory of its own",
+                f"{config.data_dir} belongs to member {placed.name}, but --name is {config.member.name}",
+                hint="use a separate --data-dir for each member",
             )
         member = msgspec.structs.replace(config.member, id=placed.member_id)
         return msgspec.structs.replace(
@@ -76,20 +76,23 @@ def known_identity(config: ServerConfig, *, disk: Disk) -> ServerConfig | None:
 
 
 def _founds(config: ServerConfig, placed: Place) -> bool:
-    """Whether the flags say who founded the cluster of this data directory, or want to."""
+    """Return whether the flags name a cluster explicitly or match the cluster of this data directory."""
     same = (config.cluster.cluster_id, config.member.id) == (placed.cluster_id, placed.member_id)
     return config.start is Start.FOUND and (config.flags_name_cluster or same)
 
 
 def take_identity(config: ServerConfig, membership: Membership, *, disk: Disk) -> ServerConfig:
-    """Note, durably, which place the cluster has given to this machine. Raises `ConfigError` or `StorageError`."""
+    """Persist the identity that the cluster assigned to this machine. Raises `ConfigError` or `StorageError`."""
     write_note(config.data_dir, JOIN_NOTE, msgspec.json.encode(membership), disk=disk)
     return _joined(config, membership)
 
 
 async def _check_same_cluster(config: ServerConfig, placed: Place) -> None:
-    """A directory that has its place keeps it, whatever --join says; but if those there are of another cluster, then
-    this is the wrong directory, or they are the wrong addresses. Nobody need answer: all may be starting at once."""
+    """Raise `ConfigError` if a ``--join`` address serves a different cluster than the data directory belongs to.
+
+    Either the directory or the address is then wrong. Unreachable addresses are ignored, because all members may be
+    starting at once.
+    """
     from plasmacloud.chainfire.bootstrap.join import cluster_at
 
     tls = config.security.as_client()
@@ -97,9 +100,9 @@ async def _check_same_cluster(config: ServerConfig, placed: Place) -> None:
     for target, cluster_id in zip(config.join, found, strict=True):
         if cluster_id not in (None, placed.cluster_id):
             raise ConfigError(
-                f"{config.data_dir} belongs to member {placed.name} of cluster {placed.cluster_id:x}, and at {target} "
+                f"{config.data_dir} belongs to member {placed.name} of cluster {placed.cluster_id:x}, but {target} "
                 f"serves cluster {cluster_id:x}",
-                hint="to join that one: an empty --data-dir; to go on in its own cluster: addresses of its members",
+                hint="use an empty --data-dir to join that cluster, or point --join at the member's own cluster",
             )
 
 
@@ -111,13 +114,13 @@ def _read_note(data_dir: Path, disk: Disk) -> Membership | None:
     except (OSError, msgspec.MsgspecError) as error:
         raise ConfigError(
             f"{data_dir / JOIN_NOTE} cannot be read: {error}",
-            hint="the file says which place in the cluster this member was given; if the member has never been started "
+            hint="the file holds this member's assigned IDs; if the member has never been started "
             "successfully, remove the data directory and the member, and join again",
         ) from error
 
 
 def _joined(config: ServerConfig, membership: Membership) -> ServerConfig:
-    """A joined member knows no founders: a snapshot tells who belongs to the cluster."""
+    """Return the configuration of a joined member. It has no founders; a snapshot will supply the member list."""
     member = msgspec.structs.replace(config.member, id=membership.member_id)
     others = tuple(other for other in membership.members if other.id != membership.member_id)
     cluster = ClusterIdentity(cluster_id=membership.cluster_id, members=())

@@ -1,8 +1,8 @@
-"""Becoming a member of a cluster that exists: ask any of its members, learn one's id, start as a learner.
+"""Joining an existing cluster: ask any member to add this machine, get a member ID, and start as a learner.
 
-Asking is safe to repeat: a machine that asked and died before it heard the answer finds itself in the member list, not
-started yet, and goes on from there. What it must not do is take the place of a member that *has* started: then its own
-data directory is lost or elsewhere, and a member without its memory may not vote (see `peer_identity`).
+The request is safe to repeat. A machine that crashed before it received the answer finds itself in the member list as
+unstarted and continues from there. It must never take over the ID of a member that *has* started: that member's data
+directory is lost or elsewhere, and a member that has lost its data must not vote (see `peer_identity`).
 """
 
 import asyncio
@@ -39,10 +39,10 @@ async def ask_to_join(
     now: Callable[[], float],
     tls: ClientTls | None = None,
 ) -> Membership:
-    """Ask the members at ``targets`` (client addresses) until one has added us. ``now``: monotonic seconds.
+    """Ask the members at the client addresses ``targets`` to add this machine, retrying until one does.
 
-    Raises `ConfigError` when the cluster says no, when this program is too old for it, or when nobody answered within
-    ``timeout_s``.
+    ``now`` returns monotonic seconds. Raises `ConfigError` if the cluster refuses, if this release is too old for it,
+    or if no member answers within ``timeout_s``.
     """
     deadline = now() + timeout_s
     said = ""
@@ -51,26 +51,33 @@ async def ask_to_join(
             try:
                 return await _ask_once(client, name=name, peer=peer, learner=learner)
             except RequestRefused as error:
-                hint = f"it has users: plasma --user root chainfire member add {name} {peer}; then start this again"
+                hint = (
+                    f"authentication is enabled; run plasma --user root chainfire member add {name} {peer}, "
+                    "then start this member again"
+                )
                 raise ConfigError(
-                    f"the cluster does not take {name} at {peer} as a member: {error.reason}",
+                    f"the cluster refused to add {name} at {peer} as a member: {error.reason}",
                     hint=hint if error.reason in _NOT_ROOT else None,
                 ) from error
             except ClientError as error:
-                # Also when the outcome is unknown: the next look at the member list tells.
+                # This includes an unknown outcome: the next member list shows whether the request was executed.
                 if now() >= deadline:
                     raise ConfigError(
-                        f"could not join within {format_duration(timeout_s)}: {error}",
-                        hint="--join takes client addresses of members that run; the cluster needs a quorum to add one",
+                        f"could not join the cluster within {format_duration(timeout_s)}: {error}",
+                        hint="--join takes client addresses of running members; adding a member needs a quorum",
                     ) from error
                 if str(error) != said:
                     said = str(error)
-                    log.info("not joined yet, asking again", reason=said, executed=not isinstance(error, NotExecuted))
+                    log.info(
+                        "could not join the cluster yet; retrying",
+                        reason=said,
+                        executed=not isinstance(error, NotExecuted),
+                    )
             await asyncio.sleep(_PAUSE_S)
 
 
 async def cluster_at(address: Address, *, timeout_s: float, tls: ClientTls | None = None) -> int | None:
-    """The cluster whose member serves there; None when nobody answers in time."""
+    """Return the cluster ID of the member at ``address``, or None if it does not answer in time."""
     async with Client([str(address)], timeout=timeout_s, tls=tls) as client:
         try:
             return (await client.status(str(address))).header.cluster_id
@@ -82,8 +89,8 @@ async def _ask_once(client: Client, *, name: str, peer: Address, learner: bool) 
     version = (await client.cluster_view()).cluster_version
     if version > NEWEST:
         raise UnsupportedFormat(
-            f"the cluster has version {version}, and plasmacloud {__version__} understands versions up to {NEWEST}",
-            hint="upgrade: start the version of plasmacloud that the other members run",
+            f"the cluster has version {version}, but plasmacloud {__version__} supports versions up to {NEWEST}",
+            hint="upgrade to the version of plasmacloud that the other members run",
         )
     listed = await client.member_list()
     own = _listed_at(listed, peer)
@@ -91,11 +98,11 @@ async def _ask_once(client: Client, *, name: str, peer: Address, learner: bool) 
         if own.client_urls:
             raise ConfigError(
                 f"{peer} is the address of member {own.name} ({format_id(own.id)}), which has been part of the cluster "
-                "before, and this data directory is empty",
-                hint=f"if its data is lost: plasma chainfire member remove {format_id(own.id)}, then start this again; "
-                "if not: start it with its own --data-dir",
+                "before, but this data directory is empty",
+                hint=f"if its data is lost, run plasma chainfire member remove {format_id(own.id)} and try again; "
+                "otherwise start it with its original --data-dir",
             )
-        log.info("the cluster expects this member already", member=format_id(own.id))
+        log.info("this member was already added to the cluster", member=format_id(own.id))
         return _membership(listed, own.id)
     added = await client.add_member([peer.url], name=name, learner=learner)
     log.info("added to the cluster as a learner", member=format_id(added.id))

@@ -1,12 +1,12 @@
-"""Questions about leases, on their way from the member that a client asked to the leader, who alone knows the time.
+"""Forwarding of lease queries and renewals to the leader, the only member that tracks lease deadlines.
 
-A question is asked again until it is answered, of every new leader at once: to renew a lease twice harms nobody. The
-questions of one turn travel together. Frames (little endian; any number of items each)::
+A query is resent until it is answered, and immediately after a leader change; renewing a lease twice is harmless. The
+queries of one event loop iteration share a frame. Frames are little endian and hold any number of items::
 
-    question  u64 number  u8 renew  i64 lease
-    answer    u64 number  i64 granted seconds, 0: there is no such lease  i64 remaining milliseconds
+    query   u64 number  u8 renew  i64 lease
+    answer  u64 number  i64 granted seconds (0: no such lease)  i64 remaining milliseconds
 
-Pure: the time is an argument (seconds, monotonic).
+This module is pure: time is an argument, in monotonic seconds.
 """
 
 import struct
@@ -24,11 +24,11 @@ _ANSWER = struct.Struct("<Qqq")
 
 
 class BadLeaseFrame(PlasmaError):
-    """The bytes are no questions, or no answers, about leases."""
+    """A frame of lease queries or answers is malformed."""
 
 
 class Question(NamedTuple):
-    """``renew``: also give the lease its full time again."""
+    """A query for a lease's remaining time. With ``renew``, the lease also gets its full TTL again."""
 
     number: int
     renew: bool
@@ -36,7 +36,7 @@ class Question(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """What the leader knows. ``ttl_s`` 0: there is no such lease."""
+    """The leader's answer to a lease query. ``ttl_s`` is 0 if the lease does not exist."""
 
     number: int
     ttl_s: int
@@ -44,26 +44,26 @@ class Answer(NamedTuple):
 
 
 def encode_questions(questions: Iterable[Question]) -> bytes:
-    """For the leader."""
+    """Encode lease queries for the leader."""
     return b"".join([_QUESTION.pack(*question) for question in questions])
 
 
 def decode_questions(data: bytes) -> list[Question]:
-    """Raises `BadLeaseFrame`."""
+    """Decode lease queries. Raises `BadLeaseFrame` for a malformed frame."""
     if len(data) % _QUESTION.size:
-        raise BadLeaseFrame(f"{len(data)} bytes are no whole questions about leases")
+        raise BadLeaseFrame(f"lease query frame has an invalid length of {len(data)} bytes")
     return [Question(*item) for item in _QUESTION.iter_unpack(data)]
 
 
 def encode_answers(answers: Iterable[Answer]) -> bytes:
-    """For the member that asked."""
+    """Encode lease answers for the member that asked."""
     return b"".join([_ANSWER.pack(*answer) for answer in answers])
 
 
 def decode_answers(data: bytes) -> list[Answer]:
-    """Raises `BadLeaseFrame`."""
+    """Decode lease answers. Raises `BadLeaseFrame` for a malformed frame."""
     if len(data) % _ANSWER.size:
-        raise BadLeaseFrame(f"{len(data)} bytes are no whole answers about leases")
+        raise BadLeaseFrame(f"lease answer frame has an invalid length of {len(data)} bytes")
     return [Answer(*item) for item in _ANSWER.iter_unpack(data)]
 
 
@@ -79,9 +79,9 @@ class _Open(Generic[W]):
 
 
 class LeaseQuestions(Generic[W]):
-    """The questions of this member's clients that are not answered. ``W`` is whatever the caller wants back.
+    """The pending lease queries of this member's clients. ``W`` is the caller's waiter type.
 
-    ``first_number`` must be larger than any number of the member's earlier lives: their answers may still be under way.
+    ``first_number`` must exceed every number used by earlier incarnations, whose answers may still be in flight.
     """
 
     def __init__(self, *, first_number: int = 1) -> None:
@@ -93,18 +93,18 @@ class LeaseQuestions(Generic[W]):
         return len(self._open)
 
     def submit(self, lease_id: int, waiter: W, deadline: float, *, renew: bool) -> None:
-        """A new question; `due` has it at once."""
+        """Add a query. The next call of `due` returns it."""
         question = Question(self._next_number, renew, lease_id)
         self._next_number += 1
         self._open[question.number] = _Open(question, waiter, deadline)
         self._next_at = 0.0
 
     def is_due(self, now: float) -> bool:
-        """Whether `due` would return something."""
+        """Return whether any query has to be sent."""
         return self._next_at <= now
 
     def due(self, now: float) -> list[Question]:
-        """What has to be sent to the leader now, for the first time or again."""
+        """Return the queries to send or resend to the leader now."""
         if self._next_at > now:
             return []
         due = [each for each in self._open.values() if each.again_at <= now]
@@ -116,23 +116,23 @@ class LeaseQuestions(Generic[W]):
         return [each.question for each in due]
 
     def ask_anew(self) -> None:
-        """There is another leader, or another connection to it."""
+        """Make all queries due again, after a leader change or a reconnect."""
         for each in self._open.values():
             each.again_at, each.wait_s = 0.0, FIRST_WAIT_S
         self._next_at = 0.0 if self._open else float("inf")
 
     def answered(self, number: int) -> W | None:
-        """Who asked; None: it was answered before, or nobody waits any more."""
+        """Remove a query and return its waiter, or None if it is no longer pending."""
         found = self._open.pop(number, None)
         return None if found is None else found.waiter
 
     def expire(self, now: float) -> list[W]:
-        """Those whose deadline has passed. They are answered by an error, and by nothing else later."""
+        """Remove the queries whose deadline has passed and return their waiters, which the caller must fail."""
         late = [number for number, each in self._open.items() if each.deadline <= now]
         return [self._open.pop(number).waiter for number in late]
 
     def abandon(self) -> list[W]:
-        """Nobody will answer: all who wait."""
+        """Remove all queries and return their waiters."""
         waiters = [each.waiter for each in self._open.values()]
         self._open.clear()
         return waiters

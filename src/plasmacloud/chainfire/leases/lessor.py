@@ -1,17 +1,16 @@
-"""When a lease is over: the judgement of the leader, and of nobody else.
+"""Lease expiry, which only the leader decides.
 
-The promise is one-sided. A lease does not end before its time to live (TTL) has passed since the holder *asked* for its
-last answered renewal; it may end later. So a holder that counts from the moment of sending gives up before the store
-does. This rests on four things:
+The guarantee is one-sided. A lease does not expire before its time to live (TTL) has passed since the holder *sent* its
+last acknowledged renewal; it may expire later. So a holder that counts from the time of sending gives up before the
+store does. The guarantee rests on four rules:
 
 - A deadline counts from the arrival of the renewal at the leader, which is later than its sending.
-- A renewal is answered only when a quorum has confirmed, after it arrived, that this member still leads
-  (`lease_tasks`).
-  Whoever leads next is elected behind that, and gives every lease its full TTL anew, counted from its own beginning.
-- The command that ends a lease counts only in the term in which it was judged (`lease_commands`).
-- Time is read from a `LeaseClock`, which is never quicker than the real one.
+- A renewal is acknowledged only after a quorum has confirmed, since its arrival, that this member is still the leader
+  (`lease_tasks`). The next leader is elected after that and restarts the full TTL of every lease.
+- The command that expires a lease is valid only in the term in which expiry was decided (`lease_commands`).
+- Time is read from a `LeaseClock`, which never runs faster than real time.
 
-All of it is pure: time is an argument, in seconds of a `LeaseClock`.
+This module is pure: time is an argument, in seconds of a `LeaseClock`.
 """
 
 import heapq
@@ -19,53 +18,53 @@ import heapq
 from plasmacloud.chainfire.mvcc.lease_table import Lease, LeaseTable
 
 MAX_TTL_S = 9_000_000_000
-"""As in etcd."""
+"""The largest TTL, as in etcd."""
 MAX_ENDING = 500
-"""So many leases are ended at once; the others wait, so that clients have their turn."""
+"""The maximum number of leases being expired at once, so that client requests are not starved."""
 _SPARE_ENTRIES = 1000
-_FEW = 100  # to build the heap anew costs more
+_FEW = 100  # up to this many pushes are cheaper than rebuilding the heap
 
 
 class LeaseClock:
-    """Seconds in which this process ran. A pause of any length counts as two ticks at most.
+    """A clock that counts the seconds in which this process ran. A pause of any length counts as at most two ticks.
 
-    Renewals that came while the process stood still, or was kept busy, lie in its sockets: what it did not read is no
-    evidence that a holder is gone.
+    Renewals that arrive while the process is paused or busy wait in its sockets, so that time is no evidence that a
+    holder is gone.
     """
 
     def __init__(self, tick_s: float, now: float) -> None:
-        """``now``, here and below: monotonic seconds. `tick` is called about every ``tick_s``."""
+        """Start the clock. ``now`` is in monotonic seconds, and `tick` must be called about every ``tick_s``."""
         self._longest_s = 2 * tick_s
         self._ticked_at = now
         self._passed_s = 0.0
 
     def tick(self, now: float) -> float:
-        """Go on; returns `read`."""
+        """Advance the clock and return its time."""
         self._passed_s = self.read(now)
         self._ticked_at = now
         return self._passed_s
 
     def read(self, now: float) -> float:
-        """The time on this clock."""
+        """Return the time on this clock."""
         return self._passed_s + min(now - self._ticked_at, self._longest_s)
 
 
 class _Term:
-    """What the leader knows of one lease."""
+    """The leader's deadline for one lease."""
 
     __slots__ = ("deadline", "ending", "lease")
 
     def __init__(self, lease: Lease, deadline: float) -> None:
         self.lease = lease
         self.deadline = deadline
-        self.ending = False  # the command that ends it is on its way
+        self.ending = False  # the expiry command is in flight
 
 
 class Lessor:
     """The deadlines of all leases, in one term of one leader."""
 
     def __init__(self, table: LeaseTable, now: float) -> None:
-        """The term begins: every lease has its full time to live from now on."""
+        """Start the term by giving every lease its full TTL from now."""
         self._table = table
         self._terms: dict[int, _Term] = {}
         self._due: list[tuple[float, int]] = []  # a heap of (deadline, lease id); renewals do not touch it
@@ -73,9 +72,9 @@ class Lessor:
         self.follow(now)
 
     def follow(self, now: float) -> None:
-        """Take in the leases that were granted since the last call: their time begins now, and not before.
+        """Start tracking the leases granted since the last call. Their TTL counts from now.
 
-        Those are the last ones in the table, so this costs nothing when there are none.
+        They are the last entries in the table, so the call costs nothing if there are none.
         """
         fresh: list[_Term] = []
         for lease in self._table.newest_first():
@@ -95,24 +94,24 @@ class Lessor:
             self._clear_away()
 
     def renew(self, lease_id: int, now: float) -> None:
-        """A renewal has arrived. Whether it may be answered is another question: to live longer harms nobody."""
+        """Restart a lease's TTL. This is safe even if the renewal cannot be acknowledged: late expiry is allowed."""
         self.follow(now)
         term = self._terms.get(lease_id)
         if term is not None and not term.ending:
             term.deadline = max(term.deadline, now + term.lease.ttl_s)
 
     def remaining_s(self, lease_id: int, now: float) -> float:
-        """How long a lease that exists has to live, unless it is renewed."""
+        """Return the remaining time of an existing lease."""
         self.follow(now)
         return max(0.0, self._terms[lease_id].deadline - now)
 
     def is_ending(self, lease_id: int) -> bool:
-        """Whether the lease was judged: renewing it makes no sense any more, and it is not gone yet."""
+        """Return whether the lease has expired but is not deleted yet. It can no longer be renewed."""
         term = self._terms.get(lease_id)
         return term is not None and term.ending and self._table.get(lease_id) is term.lease
 
     def expired(self, now: float) -> list[Lease]:
-        """The leases to end now. Each `is_ending` from now on, until it is gone, or `not_ended`."""
+        """Return the leases to expire now. Each stays `is_ending` until it is deleted or `not_ended` is called."""
         for lease_id, ending in list(self._ending.items()):
             if self._table.get(lease_id) is not ending.lease:
                 del self._ending[lease_id]
@@ -136,10 +135,10 @@ class Lessor:
         return expired
 
     def not_ended(self, lease: Lease) -> None:
-        """The command was certainly not executed, and will not be: the lease is judged once more.
+        """Resume tracking a lease whose expiry command was definitely not executed and never will be.
 
-        Who does not know that must not say so. A command that is still on its way would end a lease that has been
-        renewed since.
+        Do not call this for an unknown outcome: a command still in flight would delete a lease that has been renewed
+        since.
         """
         term = self._ending.get(lease.id)
         if term is not None and term.lease is lease:
@@ -148,7 +147,7 @@ class Lessor:
             heapq.heappush(self._due, (term.deadline, lease.id))
 
     def _clear_away(self) -> None:
-        """Leases that ended before their time leave their deadlines behind."""
+        """Drop the deadlines of leases that were revoked before they expired."""
         table = self._table
         for lease_id in [each for each, term in self._terms.items() if table.get(each) is not term.lease]:
             del self._terms[lease_id]

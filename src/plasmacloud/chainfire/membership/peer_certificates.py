@@ -1,9 +1,9 @@
-"""Whose certificate goes with which member id.
+"""The check that a peer's certificate matches the member ID it claims.
 
-A member is its id; the log knows what each is called, and the authority signs a certificate for a name. So a holder of
-one may only speak as a member of that name. An id that has no name here yet, because the member was added without one,
-or while this member was away, may be of any holder of a member's certificate, also of one whose name another member
-has: a replacement is called as the member it replaces, and it may lead before this member has heard of it.
+The log maps member IDs to names, and the CA signs certificates for names, so a certificate holder may act only as a
+member with that name. An ID may have no name here yet, because the member was added without one or while this member
+was down. Any member certificate is accepted for such an ID, even one with the name of another member: a replacement has
+the name of the member it replaces, and may become leader before this member has heard of it.
 """
 
 import asyncio
@@ -16,22 +16,22 @@ from plasmacloud.rpc.peer.wire import PeerClaim, PeerRefusal, RefusalCode
 
 
 def misnamed(claim: PeerClaim, member: Member | None) -> PeerRefusal | None:
-    """Why the certificate that was shown is not that of the member who is claimed, or None; without TLS always None.
+    """Return a refusal if the peer's certificate does not match the claimed member, otherwise None.
 
-    ``member``: what is known of it here.
+    ``member`` is the local record of the claimed member, if any. Without TLS the result is always None.
     """
     if not claim.certified or member is None or member.name in ("", claim.certified):
         return None
     return PeerRefusal(
         RefusalCode.CERTIFICATE,
-        f"member {format_id(member.id)} is {member.name!r}, and the certificate is that of {claim.certified!r}",
+        f"member {format_id(member.id)} is named {member.name!r}, but the certificate is for {claim.certified!r}",
     )
 
 
 def with_certificates(
     judge: PeerValidator, contacts: Iterable[Member], cluster: Callable[[], ClusterState]
 ) -> PeerValidator:
-    """A judge who looks at the certificate first. ``contacts``: known before the log tells who is a member."""
+    """Wrap a peer validator with the certificate check. ``contacts`` supply names until the log lists the members."""
     told = {member.id: member for member in contacts}
 
     def look(claim: PeerClaim) -> "PeerRefusal | asyncio.Future[None] | None":

@@ -1,19 +1,19 @@
-"""The replicated state machine: log entries in, results for this member's clients out.
+"""The replicated state machine: it applies log entries and returns results for this member's clients.
 
-Every member applies the same entries in the same order and must end with the same state. So `apply` uses nothing but
-the entry and the state, decides nothing by failure of this machine, and reports a bad request as a result.
+Every member applies the same entries in the same order and must reach the same state. So `apply` depends only on the
+entry and the state, never on a local failure, and reports a bad request as a result.
 
-Sessions make commands exactly-once. A member that loses contact sends its batches again, and both copies may be
-committed; each member numbers its commands per incarnation, and the state remembers the last number executed. A batch
-with a gap before it is not executed: an earlier batch of the same member was lost, and order within a session holds.
-A member that has left executes nothing any more: its session is forgotten, and must not begin again.
+Sessions make commands exactly-once. A member that loses contact resends its batches, and both copies may be committed.
+Each member numbers its commands per incarnation, and the state records the last number executed. A batch that follows a
+gap is not executed: an earlier batch of the same member was lost, and order within a session must hold. Commands of a
+removed member are never executed: its session is deleted and must not start again.
 
-An entry that takes long is applied in slices, with other work in between. Until the last of them ``applied_index`` does
-not count it, no checkpoint can be taken, and readers see nothing of a request that is half executed (`MvccStore`).
-When the member ends in the middle nothing is lost: what was done is in memory only, and the log has the entry.
+A long entry is applied in slices, with other work in between. Until the last slice, ``applied_index`` excludes the
+entry, no checkpoint can be taken, and readers see nothing of a partly executed request (`MvccStore`). A crash in the
+middle loses nothing: the partial work is only in memory, and the entry is in the log.
 
-Who belongs to the cluster is part of the state (`cluster_state`). Membership commands count only in entries of their
-own kind, and only one of an entry may change the configuration: consensus relies on taking one step at a time.
+The membership is part of the state (`cluster_state`). Membership commands are valid only in membership entries, and
+only one command per entry may change the configuration, because Raft relies on one change at a time.
 """
 
 from collections.abc import Callable
@@ -78,14 +78,14 @@ _IN_SLICES = frozenset(
 
 
 Results = list[tuple[int, Applied]]
-"""Of the commands of one member: (seq, result)."""
+"""The (seq, result) pairs for the commands of one member."""
 
 
 class Checkpoint:
-    """What has changed since the last checkpoint, to be committed in one transaction on any thread.
+    """The changes since the last checkpoint, to be committed in one transaction on any thread.
 
-    Nothing in it changes any more; the lists are built where they are asked for, so that a big one does not stop the
-    event loop.
+    The contents are immutable. Lists are built by the thread that asks for them, so that a large checkpoint does not
+    block the event loop.
     """
 
     def __init__(self, puts: dict[bytes, bytes], deletes: list[bytes], meta: StateMeta, conf: ConfState) -> None:
@@ -96,17 +96,17 @@ class Checkpoint:
 
     @property
     def puts(self) -> list[tuple[bytes, bytes]]:
-        """New records in the order of their keys."""
+        """The new records, in key order."""
         return list(self._puts.items())
 
     @property
     def meta(self) -> dict[str, bytes]:
-        """Meta data by name."""
+        """The metadata values, by name."""
         return {META_NAME: msgspec.msgpack.encode(self.state)}
 
 
 class StateMachine:
-    """The store, the users, the members, the sessions, and how far the log has been applied."""
+    """The replicated state: key-value store, users, members, sessions and applied index."""
 
     def __init__(self, store: MvccStore, cluster: ClusterState, member_id: int) -> None:
         self.store = store
@@ -116,12 +116,12 @@ class StateMachine:
         self.sessions: dict[int, Session] = {}
         self.applied_index = 0
         self.applied_term = 0
-        self.peer_scheme = "http"  # in answers about members, see `chainfire.security`
+        self.peer_scheme = "http"  # for peer URLs in membership replies, see `chainfire.security`
         self.on_noted: Callable[[NotedState], None] = forget_note
         self._slice_keys = SLICE_KEYS
         self._entry_index = 0  # of the entry being applied
-        self._steps_left = 0  # changes of the configuration that it may still make
-        self._rest: Work[Results] | None = None  # of an entry that is applied in slices
+        self._steps_left = 0  # configuration changes that this entry may still make
+        self._rest: Work[Results] | None = None  # the remaining slices of the current entry
 
     @classmethod
     def restore(
@@ -132,11 +132,10 @@ class StateMachine:
         member_id: int,
         founding: ClusterState | None = None,
     ) -> "StateMachine":
-        """The state of the last checkpoint in ``records``, or the first state.
+        """Load the last checkpoint in ``records``, or return the initial state if there is none.
 
-        Raises `StorageError`, and `UnsupportedFormat` when a newer program wrote it.
-
-        ``founding``: the membership before the first entry; without it nothing is known until a snapshot says so.
+        ``founding`` is the membership before the first entry; without it, the membership is unknown until a snapshot
+        arrives. Raises `StorageError`, or `UnsupportedFormat` if a newer release wrote the checkpoint.
         """
         store = MvccStore(records, cluster_id=cluster_id, member_id=member_id)
         machine = cls(store, founding or ClusterState(cluster_id), member_id)
@@ -153,8 +152,8 @@ class StateMachine:
         machine.cluster = ClusterState.decode(meta.cluster)
         if machine.cluster.cluster_id != cluster_id:
             raise CorruptState(
-                f"the checkpoint is of cluster {machine.cluster.cluster_id:x}, and this is cluster {cluster_id:x}",
-                hint="the state directory was replaced by another one's; restore the whole data directory",
+                f"the checkpoint belongs to cluster {machine.cluster.cluster_id:x}, but this is cluster {cluster_id:x}",
+                hint="the state directory comes from another cluster; restore the whole data directory",
             )
         machine.store.header.set_term(meta.applied_term)
         return machine
@@ -170,20 +169,20 @@ class StateMachine:
         local_origin: tuple[int, int] | None = None,
         membership: bool = False,
     ) -> Results:
-        """Apply the entry at ``index``, one of the membership kind or one of commands, at once.
+        """Apply the command or membership entry at ``index`` in one go.
 
-        Returns (seq, result) for the commands of ``local_origin`` (member id, incarnation) that were executed now.
-        An entry that is already part of the state is skipped. Raises `CommandError`, before anything changed, for
-        data that no correct member of this version can have proposed: the member must stop.
+        Returns (seq, result) for the newly executed commands of ``local_origin`` (member ID, incarnation). An entry
+        that was already applied is skipped. Raises `CommandError`, before changing anything, for data that no correct
+        member of this version can have proposed; the member must then stop.
         """
         return self._all(self._begin_entry(index, term, data, local_origin, membership=membership))
 
     def apply_entry(self, entry: Entry, *, local_origin: tuple[int, int] | None = None) -> Results:
-        """Apply an entry of any kind at once: `apply` or `skip`."""
+        """Apply an entry of any kind in one go."""
         return self._all(self.begin(entry, local_origin=local_origin))
 
     def begin(self, entry: Entry, *, local_origin: tuple[int, int] | None = None) -> Results | None:
-        """Begin to apply an entry of any kind. Most are applied with that; None: call `go_on` until it has results."""
+        """Start applying an entry and return its results. If this returns None, call `resume` until it returns them."""
         if entry.kind is EntryKind.COMMANDS:
             return self._begin_entry(entry.index, entry.term, entry.data, local_origin)
         if entry.kind is EntryKind.MEMBERSHIP:
@@ -192,7 +191,7 @@ class StateMachine:
         return []
 
     def go_on(self) -> Results | None:
-        """The next slice of the entry that was begun; its results if that was the last one."""
+        """Apply the next slice of the current entry. Return the results after the last slice, otherwise None."""
         work = self._rest
         assert work is not None, "no entry is half applied"
         left = self._slice_keys
@@ -207,13 +206,13 @@ class StateMachine:
         return None
 
     def set_slice(self, keys: int) -> None:
-        """Do no more at a time than what it takes to change so many keys, of an entry that takes long."""
+        """Limit each slice of a long entry to the work of changing ``keys`` keys."""
         self._slice_keys = keys
         self.store.chunk_keys = min(CHUNK_KEYS, keys)
 
     @property
     def is_whole(self) -> bool:
-        """Whether the state is that of ``applied_index``: no entry is half applied."""
+        """Whether the state corresponds to ``applied_index``, with no entry partly applied."""
         return self._rest is None
 
     def _begin_entry(
@@ -281,14 +280,14 @@ class StateMachine:
         return results
 
     def skip(self, index: int, term: int) -> None:
-        """Take note of an entry without commands: a leader's first one."""
+        """Advance past an entry without commands, such as a new leader's first entry."""
         if index > self.applied_index:
             self._advance(index, term)
             self.applied_index = index
 
     def _advance(self, index: int, term: int) -> None:
         assert self._rest is None, f"entry {self._entry_index} is half applied"
-        assert index == self.applied_index + 1, f"entry {index} follows {self.applied_index}: one is missing"
+        assert index == self.applied_index + 1, f"entry {index} follows {self.applied_index}: an entry is missing"
         assert term >= self.applied_term, f"entry {index} has term {term} after term {self.applied_term}"
         self._entry_index = index
         if term != self.applied_term:
@@ -296,7 +295,7 @@ class StateMachine:
             self.store.header.set_term(term)
 
     def _begin(self, origin: int, incarnation: int, first_seq: int) -> int | None:
-        """How many commands of the batch are already executed; None if the batch must not be executed at all."""
+        """Return how many commands of the batch were already executed, or None if the batch must be skipped."""
         session = self.sessions.get(origin)
         if session is None or incarnation > session.incarnation:
             self.sessions[origin] = session = Session(incarnation, 0)
@@ -331,7 +330,7 @@ class StateMachine:
             return _not_parsed(kind)
 
     def _execute_in_slices(self, kind: int, body: bytes, want_reply: bool) -> Work[Applied]:
-        """A request that may take long."""
+        """Execute a request that may take long, yielding between slices."""
         store = self.store
         try:
             if kind == CommandKind.TXN:
@@ -349,7 +348,7 @@ class StateMachine:
         return Applied(reply)
 
     def _execute_for_members(self, kind: int, body: bytes, want_reply: bool) -> Applied:
-        """Everything that is about the members. Raises `RpcRefusal`."""
+        """Execute a membership command. Raises `RpcRefusal` if it is rejected."""
         if kind == CommandKind.PUBLISH:
             return self._publish(body)
         if kind == CommandKind.REFUSED:
@@ -368,7 +367,7 @@ class StateMachine:
         return Applied(self._members_reply(kind, about) if want_reply else b"")
 
     def _members_reply(self, kind: int, about: int) -> bytes:
-        """As etcd's replies to membership requests: a header without revision, the member added, all members."""
+        """Build etcd's membership reply: a header without revision, the added member if any, and all members."""
         header = rpc_pb2.ResponseHeader(
             cluster_id=self.cluster.cluster_id, member_id=self.member_id, raft_term=self.applied_term
         )
@@ -399,13 +398,13 @@ class StateMachine:
 
     @property
     def unsaved_bytes(self) -> int:
-        """Record bytes that the next checkpoint will write: a reason to take one."""
+        """The size of the records that the next checkpoint will write."""
         return self.store.records.active_bytes
 
     def take_checkpoint(self) -> Checkpoint:
-        """What to commit so that the state as of `applied_index` survives a restart.
+        """Return the changes to commit so that the state at `applied_index` survives a restart.
 
-        Until `checkpoint_done`, no other may be taken. Applying goes on meanwhile. Only when the state `is_whole`.
+        The state must be `is_whole`. No other checkpoint may be taken until `checkpoint_done`; applying may continue.
         """
         assert self.is_whole, f"entry {self._entry_index} is half applied"
         store = self.store
@@ -426,13 +425,13 @@ class StateMachine:
         return Checkpoint(puts, deletes, meta, self.cluster.conf)
 
     def checkpoint_done(self) -> None:
-        """The checkpoint taken last is durable in the record store, and readable there."""
+        """Record that the last checkpoint is durable and readable in the record store."""
         self.store.records.commit_done()
 
     def state_hash(self) -> bytes:
-        """A hash of the whole replicated state: equal on all members at the same applied index. Walks everything.
+        """Return a hash of the whole replicated state, which is equal on all members at the same applied index.
 
-        Only when the state `is_whole`.
+        This reads every record. The state must be `is_whole`.
         """
         assert self.is_whole, f"entry {self._entry_index} is half applied"
         leases = sorted(self.store.leases.saved().items())

@@ -1,4 +1,4 @@
-"""What the state machine says of itself: in its checkpoints beside the records, and of each command it has executed."""
+"""The state machine's checkpoint metadata and command results."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -17,14 +17,14 @@ META_NAME = "chainfire"
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
-    """The result of a command: the serialized reply, or the refusal when there is one."""
+    """The result of a command: the serialized reply, or the error if it was refused."""
 
     body: bytes
     error: RefusalKind | None = None
 
 
 class Session(NamedTuple):
-    """How far the commands of one member have been executed."""
+    """The last executed command of one member."""
 
     incarnation: int
     last_seq: int
@@ -35,10 +35,10 @@ class CorruptState(StorageError):
 
 
 class StateMeta(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Everything of a checkpoint that is not a record.
+    """The part of a checkpoint other than the records.
 
-    ``format`` follows from the cluster's version (`cluster_version`). ``leases``: `LeaseTable.saved`.
-    ``users``: `UserStore.encode`.
+    ``format`` follows from the cluster version (`cluster_version`). ``leases`` comes from `LeaseTable.saved` and
+    ``users`` from `UserStore.encode`.
     """
 
     format: int
@@ -59,9 +59,9 @@ class _Format(msgspec.Struct, frozen=True):
 
 
 def decode_state_meta(meta: Mapping[str, bytes]) -> StateMeta:
-    """The state machine's part of a checkpoint's named values.
+    """Decode the state machine's metadata from a checkpoint's named values.
 
-    Raises `CorruptState`, and `UnsupportedFormat` when a newer program wrote it.
+    Raises `CorruptState`, or `UnsupportedFormat` if a newer release wrote it.
     """
     encoded = meta.get(META_NAME, b"")
     try:
@@ -69,14 +69,14 @@ def decode_state_meta(meta: Mapping[str, bytes]) -> StateMeta:
         if found in STATE_FORMATS:
             return msgspec.msgpack.decode(encoded, type=StateMeta)
     except msgspec.MsgspecError as error:
-        raise CorruptState(f"the checkpoint's meta data cannot be read: {error}") from error
+        raise CorruptState(f"the checkpoint's metadata cannot be read: {error}") from error
     raise UnsupportedFormat(
-        f"the state has format {found}, this version of plasmacloud reads formats up to {max(STATE_FORMATS)}",
+        f"the state has format {found}, but this version of plasmacloud reads formats up to {max(STATE_FORMATS)}",
         hint=UPGRADE,
     )
 
 
 def mark_of_state(meta: Mapping[str, bytes]) -> LogMark:
-    """Where a log that continues behind a checkpoint begins, from its named values. Raises as `decode_state_meta`."""
+    """Return the position at which the log continues after a checkpoint. Raises like `decode_state_meta`."""
     state = decode_state_meta(meta)
     return LogMark(state.applied_index, state.applied_term, ClusterState.decode(state.cluster).conf.encode())

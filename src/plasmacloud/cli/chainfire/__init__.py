@@ -1,1 +1,1 @@
-"""`plasma chainfire`."""
+"""The `plasma chainfire` commands."""

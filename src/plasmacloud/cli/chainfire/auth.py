@@ -18,14 +18,14 @@ NEW_PASSWORD = click.option(
     "--new-password-file",
     type=click.Path(path_type=Path, dir_okay=False, allow_dash=True),
     metavar="FILE",
-    help="The new password, in a line; - is standard input. Else it is asked for.",
+    help="Read the new password from this file (- for standard input) instead of prompting.",
 )
 
 
 @click.group(
     cls=LazyGroup,
     epilog=examples(
-        "plasma chainfire auth enable                       # asks for a password of root, who may do everything",
+        "plasma chainfire auth enable                       # prompts for the password of the root user",
         "plasma chainfire user add ann --user root",
         "plasma chainfire role add jobs --user root",
         "plasma chainfire role grant jobs readwrite /jobs/ --prefix --user root",
@@ -34,10 +34,10 @@ NEW_PASSWORD = click.option(
     ),
 )
 def auth() -> None:
-    """Switch users on and off.
+    """Enable or disable authentication.
 
-    While they are on, each request needs a user, and his roles say which keys he may read and write. Works with etcd as
-    well.
+    While it is enabled, every request needs a user, whose roles decide which keys they can read and write. These
+    commands also work with etcd.
     """
 
 
@@ -47,9 +47,9 @@ def auth() -> None:
 @NEW_PASSWORD
 @cluster_command
 def enable(settings: Settings, new_password_file: Path | None) -> None:
-    """From now on every request needs a user.
+    """Enable authentication, so that every request needs a user.
 
-    Makes the user root first, who may do everything, if there is none: for that it needs a password.
+    If the superuser root does not exist, it is created first, which needs a password.
     """
     from plasmacloud.client import RequestRefused
 
@@ -69,12 +69,12 @@ def enable(settings: Settings, new_password_file: Path | None) -> None:
     if settings.output != "table":
         emit({"enabled": True}, settings.output)
     else:
-        click.echo("users are on")
-        errors.say("from now on: plasma --user root …")
+        click.echo("authentication is enabled")
+        errors.say("commands now need a user: plasma --user root …")
 
 
 async def _make_root(client: "Client", password: str | None) -> str:
-    """``password`` None: he is there already."""
+    """Give the root user the root role, creating the user first unless ``password`` is None."""
     from plasmacloud.client import RequestRefused
 
     if password is not None:
@@ -91,20 +91,20 @@ async def _make_root(client: "Client", password: str | None) -> str:
 @auth.command(epilog=examples("plasma chainfire auth disable --user root"))
 @cluster_command
 def disable(settings: Settings) -> None:
-    """Whoever reaches the cluster may do everything again. Users and roles stay."""
+    """Disable authentication, giving every client full access. Users and roles are kept."""
     settings.run(lambda client: client.auth.disable())
     if settings.output != "table":
         emit({"enabled": False}, settings.output)
     else:
-        click.echo("users are off")
+        click.echo("authentication is disabled")
 
 
 @auth.command(epilog=examples("plasma chainfire auth status -o json --user root"))
 @cluster_command
 def status(settings: Settings) -> None:
-    """Show whether users are on."""
+    """Show whether authentication is enabled."""
     found = settings.run(lambda client: client.auth.status())
     if settings.output != "table":
         emit({"enabled": found.enabled, "revision": found.revision}, settings.output)
     else:
-        click.echo(f"users are {'on' if found.enabled else 'off'} (revision {found.revision})")
+        click.echo(f"authentication is {'enabled' if found.enabled else 'disabled'} (revision {found.revision})")

@@ -1,4 +1,4 @@
-"""`plasma chainfire`: run a node (`serve`), and look after a cluster."""
+"""`plasma chainfire`: run a member (`serve`) and administer a cluster."""
 
 import asyncio
 from typing import TYPE_CHECKING, Any
@@ -19,15 +19,15 @@ if TYPE_CHECKING:
 @click.group(
     cls=LazyGroup,
     lazy={
-        "serve": Lazy("plasmacloud.cli.chainfire.serve:serve", "Run one node of the store."),
-        "members": Lazy("plasmacloud.cli.chainfire.members:members", "List the members and how far each one is."),
+        "serve": Lazy("plasmacloud.cli.chainfire.serve:serve", "Run one member of the key-value store."),
+        "members": Lazy("plasmacloud.cli.chainfire.members:members", "List the members and their progress."),
         "member": Lazy("plasmacloud.cli.chainfire.members:member", "Add, remove, move and promote members."),
-        "auth": Lazy("plasmacloud.cli.chainfire.auth:auth", "Switch users on and off."),
-        "user": Lazy("plasmacloud.cli.chainfire.user:user", "Add and change users."),
-        "role": Lazy("plasmacloud.cli.chainfire.role:role", "Say what users may do."),
-        "import": Lazy("plasmacloud.cli.chainfire.import_etcd:import_etcd", "Take over the keys of an etcd."),
+        "auth": Lazy("plasmacloud.cli.chainfire.auth:auth", "Enable or disable authentication."),
+        "user": Lazy("plasmacloud.cli.chainfire.user:user", "Manage users."),
+        "role": Lazy("plasmacloud.cli.chainfire.role:role", "Manage roles and their permissions."),
+        "import": Lazy("plasmacloud.cli.chainfire.import_etcd:import_etcd", "Import the keys of an etcd cluster."),
         "snapshot": Lazy("plasmacloud.cli.chainfire.snapshot:snapshot", "Save, check and restore snapshots."),
-        "recover": Lazy("plasmacloud.cli.chainfire.recover:recover", "Go on with one survivor of a lost majority."),
+        "recover": Lazy("plasmacloud.cli.chainfire.recover:recover", "Recover from permanent loss of quorum."),
     },
     epilog=examples(
         "plasma chainfire status",
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     ),
 )
 def chainfire() -> None:
-    """Run and look after the key-value store. Looking after works with etcd as well."""
+    """Run and administer the key-value store. The administration commands also work with etcd."""
 
 
 @chainfire.command(
@@ -47,10 +47,10 @@ def chainfire() -> None:
         "plasma chainfire status -o json | jq '.[] | select(.leader)'",
     )
 )
-@click.option("--all", "everybody", is_flag=True, help="Ask every member of the cluster.")
+@click.option("--all", "everybody", is_flag=True, help="Query every member of the cluster.")
 @cluster_command
 def status(settings: Settings, everybody: bool) -> None:
-    """Show what each endpoint says of itself. Exit code 1 when one does not answer, 5 when none does."""
+    """Show the status of each endpoint. Exits with 1 if some endpoints do not answer, and 5 if none does."""
     rows = settings.run(lambda client: _survey(client, everybody))
     answered = [row for row in rows if isinstance(row.answer, _status_type())]
     if settings.output != "table":
@@ -82,7 +82,7 @@ _STATUS_HEADER = [
 
 
 class _Row:
-    """One endpoint and what it said, or why it did not."""
+    """An endpoint and its status, or the error from querying it."""
 
     def __init__(self, endpoint: str, answer: "Status | ClientError", names: dict[int, str]) -> None:
         self.endpoint = endpoint
@@ -90,7 +90,7 @@ class _Row:
         self.names = names
 
     def plain(self) -> dict[str, Any]:
-        """For JSON and YAML."""
+        """Return the row for JSON and YAML output."""
         answer = self.answer
         if isinstance(answer, Exception):
             return {"endpoint": self.endpoint, "ok": False, "error": str(answer)}
@@ -116,7 +116,7 @@ class _Row:
         }
 
     def cells(self) -> list[object]:
-        """For the table."""
+        """Return the row for table output."""
         answer = self.answer
         if isinstance(answer, Exception):
             return [self.endpoint, *["-"] * (len(_STATUS_HEADER) - 2), "no answer"]
@@ -143,7 +143,7 @@ def _status_type() -> type:
 
 
 async def _survey(client: "Client", everybody: bool) -> list[_Row]:
-    """Ask the endpoints at once; their names from the member list of whoever has one."""
+    """Query the endpoints concurrently, taking member names from any available member list."""
     from plasmacloud.client import ClientError
 
     async def names() -> dict[int, "Member"]:
@@ -178,18 +178,18 @@ async def _survey(client: "Client", everybody: bool) -> list[_Row]:
 @click.argument("target")
 @cluster_command
 def move_leader(settings: Settings, target: str) -> None:
-    """Hand leadership to the member TARGET, given by name or ID. Does nothing if it leads already."""
+    """Transfer leadership to the member TARGET (name or ID). Does nothing if it is already the leader."""
     old, new = settings.run(lambda client: _move_leader(client, target))
     if settings.output != "table":
         emit({"old_leader": hex_id(old), "leader": hex_id(new)}, settings.output)
     elif old == new:
-        click.echo(f"{target} is the leader already")
+        click.echo(f"{target} is already the leader")
     else:
         click.echo(f"leadership moved from {hex_id(old)} to {hex_id(new)}")
 
 
 async def _move_leader(client: "Client", target: str) -> tuple[int, int]:
-    """(old, new) leader IDs."""
+    """Transfer leadership and return the IDs of the old and the new leader."""
     from plasmacloud.cli.chainfire.members import pick
     from plasmacloud.client import ClientError, Unavailable
 
@@ -206,4 +206,4 @@ async def _move_leader(client: "Client", target: str) -> tuple[int, int]:
         if said.leader != chosen.id:
             await client.move_leader(chosen.id, endpoint)
         return said.leader, chosen.id
-    raise Unavailable("no leader among the members that answer", hint="see `plasma chainfire status --all`")
+    raise Unavailable("none of the reachable members is the leader", hint="see `plasma chainfire status --all`")

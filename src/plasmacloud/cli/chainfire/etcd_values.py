@@ -1,4 +1,4 @@
-"""Values of flags that etcd has, too: what it takes, what else is taken here, and ``none``."""
+"""Parameter types for flags shared with etcd. They accept etcd's values, PlasmaCloud's units and ``none``."""
 
 from typing import Any
 
@@ -11,12 +11,14 @@ _DEFAULT = "8GiB"
 
 
 class QuotaSize(ParamType[int]):
-    """Bytes; 0: no quota. As in etcd a plain number is bytes, ``0`` the default, and what is negative no quota."""
+    """A quota in bytes, with 0 for no quota.
+
+    As in etcd, a plain number is in bytes, ``0`` selects the default, and a negative number disables the quota.
+    """
 
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Bytes."""
         text = str(value).strip()
         if text.lower() == "none" or (text.startswith("-") and text[1:].isdecimal()):
             return 0
@@ -26,12 +28,11 @@ class QuotaSize(ParamType[int]):
 
 
 class Interval(ParamType[float]):
-    """Seconds; 0: never, as in etcd."""
+    """An interval in seconds. As in etcd, 0 means never."""
 
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Seconds."""
         return (
             0.0 if str(value).strip().lower() in ("0", "0s", "0.0", "none") else Duration().convert(value, param, ctx)
         )

@@ -1,4 +1,4 @@
-"""`plasma chainfire import`: the keys of an etcd, running or saved, into a ChainFire cluster."""
+"""`plasma chainfire import`: copy the keys of a running etcd or an etcd snapshot into a ChainFire cluster."""
 
 import asyncio
 import os
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from plasmacloud.client.transfer.store_copy import Comparison, StoreCopy
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_PATIENCE_S = 30.0
-_SAY_EVERY_S = 2.0
+_MIN_TIMEOUT_S = 30.0
+_PROGRESS_INTERVAL_S = 2.0
 MAX_KEY_BYTES = 1536 * 1024 - 64
-"""Key and value of the largest put that a member takes, at least."""
+"""The combined size of key and value that a member is guaranteed to accept in a put."""
 
 
 @click.command(
@@ -38,17 +38,19 @@ MAX_KEY_BYTES = 1536 * 1024 - 64
     ),
 )
 @click.argument("source")
-@click.option("--follow", is_flag=True, help="Go on bringing changes over until you have stopped etcd's clients.")
-@click.option("--dry-run", is_flag=True, help="Only compare, and say what would be done.")
-@click.option("--replace", is_flag=True, help="Overwrite and delete keys of the cluster that etcd has not so.")
-@click.option("--prefix", default="", metavar="KEY", help="Only keys that begin so.")
-@click.option("--skip-leased", is_flag=True, help="Leave out keys that have a lease.")
-@click.option("--source-cacert", type=_FILE, metavar="FILE", help="TLS to etcd: the authority of its certificate.")
-@click.option("--source-cert", type=_FILE, metavar="FILE", help="TLS to etcd: our certificate.")
-@click.option("--source-key", type=_FILE, metavar="FILE", help="TLS to etcd: the key of --source-cert.")
-@click.option("--source-user", metavar="NAME", help="User of etcd; the password is asked for.")
+@click.option("--follow", is_flag=True, help="Keep copying changes until you have stopped etcd's clients.")
+@click.option("--dry-run", is_flag=True, help="Only compare, and show what would be done.")
+@click.option("--replace", is_flag=True, help="Overwrite and delete keys in the cluster that differ from etcd.")
+@click.option("--prefix", default="", metavar="KEY", help="Copy only keys with this prefix.")
+@click.option("--skip-leased", is_flag=True, help="Skip keys that have a lease.")
+@click.option("--source-cacert", type=_FILE, metavar="FILE", help="CA certificate for verifying etcd.")
+@click.option("--source-cert", type=_FILE, metavar="FILE", help="Client certificate for etcd.")
+@click.option("--source-key", type=_FILE, metavar="FILE", help="Private key of --source-cert.")
+@click.option("--source-user", metavar="NAME", help="etcd user; prompts for the password.")
 @click.option(
-    "--source-password", metavar="TEXT", help="In place of the question. Others can see it: use the variable."
+    "--source-password",
+    metavar="TEXT",
+    help="etcd password. Other users can see the command line, so prefer the environment variable.",
 )
 @cluster_command
 def import_etcd(
@@ -65,69 +67,71 @@ def import_etcd(
     source_user: str | None,
     source_password: str | None,
 ) -> None:
-    """Copy the keys of an etcd into the cluster at --endpoints, and check that both hold the same.
+    """Copy the keys of an etcd into the cluster at --endpoints, and verify that both hold the same data.
 
-    SOURCE is a running etcd (http://HOST:PORT, several with commas), or a file: what `etcdctl snapshot save` has
-    written, or member/snap/db of a member that is stopped. Nothing is written to it.
+    SOURCE is a running etcd (http://HOST:PORT, or several separated by commas) or a file: the output of `etcdctl
+    snapshot save`, or member/snap/db of a stopped member. SOURCE is never modified.
 
-    Copied are the newest values, byte for byte, and leases under their IDs with their full time: a client that goes
-    on at the cluster in time keeps its lease and its keys. Keys that have a lease are created in the same order as in
-    etcd, since locks and elections go by it. Revisions and versions are the cluster's own: programs that remember them
-    must be started anew, or read everything anew. (`plasma chainfire snapshot restore` begins a
-    new cluster with a snapshot of etcd, and keeps them, and users and roles.) Users and roles are not copied.
+    The latest values are copied byte for byte. Leases keep their IDs and get their full TTL, so a client that
+    reconnects to the cluster in time keeps its lease and its keys. Keys with a lease are created in the same order as
+    in etcd, because locks and elections depend on it. Revisions and versions are not preserved: programs that remember
+    them must restart or reread everything. Users and roles are not copied. (`plasma chainfire snapshot restore` creates
+    a new cluster from an etcd snapshot and preserves revisions, versions, users and roles.)
 
-    With --follow the clients of etcd work on until the cluster has caught up, and this command says so. Stop them then,
-    press Enter (or close standard input), and start them with the new endpoints when the check is done.
+    With --follow, etcd's clients keep working until this command reports that the cluster has caught up. Then stop
+    them, press Enter (or close standard input), and start them with the new endpoints once the verification is done.
 
-    It can be interrupted and started again. A cluster that has other keys or values than etcd is left alone without
-    --replace: right when you repeat an import, wrong when clients write to the cluster already.
+    An import can be interrupted and repeated. Without --replace, a cluster whose keys or values differ from etcd's is
+    left unchanged. Use --replace to repeat an import, but never once clients write to the cluster.
 
-    Exit code 0: both hold the same. 1: they do not, or --dry-run found something to do. 3: the cluster has other data,
-    and nothing was written. 8: SOURCE is no etcd database.
+    Exit codes: 0 if both hold the same data; 1 if they differ, or --dry-run found something to do; 3 if the cluster has
+    other data and nothing was written; 8 if SOURCE is not an etcd database.
     """
-    order = _Order(source, follow, dry_run, replace, prefix.encode(), not skip_leased)
+    order = _Options(source, follow, dry_run, replace, prefix.encode(), not skip_leased)
     if _is_file(source):
         same = _import_file(settings, order)
     else:
         login = None
         if source_user:
-            login = (source_user, source_password or click.prompt("password of etcd", hide_input=True, err=True))
+            login = (source_user, source_password or click.prompt("etcd password", hide_input=True, err=True))
         same = _import_store(settings, order, (source_cert, source_key, source_cacert), login)
     if not same:
         click.get_current_context().exit(ExitCode.FAILED)
 
 
 def _is_file(source: str) -> bool:
-    """Raises `ConfigError` for what is neither a file nor an address."""
+    """Return whether the source is a file. Raises `ConfigError` if it is neither a file nor an address."""
     if "://" in source:
         return False
     if Path(source).is_file():
         return True
     if os.path.sep in source or ":" not in source:
-        hint = "a running etcd is named by its URL, such as http://10.0.0.1:2379"
-        raise ConfigError(f"there is no file {source}", hint=hint)
+        hint = "for a running etcd, give its URL, such as http://10.0.0.1:2379"
+        raise ConfigError(f"file {source} does not exist", hint=hint)
     return False
 
 
-def _import_file(settings: Settings, order: "_Order") -> bool:
+def _import_file(settings: Settings, order: "_Options") -> bool:
     from plasmacloud.client.transfer.etcd_file import EtcdFile
     from plasmacloud.client.transfer.source import FileOrigin
 
     if order.follow:
-        raise ConfigError("a file does not change", hint="--follow is for a running etcd")
+        raise ConfigError(
+            "--follow cannot be used with a file", hint="omit --follow, or give the URL of a running etcd"
+        )
     with EtcdFile(Path(order.source)) as file:
         if file.has_users:
-            errors.say("its users and roles are not copied; `plasma chainfire user --help` says how to make them")
+            errors.say("etcd's users and roles are not copied; to create them, see `plasma chainfire user --help`")
         return settings.run(lambda client: _Import(order, FileOrigin(file), client, settings.output).run())
 
 
 def _import_store(
     settings: Settings,
-    order: "_Order",
+    order: "_Options",
     tls: tuple[Path | None, Path | None, Path | None],
     login: tuple[str, str] | None,
 ) -> bool:
-    """``tls``: certificate, key and authority, for etcd."""
+    """Import from a running etcd. ``tls`` is the certificate, key and CA file for connecting to it."""
     from plasmacloud.base.tls import ClientTls, TlsFiles
     from plasmacloud.client import Client
     from plasmacloud.client.transfer.source import StoreOrigin
@@ -136,14 +140,14 @@ def _import_store(
     urls = [text.strip() for text in order.source.split(",") if text.strip()]
 
     async def work(target: Client) -> bool:
-        async with Client(urls, timeout=max(settings.timeout_s, _PATIENCE_S), tls=files, user=login) as client:
+        async with Client(urls, timeout=max(settings.timeout_s, _MIN_TIMEOUT_S), tls=files, user=login) as client:
             return await _Import(order, StoreOrigin(client), target, settings.output).run()
 
     return settings.run(work)
 
 
-class _Order:
-    """What was asked for."""
+class _Options:
+    """The command-line options of an import."""
 
     def __init__(self, source: str, follow: bool, dry_run: bool, replace: bool, prefix: bytes, leased: bool) -> None:
         self.source = source
@@ -155,17 +159,17 @@ class _Order:
 
 
 class _Import:
-    """One run of the command."""
+    """One run of the import command."""
 
-    def __init__(self, order: _Order, origin: "Origin", target: "Client", output: str) -> None:
+    def __init__(self, order: _Options, origin: "Origin", target: "Client", output: str) -> None:
         self._order = order
         self._origin = origin
         self._target = target
         self._output = output
-        self._told_at = time.monotonic()
+        self._reported_at = time.monotonic()
 
     async def run(self) -> bool:
-        """Whether both hold the same at the end."""
+        """Run the import and return whether both stores hold the same data afterwards."""
         from plasmacloud.client.transfer.store_copy import StoreCopy
 
         order = self._order
@@ -174,7 +178,7 @@ class _Import:
             self._origin, self._target, prefix=order.prefix, leased=order.leased, on_progress=self._on_progress
         )
         if order.dry_run:
-            return self._tell_difference(await copy.compare())
+            return self._report_difference(await copy.compare())
         if not order.replace:
             await self._refuse_to_replace(copy)
         async with copy:
@@ -182,9 +186,9 @@ class _Import:
             errors.say(f"copied: {_amount(done)}, as of revision {done.revision}")
             if not order.follow:
                 checked = await copy.compare(done.revision)
-                return self._tell_result(copy, checked, await self._origin.revision() - checked.revision)
+                return self._report_result(copy, checked, await self._origin.revision() - checked.revision)
             checked, further = await copy.hand_over(self._on_caught_up, _enter)
-            return self._tell_result(copy, checked, further)
+            return self._report_result(copy, checked, further)
 
     async def _refuse_itself(self) -> None:
         from plasmacloud.client.transfer.source import StoreOrigin
@@ -195,11 +199,11 @@ class _Import:
             if ours.header.cluster_id == theirs.header.cluster_id:
                 raise ConfigError(
                     f"{self._order.source} and --endpoints are the same cluster",
-                    hint="--endpoints is where the keys go to",
+                    hint="set --endpoints to the destination cluster",
                 )
 
     async def _refuse_to_replace(self, copy: "StoreCopy") -> None:
-        """An empty cluster needs no second look, nor one that has a part of the keys, all alike."""
+        """Raise `NotExecuted` unless the cluster is empty or holds an identical subset of etcd's keys."""
         from plasmacloud.client import NotExecuted
 
         present = await self._target.get(self._order.prefix, prefix=True, count_only=True)
@@ -208,53 +212,57 @@ class _Import:
         found = await copy.compare()
         if found.changed or found.extra:
             raise NotExecuted(
-                f"the cluster has {found.extra} keys that etcd has not, and {found.changed} with other values or "
+                f"the cluster has {found.extra} keys that are not in etcd, and {found.changed} with other values or "
                 f"leases ({_examples(found)}); nothing was written",
-                hint="--replace makes it like etcd; do so only while no client writes to it",
+                hint="use --replace to make the cluster match etcd, but only while no client writes to it",
             )
 
     def _on_progress(self, comparison: "Comparison") -> None:
         now = time.monotonic()
         if comparison.keys <= 1:
-            self._told_at = now
-        if now - self._told_at > _SAY_EVERY_S:
-            self._told_at = now
+            self._reported_at = now
+        if now - self._reported_at > _PROGRESS_INTERVAL_S:
+            self._reported_at = now
             errors.say(f"{_amount(comparison)} so far")
 
     def _on_caught_up(self, revision: int) -> None:
-        errors.say(f"the cluster has caught up with etcd at revision {revision}, and follows it")
+        errors.say(f"the cluster has caught up with etcd at revision {revision} and is following changes")
         errors.say("CUT OVER NOW: stop the clients of etcd, then press Enter here", color="green")
 
-    def _tell_difference(self, found: "Comparison") -> bool:
+    def _report_difference(self, found: "Comparison") -> bool:
         too_large = found.largest_bytes > MAX_KEY_BYTES
         self._emit(found, same=found.is_same, dry_run=True)
         if self._output == "table":
             click.echo(f"{self._order.source}: {_amount(found)}, as of revision {found.revision}")
             click.echo(
-                f"missing in the cluster: {found.missing}, different: {found.changed}, only there: {found.extra}"
+                f"missing in the cluster: {found.missing}, different: {found.changed}, only in the cluster: {found.extra}"
             )
         if too_large:
-            errors.say(f"the largest key has {found.largest_bytes} bytes, and {MAX_KEY_BYTES} are allowed", color="red")
+            errors.say(
+                f"the largest key has {found.largest_bytes} bytes, but the limit is {MAX_KEY_BYTES}", color="red"
+            )
         return found.is_same
 
-    def _tell_result(self, copy: "StoreCopy", found: "Comparison", further: int) -> bool:
+    def _report_result(self, copy: "StoreCopy", found: "Comparison", further: int) -> bool:
         same = found.is_same and not (further and self._order.follow)
         self._emit(found, same=same, leases=copy.leases.count, further_revisions=further)
         if not found.is_same:
             differing = found.missing + found.changed + found.extra
-            errors.say(f"error: {differing} keys differ, such as {_examples(found)}: does somebody write?", color="red")
+            errors.say(
+                f"error: {differing} keys differ, such as {_examples(found)}; a client may be writing", color="red"
+            )
         elif self._output == "table":
-            click.echo(f"both hold the same: {_amount(found)}, as of revision {found.revision} of etcd")
+            click.echo(f"both hold the same data: {_amount(found)}, as of revision {found.revision} of etcd")
         if further:
             errors.say(
-                f"etcd has gone on by {further} revisions since: its clients are not stopped. Stop them, and run this "
+                f"etcd has advanced by {further} revisions, so its clients are still writing. Stop them and import "
                 "again with --replace",
                 color="red" if self._order.follow else None,
             )
         elif same:
-            errors.say("start the clients with the endpoints of the cluster; what etcd is told from now on stays there")
+            errors.say("start the clients with the cluster's endpoints; further writes to etcd are not copied")
             if found.leased:
-                errors.say(f"{found.leased} keys go with their leases, unless their owners renew these in time")
+                errors.say(f"{found.leased} keys will be deleted unless their owners renew the leases in time")
         return same
 
     def _emit(self, found: "Comparison", **more: Any) -> None:

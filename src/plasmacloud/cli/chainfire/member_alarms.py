@@ -1,4 +1,4 @@
-"""What `plasma chainfire members` says about alarms: who has raised which one, and what to do about it."""
+"""Alarm reporting for `plasma chainfire members`: which member has which alarm, and how to resolve it."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
@@ -7,23 +7,23 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 Alarms = Mapping[int, tuple[str, ...]]
-"""By member id, as etcd calls them."""
+"""etcd's alarm names, by member ID."""
 
 _ADVICE = {
-    "NOSPACE": "has no space, or more data than its quota allows: writes are refused while a majority has this alarm, "
-    "and go on by themselves. Free space on its disk, or delete keys and compact",
-    "CORRUPT": "holds other data than the majority, and serves nobody. Replace it: plasma chainfire member rebuild {}",
+    "NOSPACE": "the disk is full or the quota is exceeded. Writes are refused while a majority has this alarm, and "
+    "resume automatically. Free disk space, or delete keys and compact",
+    "CORRUPT": "its data differs from the majority's, so it serves no clients. Run: plasma chainfire member rebuild {}",
 }
 
 _DISPUTE = (
-    "CORRUPT: members hold different data, and no majority says whose is right; their logs name them. All go on "
-    "serving. Compare them (plasma kv get --serializable --endpoints …), then replace what the wrong one has: plasma "
+    "CORRUPT: members hold different data and no majority agrees; their logs name the members. All keep serving. "
+    "Compare them (plasma kv get --serializable --endpoints …), then rebuild the wrong one: plasma "
     "chainfire member rebuild NAME"
 )
 
 
 async def find_alarms(client: "Client") -> Alarms:
-    """Those that are on, as far as somebody tells."""
+    """Return the active alarms, or none if the cluster cannot be queried."""
     from plasmacloud.client import ClientError
 
     try:
@@ -37,7 +37,7 @@ async def find_alarms(client: "Client") -> Alarms:
 
 
 def describe_alarms(alarms: Alarms, names: Mapping[int, str]) -> list[str]:
-    """A line for each alarm of a member."""
+    """Return one line of advice for each alarm."""
     lines = []
     for member, kinds in sorted(alarms.items(), key=lambda item: names.get(item[0], "")):
         name = names.get(member, f"{member:x}")

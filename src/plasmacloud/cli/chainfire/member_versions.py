@@ -1,5 +1,4 @@
-"""What `plasma chainfire members` says about programs and the version of the cluster: which one, and what the next one
-waits for."""
+"""Version reporting for `plasma chainfire members`: member releases, the cluster version, and what blocks it."""
 
 import asyncio
 from typing import TYPE_CHECKING
@@ -10,11 +9,11 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client, ClusterView, MemberProgress
 
 _ASK_S = 1.0
-_SILENT_RELEASE = "0.1.0"  # the only one whose members do not say what they are ready for
+_SILENT_RELEASE = "0.1.0"  # the only release whose members do not report which cluster version they accept
 
 
 async def with_programs(client: "Client", seen: "ClusterView") -> "ClusterView":
-    """The view with the releases that members run, also where its leader is of 0.1.0, which tells of none."""
+    """Return the view with each member's release, querying the members if a 0.1.0 leader does not report it."""
     from plasmacloud.client import ClientError
 
     async def ask(member: "MemberProgress") -> "MemberProgress":
@@ -33,7 +32,7 @@ async def with_programs(client: "Client", seen: "ClusterView") -> "ClusterView":
 
 
 def describe_version(seen: "ClusterView") -> str:
-    """The cluster's version, and why it does not rise when there is a newer one."""
+    """Describe the cluster version and, if a newer one exists, what the upgrade is waiting for."""
     from plasmacloud.chainfire.state.cluster_version import NEWEST, release_of
 
     members = sorted(seen.members, key=lambda member: member.name)
@@ -50,11 +49,12 @@ def describe_version(seen: "ClusterView") -> str:
         reasons.append(f"{', '.join(old)} run{'s' if len(old) == 1 else ''} {newer}")
     if silent := [member.name for member in members if not member.program]:
         reasons.append(f"{', '.join(silent)} can be reached")
-    return f"cluster version {now}; version {wanted} comes by itself when {' and '.join(reasons) or 'all are ready'}"
+    condition = " and ".join(reasons) or "all members are ready"
+    return f"cluster version {now}; upgrades to version {wanted} automatically when {condition}"
 
 
 def _accepts(member: "MemberProgress", version: int) -> bool:
-    """Whether a member is ready, as far as it is known; where only its release is, 0.1.0 is ready for nothing."""
+    """Return whether a member accepts a cluster version. If it has not reported one, all but 0.1.0 are assumed to."""
     if member.accepts_version is None:
         return member.program != _SILENT_RELEASE
     return member.accepts_version >= version

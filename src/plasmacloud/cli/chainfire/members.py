@@ -1,7 +1,7 @@
-"""`plasma chainfire members` and `plasma chainfire member …`: who belongs to the cluster, and changing that.
+"""`plasma chainfire members` and `plasma chainfire member …`: list and change the cluster membership.
 
-With ChainFire members have progress, names before they start, and become voters by themselves; with etcd the same
-commands use what etcd has.
+ChainFire reports replication progress, names members before they start, and promotes learners automatically. Against
+etcd, the same commands fall back to etcd's membership API.
 """
 
 import shlex
@@ -21,19 +21,19 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 if TYPE_CHECKING:
     from plasmacloud.client import Client, ClusterView, Member, MemberList, MemberProgress, RequestRefused
 
-_JOIN_STORY = """\b
-A new member joins in three steps, and writes go on all the time:
+_JOIN_HELP = """\b
+A new member joins in three steps, without interrupting writes:
   1. plasma chainfire member add n4 10.0.0.4:2380
-     tells the cluster. Returns at once: the member is a learner, counts in no
-     quorum, and blocks nothing if it never starts.
+     Registers the member and returns at once. The member is a learner: it does
+     not count toward the quorum and blocks nothing if it never starts.
   2. plasma chainfire serve --name n4 --data-dir /var/lib/chainfire
        --listen-peer 10.0.0.4:2380 --listen-client 10.0.0.4:2379
        --join 10.0.0.1:2379
-     on the new machine, with an empty data directory.
+     Run this on the new machine, with an empty data directory.
   3. plasma chainfire members
-     shows how far it is. It becomes a voter by itself when it has caught up.
-A member whose disk is lost is removed (or replaced: member add --replace) and
-joins anew with an empty directory; its old id never comes back.
+     Shows its progress. It is promoted to voter once it has caught up.
+If a member loses its disk, remove it (or replace it: member add --replace) and
+let it join again with an empty directory. Its old ID is never reused.
 """
 
 
@@ -46,17 +46,17 @@ joins anew with an empty directory; its old id never comes back.
 )
 @cluster_command
 def members(settings: Settings) -> None:
-    """List the members: role, how far each one's log is, when it was last heard.
+    """List the members with their role, replication progress and last contact.
 
     \b
-    ROLE     voter; learner: receives everything, counts in no quorum; joining: a
-             learner that becomes a voter when it has caught up; leaving
+    ROLE     voter; learner (replicates but does not vote); joining (a learner
+             that is promoted once it has caught up); leaving
     STATE    leader, follows, catches up, snapshot (too far behind for the log),
-             silent, never started; and the alarms of the member
-    MATCH    the last entry of its log that is known to be the leader's
-    LAG      entries it lacks
-    CONTACT  time since the leader heard it
-    JOIN     a learner's progress, and when it is removed if there is none
+             silent or never started; followed by the member's alarms
+    MATCH    the last log index known to match the leader's log
+    LAG      the number of entries it is behind
+    CONTACT  the time since the leader last heard from it
+    JOIN     a learner's progress, or when it will be removed if it makes none
     PROGRAM  the release of plasmacloud that it runs
     """
     seen, alarms = settings.run(_view_with_alarms)
@@ -70,14 +70,14 @@ def members(settings: Settings) -> None:
     for line in describe_alarms(alarms, {member.id: member.name for member in seen.members}):
         errors.say(line, color="red")
     if not seen.from_leader:
-        why = "no leader is known" if not seen.leader_id else "the leader cannot be asked"
-        errors.say(f"{why}: what it knows of the others is missing", color="yellow")
+        why = "no leader is known" if not seen.leader_id else "the leader is unreachable"
+        errors.say(f"{why}, so the members' progress is not shown", color="yellow")
     errors.say(describe_version(seen))
     if seen.joint:
-        errors.say("a change of several members is being completed")
+        errors.say("a joint membership change is in progress")
     if seen.election_timeout_s > seen.configured_election_timeout_s:
         errors.say(
-            f"slow network or disk: the election timeout is {format_duration(seen.election_timeout_s)} for now, "
+            f"slow network or disk: the election timeout is temporarily {format_duration(seen.election_timeout_s)}, "
             f"configured {format_duration(seen.configured_election_timeout_s)}",
             color="yellow",
         )
@@ -87,7 +87,7 @@ _HEADER = ["ID", "NAME", "ROLE", "STATE", "MATCH", "LAG", "CONTACT", "JOIN", "PR
 
 
 async def _view(client: "Client") -> "ClusterView | None":
-    """The members with their progress; None from a server that has no such call: etcd."""
+    """Return the members with their progress, or None if the server (etcd) does not implement the call."""
     from plasmacloud.client import RequestRefused
 
     try:
@@ -155,12 +155,12 @@ def _join(member: "MemberProgress") -> str:
     if member.promote and join.rounds_done:
         parts.append(f"check {join.rounds_done} of {join.rounds_needed}")
     if join.expires_in_s is not None and not member.active:
-        parts.append(f"removed in {_time(join.expires_in_s)} unless it comes")
+        parts.append(f"removed in {_time(join.expires_in_s)} unless it connects")
     return ", ".join(parts) or "-"
 
 
 def _time(seconds: float) -> str:
-    """Seconds for a table: nobody needs more than one digit."""
+    """Format seconds for a table, with at most one decimal."""
     return format_duration(seconds) if seconds >= 60 else f"{seconds:.1f}s"
 
 
@@ -221,7 +221,7 @@ def _progress_plain(member: "MemberProgress", seen: "ClusterView") -> dict[str, 
 
 
 def _show_plain(settings: Settings, found: "MemberList") -> None:
-    """What etcd tells."""
+    """Print the member list of an etcd cluster."""
     if settings.output != "table":
         emit(
             {"cluster_id": hex_id(found.header.cluster_id), "members": [_plain(m) for m in found.members]},
@@ -256,7 +256,7 @@ def _plain(member: "Member") -> dict[str, Any]:
 # -- changes -------------------------------------------------------------------------------------------------------
 
 
-@click.group(epilog=_JOIN_STORY)
+@click.group(epilog=_JOIN_HELP)
 def member() -> None:
     """Add, remove, move and promote members.
 
@@ -265,7 +265,7 @@ def member() -> None:
 
 
 @member.command(
-    epilog=_JOIN_STORY
+    epilog=_JOIN_HELP
     + "\n"
     + examples(
         "plasma chainfire member add n4 10.0.0.4:2380",
@@ -275,25 +275,25 @@ def member() -> None:
 )
 @click.argument("name")
 @click.argument("address", metavar="HOST:PORT")
-@click.option("--learner", is_flag=True, help="It stays a learner until `member promote`.")
-@click.option("--replace", metavar="MEMBER", help="Takes the place of this member (name or ID) when it has caught up.")
+@click.option("--learner", is_flag=True, help="Keep the member a learner until `member promote`.")
+@click.option("--replace", metavar="MEMBER", help="Replace this member (name or ID) once the new one has caught up.")
 @cluster_command
 def add(settings: Settings, name: str, address: str, learner: bool, replace: str | None) -> None:
     """Add the member NAME, which other members will reach at HOST:PORT (its --listen-peer)."""
     peer = parse_address(address, what="HOST:PORT")
     if learner and replace:
-        raise click.UsageError("--learner and --replace contradict each other: who replaces a voter becomes one")
+        raise click.UsageError("--learner and --replace are mutually exclusive: a replacement becomes a voter")
     shown, endpoints = settings.run(lambda client: _add(client, name, peer.url, learner, replace))
     if settings.output != "table":
         emit(shown, settings.output)
         return
-    voting = "a voter at once" if not shown["is_learner"] else "a learner" if learner else "a learner for now"
-    click.echo(f"member {name} ({shown['id']}) added, {voting}. Start it on its machine, in an empty directory:")
+    voting = "a voter" if not shown["is_learner"] else "a learner" if learner else "a learner for now"
+    click.echo(f"member {name} ({shown['id']}) added as {voting}. Start it on its machine with an empty directory:")
     tls = " --tls DIR" if settings.tls else ""
     words = ["plasma", "chainfire", "serve", "--name", name, "--data-dir", name, "--listen-peer", str(peer)]
     click.echo(f"  {shlex.join([*words, '--join', endpoints[0]])}{tls}")
     if not learner and shown["is_learner"]:
-        click.echo("It becomes a voter by itself when it has caught up; see `plasma chainfire members`.")
+        click.echo("It is promoted to voter automatically once it has caught up; see `plasma chainfire members`.")
 
 
 async def _add(
@@ -316,7 +316,9 @@ async def _add(
         if not _no_such_call(refused):
             raise
         if replaces:
-            raise click.UsageError("--replace needs ChainFire; with etcd remove the old member, then add") from None
+            raise click.UsageError(
+                "--replace needs ChainFire; with etcd, remove the old member, then add the new one"
+            ) from None
         plain = (await client.member_add([url], learner=learner)).member
         shown = {**_plain(plain), "name": name}
     return shown, client.endpoints
@@ -326,9 +328,9 @@ async def _add(
 @click.argument("who", metavar="MEMBER")
 @cluster_command
 def remove(settings: Settings, who: str) -> None:
-    """Remove MEMBER (name or ID) for good.
+    """Permanently remove MEMBER (name or ID).
 
-    It is told, and stops. To come back it is added again and starts with an empty data directory.
+    The member is notified and stops. To bring it back, add it again and start it with an empty data directory.
     """
 
     async def work(client: "Client") -> "Member":
@@ -343,20 +345,20 @@ def remove(settings: Settings, who: str) -> None:
 @click.argument("who", metavar="MEMBER")
 @cluster_command
 def rebuild(settings: Settings, who: str) -> None:
-    """Replace the data of MEMBER (name or ID) by that of the others.
+    """Replace the data of MEMBER (name or ID) with a copy from the leader.
 
-    For a member with the alarm CORRUPT. It has to run; it keeps its place, its ID and its addresses. The leader sends
-    it everything, and it serves again when that is done.
+    Use this for a member with the CORRUPT alarm. The member must be running, and keeps its ID and addresses. It serves
+    clients again once it has received the data.
     """
 
     async def work(client: "Client") -> "Member":
         found = await _find(client, who)
         if not found.client_urls:
-            raise click.UsageError(f"{who} has never run")
+            raise click.UsageError(f"member {who} has never started, so it has no data to rebuild")
         await client.rebuild_member(found.client_urls[0])
         return found
 
-    _done(settings, settings.run(work), "gets its data from the others now; see `plasma chainfire members`")
+    _done(settings, settings.run(work), "is being rebuilt from the leader; see `plasma chainfire members`")
 
 
 @member.command(epilog=examples("plasma chainfire member update n2 10.0.7.2:2380"))
@@ -364,7 +366,7 @@ def rebuild(settings: Settings, who: str) -> None:
 @click.argument("addresses", metavar="HOST:PORT…", nargs=-1, required=True)
 @cluster_command
 def update(settings: Settings, who: str, addresses: tuple[str, ...]) -> None:
-    """Tell the others that MEMBER (name or ID) is reached at HOST:PORT from now on."""
+    """Change the peer address of MEMBER (name or ID) to HOST:PORT."""
     urls = [parse_address(address, what="HOST:PORT").url for address in addresses]
 
     async def work(client: "Client") -> "Member":
@@ -379,7 +381,7 @@ def update(settings: Settings, who: str, addresses: tuple[str, ...]) -> None:
 @click.argument("who", metavar="MEMBER")
 @cluster_command
 def promote(settings: Settings, who: str) -> None:
-    """Make the learner MEMBER (name or ID) a voter. Refused while it lags behind."""
+    """Promote the learner MEMBER (name or ID) to voter. Refused until it has caught up."""
 
     async def work(client: "Client") -> "Member":
         found = await _find(client, who)
@@ -397,7 +399,7 @@ def _done(settings: Settings, changed: "Member", what: str) -> None:
 
 
 async def _find(client: "Client", who: str) -> "Member":
-    """The member by name or ID. ChainFire knows the names of members that never started, too."""
+    """Find a member by name or ID. Unlike etcd, ChainFire also knows the names of members that never started."""
     from plasmacloud.client import Member
 
     seen = await _view(client)
@@ -409,10 +411,10 @@ async def _find(client: "Client", who: str) -> "Member":
 
 
 def pick(found: "list[Member]", who: str) -> "Member":
-    """The one member with that name or ID. Raises a usage error that names the members."""
+    """Return the only member with this name or ID, or raise a usage error that lists the members."""
     chosen = [member for member in found if who in (member.name, hex_id(member.id))]
     if len(chosen) != 1:
         names = ", ".join(f"{member.name or '(never started)'} ({hex_id(member.id)})" for member in found)
-        problem = "more than one member is called" if chosen else "there is no member"
+        problem = "more than one member is named" if chosen else "there is no member"
         raise click.UsageError(f"{problem} {who!r}; the members are {names}")
     return chosen[0]

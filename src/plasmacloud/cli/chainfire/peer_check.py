@@ -1,8 +1,8 @@
-"""Do the other members of a cluster still live? To be asked before one of them goes on as a cluster of its own.
+"""A check of whether the other members are still running, made before one member is recovered as a new cluster.
 
-Asked from outside, with a short deadline: first where they serve clients, which tells who answers, then at their
-addresses for each other, where only a connection can be had. No answer proves nothing: the network between here and
-there may be what is broken. So what was found is said, and the operator decides.
+Each member is probed with a short timeout: first at its client addresses, where the answer identifies it, then at its
+peer addresses, where only a TCP connection can be tested. Silence proves nothing, because the network in between may be
+down, so the results are reported and the operator decides.
 """
 
 import asyncio
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 DEADLINE_S = 1.5
-"""For each address."""
+"""The timeout for each address."""
 
 
 class Other(msgspec.Struct, frozen=True):
-    """One other member. ``found`` says in words what happened when it was asked."""
+    """The result of probing another member. ``found`` describes it for the operator."""
 
     id: int
     name: str
@@ -33,7 +33,7 @@ class Other(msgspec.Struct, frozen=True):
 
 
 async def ask_others(client: "Client", others: Iterable["Member"], cluster_id: int) -> list[Other]:
-    """All at once. Takes at most twice `DEADLINE_S`."""
+    """Probe all members concurrently. Takes at most twice `DEADLINE_S`."""
     return list(await asyncio.gather(*(_ask(client, member, cluster_id) for member in others)))
 
 
@@ -44,17 +44,17 @@ async def _ask(client: "Client", member: "Member", cluster_id: int) -> Other:
         if answer == (cluster_id, member.id):
             return Other(member.id, name, True, f"serves clients at {place}")
         if answer is not None:
-            return Other(member.id, name, False, f"at {place} answers a member of another cluster, or another member")
+            return Other(member.id, name, False, f"a different member or cluster answers at {place}")
     for peer, listens in zip(member.peers, await asyncio.gather(*map(_listens, member.peers)), strict=True):
         if listens:
-            return Other(member.id, name, True, f"something listens at its peer address {peer}")
+            return Other(member.id, name, True, f"a process is listening on its peer address {peer}")
     asked = ", ".join([*places, *map(str, member.peers)])
     found = f"no answer at {asked} within {format_duration(DEADLINE_S)}" if asked else "its address is not known"
     return Other(member.id, name, False, found)
 
 
 async def _who(client: "Client", place: str) -> tuple[int, int] | None:
-    """The ids of the cluster and of the member that answers there; None: nobody."""
+    """Return the cluster ID and member ID at an address, or None if there is no answer."""
     from plasmacloud.client import ClientError
 
     try:
@@ -68,7 +68,7 @@ async def _listens(peer: "Address") -> bool:
     try:
         async with asyncio.timeout(DEADLINE_S):
             _, writer = await asyncio.open_connection(peer.host, peer.port)
-    except OSError:  # TimeoutError is one
+    except OSError:  # includes TimeoutError
         return False
     writer.close()
     with contextlib.suppress(OSError):

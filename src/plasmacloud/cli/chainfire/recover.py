@@ -1,4 +1,4 @@
-"""`plasma chainfire recover`: go on with what one survivor has, when the majority is lost for good."""
+"""`plasma chainfire recover`: create a new cluster from one surviving member after a permanent loss of quorum."""
 
 import sys
 from pathlib import Path
@@ -28,16 +28,18 @@ if TYPE_CHECKING:
     "--data-dir",
     required=True,
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="The data directory of the survivor. Choose the one with the highest last index.",
+    help="The data directory of the surviving member. Choose the one with the highest last index.",
 )
-@click.option("--name", help="Another name for the member. [default: the one it had]")
-@click.option("--listen-peer", metavar="HOST:PORT", help="Its peer address. [default: the one it had]")
+@click.option("--name", help="New name for the member. [default: unchanged]")
+@click.option("--listen-peer", metavar="HOST:PORT", help="New peer address. [default: unchanged]")
 @click.option(
-    "--listen-client", metavar="HOST:PORT", help="For the commands shown. [default: where its clients found it]"
+    "--listen-client",
+    metavar="HOST:PORT",
+    help="Client address to use in the printed commands. [default: the advertised address]",
 )
-@click.option("--dry-run", is_flag=True, help="Only show what is there and what would be done.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--force", is_flag=True, help="Also while others answer, with which this member would be a majority.")
+@click.option("--dry-run", is_flag=True, help="Only show the member's state and what would be done.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", is_flag=True, help="Recover even if enough members answer to form a quorum.")
 @cluster_command
 def recover(
     settings: Settings,
@@ -49,14 +51,14 @@ def recover(
     yes: bool,
     force: bool,
 ) -> None:
-    """Make the stopped member in --data-dir a new cluster of its own, with everything its log holds.
+    """Turn the stopped member in --data-dir into a new single-member cluster, keeping everything in its log.
 
-    Only for a cluster whose majority is lost for good: while a majority can come back, start it instead. The other
-    members are asked first; when enough of them answer to be a majority with this one, nothing is done.
+    Use this only after a permanent loss of quorum; if a majority can be restarted, restart it instead. The other
+    members are probed first, and nothing is changed if enough of them answer to form a quorum with this one.
 
-    The new cluster has a new id; members of the old one can never talk to it. Run it on ONE survivor: `--dry-run` on
-    each of them shows the last index, and the highest has the most. The old log and state stay aside until the next
-    successful start.
+    The new cluster has a new ID, so members of the old one can never connect to it. Run this on ONE survivor:
+    `--dry-run` shows each survivor's last index, and the one with the highest has the most data. The old log and state
+    are kept until the next successful start.
     """
     from plasmacloud.chainfire.recovery import finish, grow_commands, open_survivor
 
@@ -76,7 +78,7 @@ def recover(
             if settings.output != "table":
                 emit(_plain(findings, plan, others, commands, done=False), settings.output)
             elif findings.alone_already:
-                errors.say("it is a cluster of its own already: nothing was changed; just start it", color="green")
+                errors.say("this is already a single-member cluster; nothing was changed, just start it", color="green")
             elif refusal is not None:
                 errors.say(f"without --dry-run this would be refused: {refusal}", color="red")
             return
@@ -93,12 +95,12 @@ def recover(
         emit(body, settings.output)
         return
     errors.say(f"done: cluster {outcome.cluster_id}, index {outcome.index}, revision {outcome.revision}", color="green")
-    click.echo(f"Cached aside until the next successful start: {', '.join(outcome.kept_aside)}")
-    click.echo("\nStart it, then let the cluster grow, one member at a time:")
+    click.echo(f"Old data kept until the next successful start: {', '.join(outcome.kept_aside)}")
+    click.echo("\nStart the member, then add the others one at a time:")
     for command in commands:
         click.echo(f"  {command}")
     if plan.tls:
-        click.echo("DIR: where a member's certificates are. If clients showed none, leave --client-auth out.")
+        click.echo("DIR is the member's certificate directory. Omit --client-auth if clients use no certificates.")
 
 
 def _ask_others(settings: Settings, survivor: "Survivor") -> "list[Other]":
@@ -110,29 +112,33 @@ def _ask_others(settings: Settings, survivor: "Survivor") -> "list[Other]":
 
 
 def _majority_lives(survivor: "Survivor", others: "list[Other]") -> ConfigError | None:
-    """Why there is nothing to recover from, if so."""
+    """Return the error to raise if a quorum is still reachable, otherwise None."""
     alive = [other for other in others if other.alive]
     if survivor.findings.alone_already or not alive or not survivor.could_lead_with([other.id for other in alive]):
         return None
     answering = ", ".join(sorted(other.name for other in alive))
     return ConfigError(
         f"the majority is not lost: {answering} answered, and with {survivor.owner.name} that is a majority",
-        hint=f"start {survivor.owner.name} as always, and the cluster serves again with everything it has; "
-        "if what answers is not of this cluster any more, repeat with --force",
+        hint=f"start {survivor.owner.name} normally and the cluster will resume with all its data; "
+        "if those addresses no longer belong to this cluster, repeat with --force",
     )
 
 
 def _ask(findings: "Findings") -> None:
     if not sys.stdin.isatty():
-        raise ConfigError("nobody can be asked: standard input is not a terminal", hint="give --yes, or --dry-run")
-    answer = click.prompt(f"\nType the name of the member ({findings.name}) to go on", default="", show_default=False)
+        raise ConfigError(
+            "cannot ask for confirmation: standard input is not a terminal", hint="use --yes or --dry-run"
+        )
+    answer = click.prompt(
+        f"\nType the name of the member ({findings.name}) to continue", default="", show_default=False
+    )
     if answer != findings.name:
         errors.say("nothing was changed")
         click.get_current_context().exit(ExitCode.FAILED)
 
 
 def _report_finished(settings: Settings, data_dir: Path) -> None:
-    """The last run was cut short behind its decision; what it was to do is done now."""
+    """Report that an earlier recovery, interrupted after its commit point, has now been completed."""
     from plasmacloud.chainfire.recovery import read_owner
 
     owner = read_owner(data_dir)
@@ -142,19 +148,19 @@ def _report_finished(settings: Settings, data_dir: Path) -> None:
             settings.output,
         )
         return
-    click.echo(f"A recovery that was cut short is finished: {owner.name} is cluster {owner.cluster_id} now.")
+    click.echo(f"Completed an interrupted recovery: {owner.name} is now in cluster {owner.cluster_id}.")
 
 
 def _show(findings: "Findings", plan: "RecoveryPlan", others: "list[Other]", dry_run: bool) -> None:
     rows = [
         ("data directory", findings.data_dir),
         ("member", f"{findings.remains}, of cluster {findings.cluster_id}"),
-        ("last entry of its log", f"index {findings.last_index}, term {findings.last_term}"),
+        ("last log entry", f"index {findings.last_index}, term {findings.last_term}"),
         ("known to be committed", f"index {findings.commit_index}"),
-        ("revision there", f"{findings.revision} at index {findings.applied_index}, the log is applied on top"),
+        ("checkpoint revision", f"{findings.revision} at index {findings.applied_index}, the log is applied on top"),
         ("log last written", findings.last_write),
-        ("members that vanish", ", ".join(findings.vanish) or "none"),
-        *(("asked " + other.name, other.found) for other in others),
+        ("members to remove", ", ".join(findings.vanish) or "none"),
+        *(("probed " + other.name, other.found) for other in others),
         (
             "new cluster",
             f"{plan.cluster.cluster_id:x}, member {plan.name} ({plan.identity.member_id:x}) at {plan.peer}",
@@ -167,23 +173,23 @@ def _show(findings: "Findings", plan: "RecoveryPlan", others: "list[Other]", dry
     for line in _warnings(findings):
         errors.say(line, color="yellow")
     if dry_run:
-        errors.say("dry run: nothing is changed")
+        errors.say("dry run: nothing was changed")
 
 
 def _warnings(findings: "Findings") -> list[str]:
-    """What the operator has to know before deciding."""
+    """Return the warnings that the operator must see before confirming."""
     lines = []
     if findings.uncertain_entries:
         lines.append(
-            f"{findings.uncertain_entries} entries behind index {findings.commit_index} "
+            f"{findings.uncertain_entries} entries after index {findings.commit_index} "
             f"({findings.uncertain_with_writes} with commands) may or may not have been acknowledged; they are kept"
         )
     if findings.torn_bytes:
         lines.append(f"{findings.torn_bytes} bytes at the end of the log are an unfinished write and are dropped")
     if findings.vanish:
         lines.append(
-            f"writes behind index {findings.last_index} that the lost members acknowledged without this one are lost; "
-            "how many there were cannot be known from here"
+            f"writes after index {findings.last_index} that the lost members acknowledged without this one are lost; "
+            "their number cannot be determined from this member"
         )
     return lines
 

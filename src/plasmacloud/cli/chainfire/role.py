@@ -29,18 +29,18 @@ _TO_THE_END = b"\0"
     ),
 )
 def role() -> None:
-    """Say what users may do.
+    """Manage roles and their permissions.
 
-    A role permits to read or to write keys and ranges of keys. Users have any number of roles (`plasma chainfire user
-    grant`).
+    A role grants read or write access to keys and key ranges. A user can have any number of roles (`plasma chainfire
+    user grant`).
     """
 
 
 def _range_options(command: Command) -> Command:
-    """A key, or a range of keys."""
+    """Add the arguments and flags that select a key or a key range."""
     for option in (
         click.option("--from-key", is_flag=True, help="All keys from KEY on."),
-        click.option("--prefix", is_flag=True, help="All keys that begin with KEY; '' is all there are."),
+        click.option("--prefix", is_flag=True, help="All keys that begin with KEY; '' selects every key."),
         click.argument("range_end", type=KEY, required=False),
         click.argument("key", type=KEY),
     ):
@@ -50,7 +50,7 @@ def _range_options(command: Command) -> Command:
 
 def _range(range_end: bytes | None, prefix: bool, from_key: bool) -> dict[str, Any]:
     if (range_end is not None) + prefix + from_key > 1:
-        raise click.UsageError("RANGE_END, --prefix and --from-key exclude each other")
+        raise click.UsageError("RANGE_END, --prefix and --from-key are mutually exclusive")
     return {"range_end": range_end, "prefix": prefix, "from_key": from_key}
 
 
@@ -58,7 +58,7 @@ def _range(range_end: bytes | None, prefix: bool, from_key: bool) -> dict[str, A
 @click.argument("name")
 @cluster_command
 def add(settings: Settings, name: str) -> None:
-    """Make a role that permits nothing yet."""
+    """Create a role without permissions."""
     done(settings, lambda client: client.auth.role_add(name), f"role {name} added", role=name)
 
 
@@ -66,7 +66,7 @@ def add(settings: Settings, name: str) -> None:
 @click.argument("name")
 @cluster_command
 def delete(settings: Settings, name: str) -> None:
-    """Remove a role, from all who have it, too."""
+    """Delete a role and revoke it from all users."""
     done(settings, lambda client: client.auth.role_delete(name), f"role {name} deleted", role=name)
 
 
@@ -84,9 +84,9 @@ def delete(settings: Settings, name: str) -> None:
 def grant(
     settings: Settings, name: str, access: str, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool
 ) -> None:
-    """Permit to read or write KEY, or the keys up to, not including, RANGE_END.
+    """Grant a role access to KEY, or to the range from KEY up to but not including RANGE_END.
 
-    Replaces what was permitted with exactly the same range.
+    Replaces any permission of the role on exactly the same range.
     """
     from plasmacloud.client import Access
 
@@ -103,9 +103,9 @@ def grant(
 @_range_options
 @cluster_command
 def revoke(settings: Settings, name: str, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool) -> None:
-    """Take back what was permitted with exactly this key or range. That counts from the next request on."""
+    """Revoke a role's permission on exactly this key or range. Takes effect with the next request."""
     where = _range(range_end, prefix, from_key)
-    text = f"role {name} no longer permits anything with exactly this range"
+    text = f"permission on this range revoked from role {name}"
     done(settings, lambda client: client.auth.role_revoke_permission(name, key, **where), text, role=name)
 
 
@@ -124,7 +124,7 @@ def list_roles(settings: Settings) -> None:
 @click.argument("name")
 @cluster_command
 def show(settings: Settings, name: str) -> None:
-    """Show what a role permits."""
+    """Show a role's permissions."""
     found = settings.run(lambda client: client.auth.role_get(name))
     if settings.output != "table":
         emit([_fields(one) for one in found], settings.output)
@@ -147,7 +147,7 @@ def _keys(permission: "Permission") -> str:
     if not end:
         return printable(key)
     if end == _TO_THE_END:
-        return "all" if key == _TO_THE_END else f"{printable(key)} and all behind it"
+        return "all" if key == _TO_THE_END else f"{printable(key)} and all later keys"
     if end == prefix_end(key):
         return f"{printable(key)}…"
     return f"{printable(key)} up to {printable(end)}"

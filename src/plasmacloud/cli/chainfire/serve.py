@@ -26,7 +26,7 @@ Examples:
       --listen-client 10.0.0.1:2379 --listen-peer 10.0.0.1:2380 \\
       --initial-cluster n1=10.0.0.1:2380,n2=10.0.0.2:2380,n3=10.0.0.3:2380
 \b
-  One machine first, then others that join it:
+  One machine first, then others join it:
     plasma chainfire serve --name n1 --data-dir n1 --bootstrap
     plasma chainfire serve --name n2 --data-dir n2 --join 127.0.0.1:2379 \\
       --listen-client 127.0.0.1:22379 --listen-peer 127.0.0.1:22380
@@ -34,13 +34,13 @@ Examples:
   The same from a file; each key is a flag without its dashes:
     plasma chainfire serve --config node.toml
 \b
-SIGTERM, Ctrl-C or a closed terminal hands leadership over, finishes the requests under way and exits with 0.
+SIGTERM, Ctrl-C or a closed terminal transfers leadership, finishes in-flight requests and exits with 0.
 Exit status 6: the configuration or the data directory was refused. 7: the disk failed or its data is damaged.
 """
 
 
 def _load_config(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
-    """Make the keys of the TOML file the defaults of the flags; flags and environment variables go before them."""
+    """Use the keys of the TOML file as flag defaults. Flags and environment variables take precedence."""
     if path is None:
         return
     import tomllib
@@ -57,13 +57,13 @@ def _load_config(ctx: click.Context, _param: click.Parameter, path: Path | None)
     if unknown:
         raise ConfigError(
             f"{path} has unknown keys: {', '.join(unknown)}",
-            hint=f"known are {', '.join(sorted(name.replace('_', '-') for name in known if name))}",
+            hint=f"valid keys are {', '.join(sorted(name.replace('_', '-') for name in known if name))}",
         )
     ctx.default_map = {**(ctx.default_map or {}), **defaults}
 
 
 def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
-    """Flags as etcd has them, for PEM files one by one."""
+    """Add etcd-style flags that each name one PEM file."""
 
     def add(command: Command) -> Command:
         for flag, text in reversed(options):
@@ -89,7 +89,7 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
     "--data-dir",
     required=True,
     type=click.Path(path_type=Path, file_okay=False),
-    help="Where the log and the state live. Made when missing; never shared between members.",
+    help="Directory for the log and the state. Created if missing; never shared between members.",
 )
 @click.option("--listen-client", default="127.0.0.1:2379", show_default=True, help="Address for clients (etcd v3 API).")
 @click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
@@ -97,19 +97,19 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
     "--tls",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="TLS with clients, mutual TLS with the other members. DIR as `plasma pki` makes it: ca.crt and this member's "
-    "NAME.crt and NAME.key. Replaced files are taken over without a restart.",
+    help="Use TLS with clients and mutual TLS with peers. DIR is created by `plasma pki` and holds ca.crt and this "
+    "member's NAME.crt and NAME.key. Replaced files are reloaded without a restart.",
 )
 @click.option(
-    "--client-auth", "--client-cert-auth", is_flag=True, help="Serve only clients with a certificate of the authority."
+    "--client-auth", "--client-cert-auth", is_flag=True, help="Require a client certificate signed by the CA."
 )
 @click.option(
     "--auth-token",
     default="simple",
     show_default=True,
     metavar="simple|jwt,…",
-    help="What users get for their password: simple, or signed as in jwt,priv-key=FILE,sign-method=RS256,ttl=10m "
-    "(also pub-key=FILE). The same on all members.",
+    help="Type of auth token: simple, or a JWT such as jwt,priv-key=FILE,sign-method=RS256,ttl=10m (optionally "
+    "pub-key=FILE). Must be the same on all members.",
 )
 @click.option(
     "--auth-token-ttl",
@@ -117,37 +117,39 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
     metavar="TIME",
     default="5m",
     show_default=True,
-    help="How long an unused simple token is good for.",
+    help="Idle time after which a simple token expires.",
 )
 @click.option(
-    "--iam", is_flag=True, help="Where the cluster has users: take the tokens of `plasma login`, too. On all members."
+    "--iam",
+    is_flag=True,
+    help="With authentication enabled, also accept tokens from `plasma login`. Set on all members.",
 )
 @click.option(
     "--bcrypt-cost",
     type=int,
     default=10,
     show_default=True,
-    help="How slow hashes of passwords are, 4 to 31: each step takes twice as long.",
+    help="bcrypt cost of password hashes, 4 to 31. Each step doubles the hashing time.",
 )
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Allow plaintext on addresses that other machines reach, where the network is safe.",
+    help="Allow plaintext on non-loopback addresses. Use only on a trusted network.",
 )
 @_file_options(
-    ("--cert-file", "In place of --tls, towards clients: the certificate (with its chain)."),
-    ("--key-file", "The key of --cert-file."),
-    ("--trusted-ca-file", "The authority that signs clients' certificates."),
-    ("--peer-cert-file", "In place of --tls, towards the other members: the certificate. Its common name is --name."),
-    ("--peer-key-file", "The key of --peer-cert-file."),
-    ("--peer-trusted-ca-file", "The authority that signs the members' certificates."),
+    ("--cert-file", "Server certificate (with its chain) for clients, instead of --tls."),
+    ("--key-file", "Private key of --cert-file."),
+    ("--trusted-ca-file", "CA certificate for verifying clients."),
+    ("--peer-cert-file", "Certificate for peer connections, instead of --tls. Its common name must be --name."),
+    ("--peer-key-file", "Private key of --peer-cert-file."),
+    ("--peer-trusted-ca-file", "CA certificate for verifying peers."),
 )
 @click.option(
     "--initial-cluster",
     default="",
     help="All founding members: n1=host:port,n2=host:port,… with their peer addresses. Without it: this member alone.",
 )
-@click.option("--bootstrap", is_flag=True, help="Found a cluster of this member alone; others --join it.")
+@click.option("--bootstrap", is_flag=True, help="Create a single-member cluster that others can --join.")
 @click.option(
     "--join",
     multiple=True,
@@ -157,13 +159,13 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
 @click.option(
     "--join-timeout", type=Duration(), default="60s", show_default=True, help="Give up joining after this long."
 )
-@click.option("--learner", is_flag=True, help="With --join: stay a learner until promoted by hand.")
+@click.option("--learner", is_flag=True, help="With --join: stay a learner until promoted manually.")
 @click.option(
     "--bootstrap-expect",
     type=int,
     default=0,
     metavar="N",
-    help="Found the cluster together with others as soon as N machines have found each other; later ones join.",
+    help="Create the cluster once N machines have discovered each other; later machines join it.",
 )
 @click.option(
     "--seeds", multiple=True, metavar="HOST:PORT", help="With --bootstrap-expect: client addresses of some machines."
@@ -173,10 +175,14 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
     type=Duration(),
     default="10m",
     show_default=True,
-    help="A learner that has never come is removed after this long.",
+    help="Remove a learner that has not connected after this long.",
 )
 @click.option(
-    "--dead-after", type=Duration(), default="5m", show_default=True, help="Report a member silent for this long."
+    "--dead-after",
+    type=Duration(),
+    default="5m",
+    show_default=True,
+    help="Consider a member dead after this long without contact.",
 )
 @click.option(
     "--dead-members",
@@ -190,21 +196,21 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
     type=Size(),
     default="0B",
     show_default=True,
-    help="Send snapshots to other members no faster than so many bytes a second (e.g. 50MiB); 0B: as fast as it goes.",
+    help="Limit snapshot transfers to other members to this many bytes per second (e.g. 50MiB); 0B: no limit.",
 )
 @click.option(
     "--history-limit",
     type=Size(),
     default="512MiB",
     show_default=True,
-    help="Forget revisions older than the last so many bytes of changes; 0B: keep them until a client compacts.",
+    help="Compact automatically to keep about this much history; 0B: keep it until a client compacts.",
 )
 @click.option(
     "--quota-backend-bytes",
     type=QuotaSize(),
     default="8GiB",
     show_default=True,
-    help="Refuse writes while the state of a majority takes more than this; none: no quota. Past revisions take at "
+    help="Refuse writes while the state exceeds this size on a majority; none: no quota. History may use at "
     "most a quarter of it.",
 )
 @click.option(
@@ -218,23 +224,26 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
 @click.option(
     "--hold-cluster-version",
     is_flag=True,
-    help="While this member runs, the cluster keeps its version: every member can still go back to the older release.",
+    help="Do not raise the cluster version while this member runs, so that members can still be downgraded.",
 )
 @click.option(
-    "--cluster-token", default="plasmacloud", show_default=True, help="Keeps clusters with equal addresses apart."
+    "--cluster-token",
+    default="plasmacloud",
+    show_default=True,
+    help="Distinguishes clusters that use the same addresses.",
 )
 @click.option(
     "--advertise-client",
     multiple=True,
     metavar="HOST:PORT",
-    help="Address under which clients reach this member, if it is not --listen-client. May be repeated.",
+    help="Address at which clients reach this member, if it is not --listen-client. May be repeated.",
 )
 @click.option(
     "--election-timeout",
     type=Duration(),
     default="300ms",
     show_default=True,
-    help="A leader silent for this long (up to twice this long) is replaced.",
+    help="Start an election after this long (up to twice this long) without hearing from the leader.",
 )
 @click.option(
     "--heartbeat-interval",
@@ -285,10 +294,10 @@ def serve(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Run one ChainFire member: a replica of a key-value store that speaks the etcd v3 API.
+    """Run one member of ChainFire, a replicated key-value store with the etcd v3 API.
 
-    The log goes to stderr. The member serves as soon as a majority of the cluster runs. Addresses that other machines
-    reach need --tls (or --insecure).
+    The log goes to stderr. The member serves clients as soon as a majority of the cluster is running. Non-loopback
+    addresses require --tls (or --insecure).
     """
     from plasmacloud.base import compiled
 

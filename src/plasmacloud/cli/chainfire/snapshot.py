@@ -1,4 +1,4 @@
-"""`plasma chainfire snapshot`: a cluster's data as one file: take it, check it, begin a new cluster with it."""
+"""`plasma chainfire snapshot`: save a cluster's data to a file, verify the file, or restore a cluster from it."""
 
 import shlex
 import tempfile
@@ -40,12 +40,12 @@ def snapshot() -> None:
     )
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--endpoint", metavar="HOST:PORT", help="The member to take it from. [default: the first of --endpoints]")
+@click.option("--endpoint", metavar="HOST:PORT", help="The member to snapshot. [default: the first of --endpoints]")
 @cluster_command
 def save(settings: Settings, file: Path, endpoint: str | None) -> None:
-    """Take a snapshot of the cluster's data and write it to FILE, whole or not at all, readable by its owner only.
+    """Save a snapshot of the cluster's data to FILE. The file is written atomically and readable only by its owner.
 
-    It has everything that was applied on the member when it began. Serving goes on meanwhile.
+    The snapshot holds everything that the member had applied when it started. The member keeps serving clients.
     """
     from plasmacloud.client.transfer.snapshot_file import receive_snapshot
 
@@ -63,7 +63,7 @@ def save(settings: Settings, file: Path, endpoint: str | None) -> None:
 
 
 def _describe_saved(part: Path) -> dict[str, Any]:
-    """What is in it; nothing for a snapshot of etcd."""
+    """Return the details of a snapshot file, or an empty dict for an etcd snapshot."""
     from plasmacloud.storage.snapshot import DamagedSnapshot, read_info
 
     try:
@@ -84,15 +84,15 @@ def _describe_saved(part: Path) -> dict[str, Any]:
 @click.argument("file", type=FILE)
 @cluster_command
 def status(settings: Settings, file: Path) -> None:
-    """Read FILE completely, check it, and say what it holds. Exit code 7 when it is damaged.
+    """Verify the snapshot FILE and show what it contains. Exits with 7 if it is damaged.
 
-    It may also be a database of etcd.
+    FILE may also be an etcd database.
     """
     from plasmacloud.client.transfer.etcd_file import is_etcd_file
     from plasmacloud.storage.snapshot import verify
 
     if is_etcd_file(file):
-        _tell_etcd(settings, file)
+        _show_etcd(settings, file)
         return
     info = verify(file)
     body = {"file": str(file), "size_bytes": info.size_bytes, **_plain(info)}
@@ -131,8 +131,8 @@ def _plain(info: "SnapshotInfo") -> dict[str, Any]:
     }
 
 
-def _tell_etcd(settings: Settings, path: Path) -> None:
-    """What etcd has left, and what can be done with it."""
+def _show_etcd(settings: Settings, path: Path) -> None:
+    """Print the details of an etcd database and the commands that accept it."""
     from plasmacloud.client.transfer.etcd_file import EtcdFile
 
     size_bytes = path.stat().st_size
@@ -153,8 +153,10 @@ def _tell_etcd(settings: Settings, path: Path) -> None:
         ["KIND", "REVISION", "TOTAL KEYS", "LEASES", "TOTAL SIZE"],
         [["etcd", body["revision"], body["total_keys"], body["leases"], format_size(size_bytes)]],
     )
-    errors.say(f"a database of etcd: `plasma chainfire import {shlex.quote(str(path))}` copies it into a cluster,")
-    errors.say("and `plasma chainfire snapshot restore` begins a new one that goes on with its revisions")
+    errors.say(
+        f"this is an etcd database: `plasma chainfire import {shlex.quote(str(path))}` copies it into a cluster,"
+    )
+    errors.say("and `plasma chainfire snapshot restore` creates a new cluster from it, preserving revisions")
 
 
 @snapshot.command(
@@ -170,7 +172,7 @@ def _tell_etcd(settings: Settings, path: Path) -> None:
     "--data-dir",
     required=True,
     type=click.Path(path_type=Path, file_okay=False),
-    help="The directory to make. It must be empty or not exist.",
+    help="The data directory to create. It must be empty or not exist.",
 )
 @click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
 @click.option(
@@ -181,14 +183,14 @@ def _tell_etcd(settings: Settings, path: Path) -> None:
 @click.option(
     "--cluster-token",
     required=True,
-    help="A word never used before: it makes the new cluster another one than the old.",
+    help="A token never used before, which gives the new cluster a different ID from the old one.",
 )
 @click.option(
     "--bump-revision",
     type=click.IntRange(min=0),
     default=0,
     metavar="N",
-    help="Begin N revisions above the snapshot's, with everything up to there compacted.",
+    help="Start N revisions above the snapshot's revision, and mark all earlier revisions as compacted.",
 )
 @cluster_command
 def restore(
@@ -201,17 +203,17 @@ def restore(
     cluster_token: str,
     bump_revision: int,
 ) -> None:
-    """Make the data directory of one member of a NEW cluster that begins with the data in FILE.
+    """Create the data directory of one member of a NEW cluster from the snapshot FILE.
 
-    Run it with the same file and the same --initial-cluster and --cluster-token for each member; then start all of them
-    with these flags. Members of the cluster that the snapshot is from cannot talk to the new one.
+    Run this for each member with the same file, --initial-cluster and --cluster-token, then start all members with
+    these flags. Members of the original cluster cannot connect to the new one.
 
-    Clients that watch or cache the old cluster may have seen more revisions than the snapshot has, and the new cluster
-    would give them out again for other changes. With --bump-revision (say 1000000000, the same for each member) it
-    begins above all of them, and such clients are told that what they know is compacted and read everything anew.
+    Clients that watch or cache the old cluster may have seen revisions newer than the snapshot, and the new cluster
+    would reuse those numbers for other changes. With --bump-revision (for example 1000000000, the same for each member)
+    it starts above them, so such clients get a compaction error and reread everything.
 
-    FILE may also be a database of etcd, as `etcdctl snapshot save` writes it. Keys keep their revisions and versions,
-    and their past back to the last compaction; leases keep their IDs. Users and roles are left out.
+    FILE may also be an etcd database from `etcdctl snapshot save`. Keys keep their revisions, versions and history back
+    to the last compaction, and leases keep their IDs. Users and roles are left out.
     """
     from plasmacloud.base.address import parse_address
     from plasmacloud.chainfire.recovery import restore_member
@@ -247,13 +249,13 @@ def restore(
         emit(body, settings.output)
         return
     click.echo(f"{data_dir}: member {name} of the new cluster {body['cluster_id']}, revision {body['revision']}")
-    errors.say("start it, when the other members are restored too, with:")
+    errors.say("once all members are restored, start this one with:")
     click.echo(f"  {command} --listen-client HOST:PORT")
 
 
 @contextmanager
 def _own_snapshot(file: Path, data_dir: Path) -> Iterator[Path]:
-    """The file, or a snapshot made of it for the time being, on the disk that the data are for."""
+    """Yield the snapshot file. An etcd database is first converted to a temporary file next to the data directory."""
     from plasmacloud.client.transfer.etcd_file import is_etcd_file
 
     if not is_etcd_file(file):

@@ -19,20 +19,21 @@ if TYPE_CHECKING:
 @click.group(
     cls=LazyGroup,
     epilog=examples(
-        "plasma chainfire user add ann --user root            # asks for her password",
-        "plasma chainfire user grant ann jobs --user root     # she may do what the role jobs permits",
+        "plasma chainfire user add ann --user root            # prompts for the password",
+        "plasma chainfire user grant ann jobs --user root     # gives ann the role jobs",
         "plasma chainfire user list --user root",
     ),
 )
 def user() -> None:
-    """Add and change users.
+    """Manage users.
 
-    Users count from `plasma chainfire auth enable` on. What they may do, their roles say (`plasma chainfire role`).
+    Users take effect after `plasma chainfire auth enable`. Their roles decide what they can do (`plasma chainfire
+    role`).
     """
 
 
 def done(settings: Settings, work: "Callable[[Client], Awaitable[Any]]", text: str, **fields: Any) -> None:
-    """Do it, and say so."""
+    """Run a request, then print ``text``, or ``fields`` for JSON and YAML output."""
     settings.run(work)
     if settings.output != "table":
         emit(fields, settings.output)
@@ -48,11 +49,11 @@ def done(settings: Settings, work: "Callable[[Client], Awaitable[Any]]", text: s
     )
 )
 @click.argument("name")
-@click.option("--no-password", is_flag=True, help="Only a client certificate with this common name will do.")
+@click.option("--no-password", is_flag=True, help="Allow login only with a client certificate for NAME.")
 @NEW_PASSWORD
 @cluster_command
 def add(settings: Settings, name: str, no_password: bool, new_password_file: Path | None) -> None:
-    """Make a user, who may do nothing yet."""
+    """Create a user without roles."""
     password = None if no_password else new_password(name, new_password_file)
     done(settings, lambda client: client.auth.user_add(name, password), f"user {name} added", user=name, roles=[])
 
@@ -61,7 +62,7 @@ def add(settings: Settings, name: str, no_password: bool, new_password_file: Pat
 @click.argument("name")
 @cluster_command
 def delete(settings: Settings, name: str) -> None:
-    """Remove a user. Whoever is logged in as him is not any more."""
+    """Delete a user and end their sessions."""
     done(settings, lambda client: client.auth.user_delete(name), f"user {name} deleted", user=name)
 
 
@@ -70,7 +71,7 @@ def delete(settings: Settings, name: str) -> None:
 @NEW_PASSWORD
 @cluster_command
 def passwd(settings: Settings, name: str, new_password_file: Path | None) -> None:
-    """Change a user's password. Whoever is logged in as him has to log in again."""
+    """Change a user's password. Their clients must log in again."""
     password = new_password(name, new_password_file)
     text = f"password of {name} changed"
     done(settings, lambda client: client.auth.user_change_password(name, password), text, user=name)
@@ -81,7 +82,7 @@ def passwd(settings: Settings, name: str, new_password_file: Path | None) -> Non
 @click.argument("role")
 @cluster_command
 def grant(settings: Settings, name: str, role: str) -> None:
-    """Let a user do what ROLE permits, too. The role root permits everything."""
+    """Grant ROLE to a user. The role root permits everything."""
     text = f"{name} has the role {role}"
     done(settings, lambda client: client.auth.user_grant_role(name, role), text, user=name, role=role)
 
@@ -91,7 +92,7 @@ def grant(settings: Settings, name: str, role: str) -> None:
 @click.argument("role")
 @cluster_command
 def revoke(settings: Settings, name: str, role: str) -> None:
-    """Take a role from a user. That counts from his next request on, and ends his watches."""
+    """Revoke a role from a user. Takes effect with their next request and ends their watches."""
     text = f"{name} no longer has the role {role}"
     done(settings, lambda client: client.auth.user_revoke_role(name, role), text, user=name, role=role)
 
@@ -115,7 +116,7 @@ def list_users(settings: Settings) -> None:
 @click.argument("name")
 @cluster_command
 def show(settings: Settings, name: str) -> None:
-    """Show a user's roles. Everybody may look at himself."""
+    """Show a user's roles. Every user may view their own."""
     roles = settings.run(lambda client: client.auth.user_get(name))
     if settings.output != "table":
         emit({"user": name, "roles": list(roles)}, settings.output)

@@ -1,1 +1,1 @@
-"""`plasma kv` and `plasma lock`."""
+"""The `plasma kv` and `plasma lock` commands."""

@@ -1,4 +1,4 @@
-"""`plasma kv`: put, get, del, txn, compact; `watch` and `lease` have files of their own."""
+"""`plasma kv`: put, get, del, txn and compact. `watch` and `lease` are in separate modules."""
 
 import os
 import sys
@@ -23,17 +23,16 @@ REVISION = click.IntRange(min=1)
 @click.group(
     cls=LazyGroup,
     lazy={
-        "watch": Lazy("plasmacloud.cli.kv.watch:watch", "Print what happens to KEY, as it happens."),
-        "lease": Lazy(
-            "plasmacloud.cli.kv.lease:lease", "Make leases: keys that are deleted unless somebody renews them."
-        ),
+        "watch": Lazy("plasmacloud.cli.kv.watch:watch", "Print changes to KEY as they happen."),
+        "lease": Lazy("plasmacloud.cli.kv.lease:lease", "Manage leases, which delete their keys when they expire."),
     },
     epilog=examples("plasma kv put greeting hello", "plasma kv get greeting", "plasma kv get --prefix /config/"),
 )
 def kv() -> None:
-    """Read and write keys of the replicated store (ChainFire, or any etcd).
+    """Read and write keys in the replicated store (ChainFire or etcd).
 
-    Keys and values are bytes. What is not UTF-8 is escaped in tables, and {"base64": "…"} in JSON and YAML.
+    Keys and values are bytes. Data that is not UTF-8 is escaped in tables and shown as {"base64": "…"} in JSON and
+    YAML.
     """
 
 
@@ -51,10 +50,10 @@ def kv() -> None:
     "--file", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Take the value from a file."
 )
 @click.option("--lease", metavar="ID", default="0", help="Attach to this lease (hexadecimal).")
-@click.option("--prev-kv", is_flag=True, help="Show what was there before.")
+@click.option("--prev-kv", is_flag=True, help="Show the previous value.")
 @cluster_command
 def put(settings: Settings, key: bytes, value: str | None, file: Path | None, lease: str, prev_kv: bool) -> None:
-    """Set KEY to VALUE; a VALUE of - is read from standard input, byte by byte."""
+    """Set KEY to VALUE. If VALUE is -, the exact bytes of standard input are used."""
     if (value is None) == (file is None):
         raise click.UsageError("give the value once: as an argument, - for standard input, or --file")
     data = file.read_bytes() if file is not None else _value(value)
@@ -90,13 +89,13 @@ def _value(value: str | None) -> bytes:
 @click.argument("range_end", type=KEY, required=False)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--from-key", is_flag=True, help="All keys from KEY on.")
-@click.option("--limit", type=click.IntRange(min=0), default=0, help="At most so many keys.")
-@click.option("--rev", type=REVISION, help="As of this revision.")
+@click.option("--limit", type=click.IntRange(min=0), default=0, help="Return at most this many keys.")
+@click.option("--rev", type=REVISION, help="Read as of this revision.")
 @click.option("--sort-by", type=click.Choice(["key", "version", "create", "mod", "value"]), help="Sort the keys.")
 @click.option("--order", type=click.Choice(["ascend", "descend"]), help="Direction of the sort.")
-@click.option("--keys-only", is_flag=True, help="Without the values.")
-@click.option("--count-only", is_flag=True, help="Only how many.")
-@click.option("--print-value-only", is_flag=True, help="Only the values: byte by byte into a file or pipe.")
+@click.option("--keys-only", is_flag=True, help="Print only the keys.")
+@click.option("--count-only", is_flag=True, help="Print only the number of keys.")
+@click.option("--print-value-only", is_flag=True, help="Print only the values, as raw bytes to a file or pipe.")
 @click.option(
     "--consistency",
     type=click.Choice(["l", "s"]),
@@ -120,13 +119,13 @@ def get(
     print_value_only: bool,
     consistency: str,
 ) -> None:
-    """Print KEY, or the range from KEY up to RANGE_END. Exit code 1 when there is nothing."""
+    """Print KEY, or the range from KEY up to RANGE_END. Exits with 1 if no key is found."""
     if (range_end is not None) + prefix + from_key > 1:
-        raise click.UsageError("RANGE_END, --prefix and --from-key exclude each other")
+        raise click.UsageError("RANGE_END, --prefix and --from-key are mutually exclusive")
     if keys_only + count_only + print_value_only > 1:
-        raise click.UsageError("--keys-only, --count-only and --print-value-only exclude each other")
+        raise click.UsageError("--keys-only, --count-only and --print-value-only are mutually exclusive")
     if not (key or prefix or from_key):
-        raise click.UsageError("a key is not empty; for all keys, use --prefix ''")
+        raise click.UsageError("KEY must not be empty; for all keys, use --prefix ''")
     from plasmacloud.client.ops import Order, SortBy
 
     result = settings.run(
@@ -163,8 +162,10 @@ def get(
 
 
 def _print_values(kvs: "tuple[KeyValue, ...]") -> None:
-    """One value: exactly its bytes, so that it survives a round trip; several: one a line. On a terminal without what
-    the terminal would take for commands."""
+    """Print one value as its exact bytes, or several values one per line.
+
+    On a terminal, control characters are made harmless.
+    """
     if on_terminal():
         for each in kvs:
             click.echo(readable(each.value))
@@ -182,16 +183,16 @@ def _print_values(kvs: "tuple[KeyValue, ...]") -> None:
 @click.argument("range_end", type=KEY, required=False)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--from-key", is_flag=True, help="All keys from KEY on.")
-@click.option("--prev-kv", is_flag=True, help="Show what was deleted.")
+@click.option("--prev-kv", is_flag=True, help="Show the deleted keys and values.")
 @cluster_command
 def delete(
     settings: Settings, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool, prev_kv: bool
 ) -> None:
-    """Delete KEY, or the range from KEY up to RANGE_END. Deleting nothing is no error."""
+    """Delete KEY, or the range from KEY up to RANGE_END. It is not an error if no key matches."""
     if (range_end is not None) + prefix + from_key > 1:
-        raise click.UsageError("RANGE_END, --prefix and --from-key exclude each other")
+        raise click.UsageError("RANGE_END, --prefix and --from-key are mutually exclusive")
     if not (key or prefix or from_key):
-        raise click.UsageError("a key is not empty; to delete everything, use --prefix ''")
+        raise click.UsageError("KEY must not be empty; to delete everything, use --prefix ''")
     result = settings.run(
         lambda client: client.delete(key, range_end=range_end, prefix=prefix, from_key=from_key, prev_kv=prev_kv)
     )
@@ -218,14 +219,17 @@ def delete(
         """echo '{"success": [{"put": {"key": "a", "value": "1"}}]}' | plasma kv txn""",
     )
 )
-@click.option("--file", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Read it from a file.")
+@click.option(
+    "--file", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Read the transaction from a file."
+)
 @cluster_command
 def txn(settings: Settings, file: Path | None) -> None:
-    """Run a transaction read from standard input. Exit code 1 when a comparison did not hold.
+    """Run a transaction read from standard input. Exits with 1 if a comparison fails.
 
-    Three blocks, each ended by an empty line: comparisons, what to do when all of them hold, what to do when one does
-    not. Comparisons are value, version, create, mod or lease of a key with =, !=, < or >. Operations are put KEY VALUE,
-    get KEY and del KEY, with --prefix or --from-key for ranges. Input that begins with { is JSON.
+    The input has three blocks, each ended by an empty line: the comparisons, the operations to run if all succeed, and
+    the operations to run otherwise. A comparison tests the value, version, create, mod or lease of a key with =, !=, <
+    or >. The operations are put KEY VALUE, get KEY and del KEY, with --prefix or --from-key for ranges. Input that
+    begins with { is parsed as JSON.
     """
     from plasmacloud.cli.kv.txn_text import parse
 
@@ -245,7 +249,7 @@ def txn(settings: Settings, file: Path | None) -> None:
 @click.option("--physical", is_flag=True, help="Wait until the space is released.")
 @cluster_command
 def compact(settings: Settings, revision: int, physical: bool) -> None:
-    """Forget all history before REVISION; the newest value of every key stays."""
+    """Discard all history before REVISION. The latest value of every key is kept."""
     result = settings.run(lambda client: client.compact(revision, physical=physical))
     if settings.output != "table":
         emit({"header": header_fields(result.header), "compacted": revision}, settings.output)
@@ -283,7 +287,7 @@ def _range(result: "RangeResult", *, keys_only: bool = False) -> dict[str, Any]:
 
 
 def _op_result(result: "OpResult", *, prev_kv: bool = False) -> dict[str, Any]:
-    """Any result as plain values."""
+    """Convert the result of any operation for JSON and YAML output."""
     from plasmacloud.client.types import DeleteResult, PutResult, RangeResult
 
     match result:

@@ -1,4 +1,4 @@
-"""Keys, headers and leases as the commands of `plasma kv` print and read them."""
+"""Parsing and formatting of keys, headers and lease IDs for the `plasma kv` commands."""
 
 import os
 from collections.abc import Sequence
@@ -14,12 +14,11 @@ if TYPE_CHECKING:
 
 
 class KeyArgument(ParamType[bytes]):
-    """A key as the bytes that it was on the command line; they need not be UTF-8."""
+    """A key argument, taken as the raw bytes from the command line. It need not be UTF-8."""
 
     name = "text"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> bytes:
-        """What a shell passed, byte by byte."""
         return value if isinstance(value, bytes) else os.fsencode(value)
 
 
@@ -27,7 +26,7 @@ KEY = KeyArgument()
 
 
 def kv_table(kvs: "Sequence[KeyValue]", *, keys_only: bool = False) -> None:
-    """Keys as a table for people."""
+    """Print key-value pairs as a table."""
     if keys_only:
         table(["KEY", "MOD", "VERSION"], [[printable(kv.key), kv.mod_revision, kv.version] for kv in kvs])
         return
@@ -38,7 +37,7 @@ def kv_table(kvs: "Sequence[KeyValue]", *, keys_only: bool = False) -> None:
 
 
 def emit_one_of_many(value: Any, output: str) -> None:
-    """Write plain values that others follow: a line of JSON, or a YAML document."""
+    """Print one item of a stream, as a line of JSON or a YAML document."""
     if output == "json":
         click.echo(json_text(value))
     else:
@@ -47,7 +46,7 @@ def emit_one_of_many(value: Any, output: str) -> None:
 
 
 def header_fields(header: "Header") -> dict[str, Any]:
-    """As plain values."""
+    """Convert a response header for JSON and YAML output."""
     return {
         "cluster_id": hex_id(header.cluster_id),
         "member_id": hex_id(header.member_id),
@@ -57,7 +56,7 @@ def header_fields(header: "Header") -> dict[str, Any]:
 
 
 def key_value_fields(kv: "KeyValue", *, keys_only: bool = False) -> dict[str, Any]:
-    """As plain values."""
+    """Convert a key-value pair for JSON and YAML output."""
     value = {} if keys_only else {"value": plain(kv.value)}
     return {
         "key": plain(kv.key),
@@ -70,8 +69,8 @@ def key_value_fields(kv: "KeyValue", *, keys_only: bool = False) -> dict[str, An
 
 
 def parse_lease(text: str) -> int:
-    """The number of a lease from its hexadecimal form."""
+    """Parse a hexadecimal lease ID."""
     try:
         return int(text, 16)
     except ValueError:
-        raise click.UsageError(f"{text!r} is not a lease ID; it is a hexadecimal number") from None
+        raise click.UsageError(f"{text!r} is not a lease ID; expected a hexadecimal number") from None

@@ -26,21 +26,21 @@ _RENEWALS_PER_TTL = 3
     ),
 )
 def lease() -> None:
-    """Make leases: keys that are deleted unless somebody renews them.
+    """Manage leases, which delete their keys when they expire.
 
-    A key that is put under a lease is deleted when the lease ends: when nobody has renewed it for its time to live, or
-    when it is revoked. IDs are hexadecimal.
+    A key attached to a lease is deleted when the lease is revoked or has not been renewed for its time to live (TTL).
+    Lease IDs are hexadecimal.
     """
 
 
 @lease.command(epilog=examples("plasma kv lease grant 60s", "plasma kv lease grant 5m --id 7a1b -o json"))
 @click.argument("ttl", type=Duration())
-@click.option("--id", "lease_id", metavar="ID", default="0", help="The ID to give it; else the store chooses one.")
+@click.option("--id", "lease_id", metavar="ID", default="0", help="Lease ID to use; by default the store chooses one.")
 @cluster_command
 def grant(settings: Settings, ttl: float, lease_id: str) -> None:
-    """Make a lease that ends after TTL, such as 60s, unless it is renewed.
+    """Create a lease and print its ID.
 
-    Prints its ID.
+    The lease expires after TTL (such as 60s) unless it is renewed.
     """
     wanted = parse_lease(lease_id)
     granted = settings.run(lambda client: client.lease_grant(math.ceil(ttl), wanted))
@@ -49,14 +49,14 @@ def grant(settings: Settings, ttl: float, lease_id: str) -> None:
         return
     click.echo(hex_id(granted.id))
     if granted.ttl_s != ttl:
-        errors.say(f"it lasts {granted.ttl_s} s")
+        errors.say(f"the granted TTL is {granted.ttl_s} s")
 
 
 @lease.command(epilog=examples("plasma kv lease revoke 7a1b"))
 @click.argument("lease_id", metavar="ID")
 @cluster_command
 def revoke(settings: Settings, lease_id: str) -> None:
-    """End a lease now, and delete its keys."""
+    """Revoke a lease and delete its keys."""
     number = parse_lease(lease_id)
     header = settings.run(lambda client: client.lease_revoke(number))
     if settings.output != "table":
@@ -69,12 +69,12 @@ def revoke(settings: Settings, lease_id: str) -> None:
     "keep-alive", epilog=examples("plasma kv lease keep-alive 7a1b", "plasma kv lease keep-alive 7a1b --once")
 )
 @click.argument("lease_id", metavar="ID")
-@click.option("--once", is_flag=True, help="Renew it, and leave it.")
+@click.option("--once", is_flag=True, help="Renew the lease once and exit.")
 @cluster_command
 def keep_alive(settings: Settings, lease_id: str, once: bool) -> None:
-    """Renew a lease again and again, until Ctrl-C; then it runs out by itself.
+    """Keep renewing a lease until Ctrl-C, then let it expire.
 
-    Ends with an error when the lease is over.
+    Exits with an error if the lease has expired or was revoked.
     """
     import asyncio
 
@@ -90,7 +90,7 @@ def keep_alive(settings: Settings, lease_id: str, once: bool) -> None:
             except Unavailable as error:
                 if not ttl_s:
                     raise
-                errors.say(f"not renewed: {error}")  # it may still be there when the store is
+                errors.say(f"lease renewal failed; retrying: {error}")  # the lease may outlast the outage
                 await asyncio.sleep(1)
                 continue
             if settings.output != "table":
@@ -107,7 +107,7 @@ def keep_alive(settings: Settings, lease_id: str, once: bool) -> None:
 @lease.command("list", epilog=examples("plasma kv lease list", "plasma kv lease list -o json"))
 @cluster_command
 def list_(settings: Settings) -> None:
-    """All leases, and how long they last."""
+    """List all leases with their remaining time."""
 
     async def look(client: "Client") -> list[dict[str, Any]]:
         from plasmacloud.client import LeaseNotFound
@@ -116,7 +116,7 @@ def list_(settings: Settings) -> None:
         for number in await client.leases():
             try:
                 left = await client.lease_time_to_live(number)
-            except LeaseNotFound:  # it has ended meanwhile
+            except LeaseNotFound:  # it has expired since it was listed
                 continue
             found.append({"id": hex_id(number), "ttl_s": left.ttl_s, "granted_ttl_s": left.granted_ttl_s})
         return found
@@ -134,7 +134,7 @@ def list_(settings: Settings) -> None:
 @click.argument("lease_id", metavar="ID")
 @cluster_command
 def show(settings: Settings, lease_id: str) -> None:
-    """How long a lease lasts if nobody renews it, and the keys that end with it."""
+    """Show a lease's remaining time and its attached keys."""
     number = parse_lease(lease_id)
     left = settings.run(lambda client: client.lease_time_to_live(number, keys=True))
     if settings.output != "table":
@@ -148,6 +148,6 @@ def show(settings: Settings, lease_id: str) -> None:
             settings.output,
         )
         return
-    click.echo(f"lease {hex_id(number)} ends in {left.ttl_s} s; granted for {left.granted_ttl_s} s")
+    click.echo(f"lease {hex_id(number)} expires in {left.ttl_s} s; granted for {left.granted_ttl_s} s")
     for key in left.keys:
         click.echo(printable(key))

@@ -1,4 +1,4 @@
-"""`plasma lock`: run a command while nobody else does."""
+"""`plasma lock`: run a command while holding a cluster-wide lock."""
 
 import asyncio
 import contextlib
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from plasmacloud.client.lock import Lock
 
 NOT_FOUND: Final = 127
-"""As shells say it."""
+"""The exit code that shells use for "command not found"."""
 NOT_STARTED: Final = 126
 _PASSED_ON: Final = (
     signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2,
@@ -34,16 +34,16 @@ _SILENT_S: Final = 1.0
 
 
 class LockLost(PlasmaError):
-    """The command had to be stopped."""
+    """The lock was lost, so the command was stopped."""
 
     exit_code = ExitCode.OUTCOME_UNKNOWN
 
 
-class CommandBehind(click.Command):
-    """Takes another command as its last arguments, whose options are its own: also where no ``--`` says so."""
+class WrapperCommand(click.Command):
+    """A click command whose trailing arguments are another command line, even without a ``--`` before it."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Put the ``--`` in front of the second argument."""
+        """Insert ``--`` before the second positional argument."""
         flags = {name for option in self.get_params(ctx) if getattr(option, "is_flag", False) for name in option.opts}
         seen, at = 0, 0
         while at < len(args) and args[at] != "--":
@@ -59,7 +59,7 @@ class CommandBehind(click.Command):
 
 
 @click.command(
-    cls=CommandBehind,
+    cls=WrapperCommand,
     epilog=examples(
         "plasma lock nightly-backup -- ./backup.sh --all",
         "plasma lock nightly-backup --no-wait -- ./backup.sh        # exit code 1 if it runs elsewhere",
@@ -74,38 +74,45 @@ class CommandBehind(click.Command):
     default="10s",
     show_default=True,
     metavar="TIME",
-    help="When this machine dies, others get the lock after so long.",
+    help="If this machine fails, the lock is released after this long.",
 )
-@click.option("--timeout", "wait_s", type=Duration(), metavar="TIME", help="Wait so long for the lock; else for ever.")
+@click.option(
+    "--timeout",
+    "wait_s",
+    type=Duration(),
+    metavar="TIME",
+    help="Maximum time to wait for the lock. [default: no limit].",
+)
 @click.option("--no-wait", is_flag=True, help="Do not wait for the lock at all.")
 @partial(cluster_command, own_timeout=True)
 def lock(
     settings: Settings, name: bytes, command: tuple[str, ...], ttl: float, wait_s: float | None, no_wait: bool
 ) -> int:
-    """Run COMMAND while holding the lock NAME: on all machines of a cluster, one at a time.
+    """Run COMMAND while holding the cluster-wide lock NAME.
 
-    Waits for its turn, first come, first served, and gives the lock back when COMMAND ends. Exit code and signals are
-    COMMAND's. Without the lock it is 1, and COMMAND has not run. `etcdctl lock NAME` takes the same lock.
+    Waiters get the lock in order of arrival, and it is released when COMMAND exits. Signals are forwarded to COMMAND,
+    and its exit code is returned. If the lock is not acquired, COMMAND does not run and the exit code is 1. `etcdctl
+    lock NAME` takes the same lock.
 
-    COMMAND does not outlive the lock. When the store cannot be reached, it and all that it has started get SIGTERM, a
-    third of --ttl before others can have the lock; what is left then is killed. The same happens at once when somebody
-    deletes the lock. The exit code is 4.
+    COMMAND never outlives the lock. If the store is unreachable, COMMAND and its child processes get SIGTERM a third of
+    --ttl before another client can acquire the lock, and are killed when that time is up. The same happens at once if
+    the lock is deleted. The exit code is then 4.
 
-    For writes that must not come late, PLASMA_LOCK_TOKEN grows from one holder to the next, and is the create revision
-    of the key PLASMA_LOCK_KEY for as long as the lock is held.
+    PLASMA_LOCK_TOKEN is a fencing token: it increases from one holder to the next, and equals the create revision of
+    the key PLASMA_LOCK_KEY for as long as the lock is held.
     """
     if no_wait and wait_s is not None:
-        raise click.UsageError("--no-wait and --timeout exclude each other")
+        raise click.UsageError("--no-wait and --timeout are mutually exclusive")
     if not name:
-        raise click.UsageError("a lock has a name")
+        raise click.UsageError("NAME must not be empty")
     if shutil.which(command[0]) is None:
-        errors.say(f"error: there is no program {command[0]!r}", color="red")
+        errors.say(f"error: command {command[0]!r} not found", color="red")
         return NOT_FOUND
     return settings.run(lambda client: _Holder(client, name, command, math.ceil(ttl), 0 if no_wait else wait_s).run())
 
 
 class _Holder:
-    """Waits for the lock, and runs the command."""
+    """One run of `plasma lock`: it waits for the lock and runs the command."""
 
     def __init__(
         self, client: "Client", name: bytes, command: tuple[str, ...], ttl_s: int, wait_s: float | None
@@ -123,9 +130,9 @@ class _Holder:
         task = asyncio.current_task()
         assert task is not None
         for signum in _PASSED_ON:
-            if signal.getsignal(signum) is not signal.SIG_IGN:  # as nohup and shells leave them for background jobs
+            if signal.getsignal(signum) is not signal.SIG_IGN:  # keep what nohup or a shell has set to be ignored
                 loop.add_signal_handler(signum, self._on_signal, signum, task)
-        saying = loop.create_task(self._say_who_has_it())
+        saying = loop.create_task(self._report_holder())
         try:
             async with self._lock as held:
                 saying.cancel()
@@ -144,8 +151,8 @@ class _Holder:
             self._ended_by = signum
             task.cancel()
 
-    async def _say_who_has_it(self) -> None:
-        """To whoever wonders why nothing happens."""
+    async def _report_holder(self) -> None:
+        """Print who holds the lock if it is not acquired quickly."""
         from plasmacloud.client import ClientError
 
         await asyncio.sleep(_SILENT_S)
@@ -159,13 +166,13 @@ class _Holder:
         from plasmacloud.cli.kv.locked_command import LockedCommand
 
         key = os.fsdecode(held.key)
-        facts = {
+        variables = {
             "PLASMA_LOCK_KEY": key,
             "PLASMA_LOCK_TOKEN": str(held.token),
-            "ETCD_LOCK_KEY": key,  # as etcdctl says it
+            "ETCD_LOCK_KEY": key,  # the names that etcdctl uses
             "ETCD_LOCK_REV": str(held.token),
         }
-        self._command = LockedCommand(self._argv, facts)
+        self._command = LockedCommand(self._argv, variables)
         try:
             status = await self._command.run(held, self._ttl_s)
         except OSError as error:
@@ -175,6 +182,6 @@ class _Holder:
             why = held.lost_because or "the store did not renew it in time"
             raise LockLost(
                 f"the command was stopped, because the lock {self._name!r} was lost: {why}",
-                hint="look how far the command came before you run it again",
+                hint="check how far the command got before you run it again",
             )
         return status

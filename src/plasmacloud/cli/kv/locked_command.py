@@ -1,7 +1,7 @@
-"""A command that runs only as long as a lock is held.
+"""A child process that runs only while a lock is held.
 
-It shares the terminal with us, as if it had been called directly. When the lock is in danger it is told to end, with
-all that it has started, and killed before anybody else can have the lock.
+It shares our terminal, as if it had been run directly. When the lock is about to be lost, the process and its
+descendants get SIGTERM, and are killed before another client can acquire the lock.
 """
 
 import asyncio
@@ -19,30 +19,30 @@ if TYPE_CHECKING:
     from plasmacloud.client import Turn
 
 _FROM_THE_TERMINAL: Final = frozenset({signal.SIGINT, signal.SIGQUIT})
-_LOOK_S: Final = 0.05
+_POLL_S: Final = 0.05
 
 
 class LockedCommand:
-    """One command."""
+    """A command to run under a lock."""
 
-    def __init__(self, argv: Sequence[str], facts: Mapping[str, str]) -> None:
-        """``facts``: variables beside those of this process."""
+    def __init__(self, argv: Sequence[str], variables: Mapping[str, str]) -> None:
+        """Prepare the command. ``variables`` are added to this process's environment."""
         self._argv = argv
-        self._environment = {**os.environ, **facts}
+        self._environment = {**os.environ, **variables}
         self._child: asyncio.subprocess.Process | None = None
 
     async def run(self, held: "Turn", ttl_s: float) -> int | None:
-        """Its exit status as a shell tells it; None: it was stopped, because the lock was lost or about to be.
+        """Run the command and return its shell-style exit status, or None if it was stopped for loss of the lock.
 
-        From a third of ``ttl_s`` before others can have the lock on it is told to end; then it is killed. Raises
-        `OSError` when it cannot be started.
+        The command gets SIGTERM a third of ``ttl_s`` before another client can acquire the lock, and is then killed.
+        Raises `OSError` if it cannot be started.
         """
         parent = os.getpid()
         self._child = await asyncio.create_subprocess_exec(
             *self._argv, env=self._environment, preexec_fn=lambda: die_with_parent(parent)
         )
         loop = asyncio.get_running_loop()
-        ending, danger = loop.create_task(self._child.wait()), loop.create_task(_danger(held, ttl_s / 3))
+        ending, danger = loop.create_task(self._child.wait()), loop.create_task(_lock_at_risk(held, ttl_s / 3))
         try:
             await asyncio.wait({ending, danger}, return_when=asyncio.FIRST_COMPLETED)
             if ending.done():
@@ -54,27 +54,27 @@ class LockedCommand:
             danger.cancel()
 
     def pass_on(self, signum: int) -> None:
-        """A signal to us is meant for the command. What a key of the terminal sends it has got already."""
+        """Forward a signal to the command, unless the terminal has already delivered it."""
         if signum in _FROM_THE_TERMINAL and _is_in_foreground():
             return
         if self._child is not None and self._child.returncode is None:
             self._child.send_signal(signum)
 
     async def _stop(self, grace_s: float) -> None:
-        """SIGTERM, and SIGKILL to whatever is left then."""
+        """Send SIGTERM to all descendants, then SIGKILL to those still running after ``grace_s``."""
         assert self._child is not None
-        adopt_orphans()  # those whose parents end first are found all the same
+        adopt_orphans()  # so that processes whose parents exit first are still found
         until_s = boottime_s() + grace_s
         _send(signal.SIGTERM)
         while descendants(os.getpid()):
             if boottime_s() >= until_s:
                 _send(signal.SIGKILL)
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         await self._child.wait()
 
 
-async def _danger(held: "Turn", margin_s: float) -> None:
-    """Return when the lock is lost, or will be in so many seconds unless its lease is renewed meanwhile."""
+async def _lock_at_risk(held: "Turn", margin_s: float) -> None:
+    """Wait until the lock is lost or its lease is within ``margin_s`` of expiring."""
     while (left_s := held.valid_until() - boottime_s() - margin_s) > 0:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(left_s):
@@ -83,7 +83,7 @@ async def _danger(held: "Turn", margin_s: float) -> None:
 
 
 def _is_in_foreground() -> bool:
-    """Whether the terminal's keys send signals to us and to the command alike."""
+    """Return whether we are in the terminal's foreground process group, so its signals also reach the command."""
     for descriptor in range(3):
         with contextlib.suppress(OSError):
             return os.tcgetpgrp(descriptor) == os.getpgrp()
@@ -97,7 +97,7 @@ def _send(signum: int) -> None:
 
 
 def descendants(pid: int) -> list[int]:
-    """The living children of a process, and theirs."""
+    """Return the PIDs of all live descendants of a process."""
     children: dict[int, list[int]] = {}
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):

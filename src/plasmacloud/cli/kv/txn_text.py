@@ -1,6 +1,6 @@
-"""Transactions as text: what `plasma kv txn` reads.
+"""The parser for the input of `plasma kv txn`.
 
-Three blocks, each ended by an empty line: comparisons, what to do when all hold, what to do when one does not. It is
+The input has three blocks, each ended by an empty line: comparisons, success operations and failure operations. This is
 the format of etcdctl, so that scripts carry over::
 
     mod("lock") = "0"
@@ -11,15 +11,15 @@ the format of etcdctl, so that scripts carry over::
 
     get lock
 
-Words with spaces stand in quotes; in double quotes a backslash escapes (``\\n``, ``\\t``, ``\\"``, ``\\x00`` …). A line
+Words with spaces are quoted; in double quotes a backslash escapes (``\\n``, ``\\t``, ``\\"``, ``\\x00`` …). A line
 that begins with ``#`` is a comment. Text that begins with ``{`` is JSON::
 
     {"compare": [{"target": "mod", "key": "lock", "op": "=", "value": 0}],
      "success": [{"put": {"key": "lock", "value": "held by me"}}, {"get": {"key": "config/", "prefix": true}}],
      "failure": [{"get": {"key": "lock"}}, {"txn": {"success": [{"delete": {"key": "x"}}]}}]}
 
-Bytes that are not UTF-8 are written as ``{"base64": "…"}`` there, as they are in the output. In the three
-blocks they may stand as they are; `parse` takes them as Python's ``surrogateescape`` decodes them.
+Bytes that are not UTF-8 are written as ``{"base64": "…"}`` in JSON, as in the output. In the text
+format they may appear unescaped; `parse` expects them decoded with Python's ``surrogateescape``.
 """
 
 import base64
@@ -35,7 +35,7 @@ from plasmacloud.client.ops import Compare, CompareTarget, Op, Relation, Txn, su
 
 
 class TxnTextError(PlasmaError):
-    """The text is not a transaction. The message begins with the line number, where there is one."""
+    """The input is not a valid transaction. The message begins with the line number, if there is one."""
 
     exit_code = ExitCode.USAGE
 
@@ -52,7 +52,7 @@ _TARGETS = {
     "lease": CompareTarget.LEASE,
 }
 _COMPARE_HINT = 'write a comparison as mod("key") > "0"; targets: value, version, create, mod, lease'
-_OP_HINT = "write put KEY VALUE, get KEY or del KEY; --prefix and --from-key ask for ranges"
+_OP_HINT = "write put KEY VALUE, get KEY or del KEY; --prefix and --from-key select ranges"
 
 _TOKEN = re.compile(
     r"""\s*(?:
@@ -71,12 +71,12 @@ _ESCAPES = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", '"': b'"', "\\": b"\
 
 
 def parse(text: str) -> Txn:
-    """A transaction from either format. Raises `TxnTextError`."""
+    """Parse a transaction in text or JSON format. Raises `TxnTextError` for invalid input."""
     return parse_json(text) if text.lstrip().startswith("{") else parse_text(text)
 
 
 def parse_text(text: str) -> Txn:
-    """A transaction from the three blocks. Raises `TxnTextError`."""
+    """Parse a transaction in the three-block text format. Raises `TxnTextError` for invalid input."""
     blocks: list[list[tuple[int, str]]] = [[]]
     for number, line in enumerate(text.split("\n"), 1):
         content = line.strip(" \t\r\f\v")
@@ -86,14 +86,14 @@ def parse_text(text: str) -> Txn:
             if len(blocks) > 3:
                 raise TxnTextError(
                     f"line {number}: a fourth block begins here",
-                    hint="a transaction has three: comparisons, success, failure; an empty line ends each",
+                    hint="a transaction has three blocks (comparisons, success, failure), each ended by an empty line",
                 )
             blocks[-1].append((number, content))
     compares, success, failure = [*blocks, [], []][:3]
     if not success and not failure:
         raise TxnTextError(
-            "the transaction does nothing",
-            hint="an empty line ends the block of comparisons; begin with one if there are none",
+            "the transaction has no operations",
+            hint="an empty line ends the block of comparisons; if there are none, start with an empty line",
         )
     return Txn(
         tuple(_compare(*line) for line in compares),
@@ -125,7 +125,7 @@ def _compare(number: int, line: str) -> Compare:
         raise TxnTextError(f"line {number}: {line!r} is not a comparison", hint=_COMPARE_HINT)
     name = tokens[0][1].lower()
     if name not in _TARGETS:
-        raise TxnTextError(f"line {number}: there is no {name!r} to compare", hint=_COMPARE_HINT)
+        raise TxnTextError(f"line {number}: unknown comparison target {name!r}", hint=_COMPARE_HINT)
     target = _TARGETS[name]
     operand: bytes | int = _text(*tokens[5], number)
     if target is not CompareTarget.VALUE:
@@ -139,7 +139,7 @@ def _number(text: bytes, target: CompareTarget, number: int) -> int:
         value = int(text, 16 if target is CompareTarget.LEASE else 10)
     except ValueError:
         raise TxnTextError(
-            f"line {number}: {target.value} compares with a number, not with {text.decode(errors='replace')!r}"
+            f"line {number}: {target.value} must be compared with a number, not {text.decode(errors='replace')!r}"
         ) from None
     if not -(2**63) <= value < 2**63:
         raise TxnTextError(f"line {number}: {value} does not fit in 64 bits")
@@ -163,18 +163,19 @@ def _operation(number: int, line: str) -> Op:
     name = words[0].decode(errors="replace") if words else line
     count = {"put": 3, "get": 2, "del": 2, "delete": 2}.get(name)
     if count is None:
-        raise TxnTextError(f"line {number}: there is no operation {name!r}", hint=_OP_HINT)
+        raise TxnTextError(f"line {number}: unknown operation {name!r}", hint=_OP_HINT)
     if len(words) != count:
-        raise TxnTextError(f"line {number}: {name} takes {count - 1} words, not {len(words) - 1}", hint=_OP_HINT)
+        raise TxnTextError(f"line {number}: {name} takes {count - 1} arguments, not {len(words) - 1}", hint=_OP_HINT)
     allowed = {"put": {"--prev-kv"}, "get": {"--prefix", "--from-key", "--keys-only", "--count-only"}}.get(
         name, {"--prefix", "--from-key", "--prev-kv"}
     )
     if flags - allowed:
         raise TxnTextError(
-            f"line {number}: {name} has no flag {min(flags - allowed)}", hint=f"it has {', '.join(sorted(allowed))}"
+            f"line {number}: {name} has no flag {min(flags - allowed)}",
+            hint=f"valid flags: {', '.join(sorted(allowed))}",
         )
     if {"--prefix", "--from-key"} <= flags:
-        raise TxnTextError(f"line {number}: --prefix and --from-key exclude each other")
+        raise TxnTextError(f"line {number}: --prefix and --from-key are mutually exclusive")
     if name == "put":
         return ops.put(words[1], words[2], prev_kv="--prev-kv" in flags)
     prefix, from_key = "--prefix" in flags, "--from-key" in flags
@@ -190,7 +191,7 @@ def _operation(number: int, line: str) -> Op:
 
 
 def _text(kind: str, text: str, number: int) -> bytes:
-    """Bytes of a word, quotes and escapes resolved."""
+    """Return the bytes of a word, with quotes and escapes resolved."""
     if kind == "word":
         return _encode(text)
     inner = text[1:-1]
@@ -277,11 +278,11 @@ class _JsonTxn(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def parse_json(text: str) -> Txn:
-    """A transaction from JSON. Raises `TxnTextError` with the place in the document."""
+    """Parse a transaction in JSON. Raises `TxnTextError` with the location of the error."""
     try:
         return _txn(msgspec.json.decode(text.encode(), type=_JsonTxn))
     except UnicodeEncodeError as error:
-        raise TxnTextError("JSON: it is not UTF-8", hint='write bytes as {"base64": "…"}') from error
+        raise TxnTextError("JSON: the input is not valid UTF-8", hint='write bytes as {"base64": "…"}') from error
     except (msgspec.DecodeError, ValueError, TypeError) as error:
         raise TxnTextError(f"JSON: {error}") from error
 
@@ -303,7 +304,7 @@ def _json_compare(compare: _JsonCompare) -> Compare:
 def _op(op: _JsonOp) -> Op:
     given = [part for part in (op.put, op.get, op.delete, op.txn) if part is not None]
     if len(given) != 1:
-        raise ValueError("an operation is one of put, get, delete and txn")
+        raise ValueError("an operation must be exactly one of put, get, delete and txn")
     match given[0]:
         case _JsonPut() as put:
             return ops.put(_bytes(put.key), _bytes(put.value), lease=put.lease, prev_kv=put.prev_kv)

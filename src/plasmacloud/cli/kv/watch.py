@@ -1,4 +1,4 @@
-"""`plasma kv watch`: what happens to keys, as it happens."""
+"""`plasma kv watch`: print changes to keys as they happen."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     type=click.IntRange(min=1),
     default=None,
     metavar="N",
-    help="Begin with revision N in place of what comes next.",
+    help="Start at revision N instead of the next change.",
 )
-@click.option("--count", type=click.IntRange(min=1), metavar="N", help="End after N revisions; else with Ctrl-C.")
-@click.option("--prev-kv", is_flag=True, help="With what was there before.")
+@click.option("--count", type=click.IntRange(min=1), metavar="N", help="Exit after N revisions instead of on Ctrl-C.")
+@click.option("--prev-kv", is_flag=True, help="Also show the previous value.")
 @cluster_command
 def watch(
     settings: Settings,
@@ -48,15 +48,15 @@ def watch(
     count: int | None,
     prev_kv: bool,
 ) -> None:
-    """Print what happens to KEY, or to the range from KEY up to RANGE_END.
+    """Print changes to KEY, or to the range from KEY up to RANGE_END.
 
-    It goes on when members die, from where it was: every change comes once and in order. When --from-revision asks for
-    a past that is compacted away, the message names the oldest revision there is.
+    The watch resumes if members fail, so every change is printed once and in order. If --from-revision has been
+    compacted, the error names the oldest available revision.
     """
     if (range_end is not None) + prefix + from_key > 1:
-        raise click.UsageError("RANGE_END, --prefix and --from-key exclude each other")
+        raise click.UsageError("RANGE_END, --prefix and --from-key are mutually exclusive")
     if not (key or prefix or from_key):
-        raise click.UsageError("a key is not empty; for all keys, use --prefix ''")
+        raise click.UsageError("KEY must not be empty; for all keys, use --prefix ''")
 
     async def follow(client: "Client") -> None:
         async with client.watch(
