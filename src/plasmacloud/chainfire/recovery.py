@@ -1,16 +1,16 @@
-"""A cluster whose majority is lost for good goes on as a new cluster of one survivor. Offline, and never by itself.
+"""Offline disaster recovery: a new cluster from one survivor of a lost quorum, or from a snapshot.
 
-What the survivor has is its log. Whatever was acknowledged to a client is in the logs of a majority; of that majority
-this may be the only one left, so *everything* in the log is kept and applied, also the end of which the survivor never
-heard that it was committed. A write in that end may have been acknowledged, or may have failed; nobody can know. What
-was acknowledged by a majority that did not include this survivor is gone: `Findings` says what is known about that.
+Recovery is never automatic. Every acknowledged write is in the logs of a majority, and the survivor may be the only
+member left of that majority. So its *whole* log is kept and applied, including the tail that it never saw committed. A
+write in that tail may have been acknowledged or may have failed; there is no way to tell. Writes acknowledged by a
+majority that excluded the survivor are lost. `Findings` reports what is known.
 
-The new cluster has an id of its own, drawn at random, and the survivor a new member id. So members of the old cluster
-that come back can never talk to it, vote in it, or be taken for members: there are not two halves of one cluster.
+The new cluster gets a random ID, and the survivor a new member ID. Members of the old cluster that come back can
+therefore never connect to it, vote in it or be mistaken for its members, so there is no split brain.
 
-Nothing in the directory changes before everything new is built and durable beside it; then one decision replaces log,
-state and owner together (`storage.install`), and what they replace stays aside until the next successful start. So the
-command may be cut short anywhere and run again.
+Nothing in the directory changes until the replacements are built and durable beside it. One atomic decision then
+replaces log, state and owner together (`storage.install`), and the old files are kept until the next successful start.
+So the command can be interrupted at any point and run again.
 """
 
 import contextlib
@@ -57,14 +57,14 @@ from plasmacloud.storage.wal_format import Identity, LogMark
 
 MAX_REVISION = 1 << 62
 _PEERS = "peers.json"
-_RESTORING = "restoring"  # only this and what a restore makes are in a directory being restored into
+_RESTORING = "restoring"  # marks a directory that holds only an unfinished restore
 _CHUNK_BYTES = 256 * 1024
 _SOME_FILES = TlsFiles.of(Path("DIR"), "CLIENT")
 _COMMIT_BYTES = 32 * 1024 * 1024
 
 
 class Owner(msgspec.Struct):
-    """What ``member.json`` says, as far as it matters here. Without a store id: the next start draws one."""
+    """The fields of ``member.json`` that recovery needs. It omits the store ID, so the next start chooses a new one."""
 
     name: str
     cluster_id: str
@@ -74,12 +74,12 @@ class Owner(msgspec.Struct):
 
     @property
     def identity(self) -> Identity:
-        """As numbers."""
+        """The cluster ID and member ID as integers."""
         return Identity(int(self.cluster_id, 16), int(self.member_id, 16))
 
 
 class Findings(msgspec.Struct, frozen=True):
-    """What the survivor has, and what it cannot know."""
+    """A report of the survivor's data and of what is uncertain about it."""
 
     data_dir: str
     name: str
@@ -91,7 +91,7 @@ class Findings(msgspec.Struct, frozen=True):
     last_index: int
     last_term: int
     uncertain_entries: int
-    """Entries behind the known commit index: perhaps acknowledged, perhaps not. They are kept."""
+    """The number of entries after the known commit index. They may have been acknowledged, and are kept."""
     uncertain_with_writes: int
     torn_bytes: int
     last_write: str
@@ -103,20 +103,20 @@ class Findings(msgspec.Struct, frozen=True):
 
 
 class RecoveryPlan(msgspec.Struct, frozen=True):
-    """What the survivor becomes."""
+    """The survivor's identity in the new cluster."""
 
     name: str
     peer: str
     token: str
     cluster: ClusterIdentity
     client: str
-    """Where its clients find it, ``host:port``; empty: it has never said."""
+    """The member's client address as ``host:port``, or empty if it never published one."""
     tls: bool
-    """Whether they speak TLS with it."""
+    """Whether clients connect to it with TLS."""
 
     @property
     def identity(self) -> Identity:
-        """Of the new cluster's only member."""
+        """The IDs of the new cluster and its only member."""
         return Identity(self.cluster.cluster_id, self.cluster.members[0].id)
 
 
@@ -133,7 +133,7 @@ class RecoveryOutcome(msgspec.Struct, frozen=True):
 
 
 class Survivor:
-    """A data directory at rest, locked. Made by `open_survivor`."""
+    """The locked data directory of a stopped member, as opened by `open_survivor`."""
 
     def __init__(self, data_dir: Path, owner: Owner, log: InspectedLog, disk: Disk) -> None:
         self.data_dir = data_dir
@@ -147,28 +147,29 @@ class Survivor:
             self.findings = self._examine(machine)
 
     def could_lead_with(self, alive: Collection[int]) -> bool:
-        """Whether this member and those are a majority of its cluster: then nothing is lost, and nobody recovers."""
+        """Return whether this member and the ``alive`` ones form a quorum, in which case no recovery is needed."""
         votes = dict.fromkeys((self.owner.identity.member_id, *alive), True)
         return joint_vote(self._conf.voters, self._conf.outgoing, votes) is VoteResult.WON
 
     def plan(self, *, name: str | None, peer: str | None) -> RecoveryPlan:
-        """Raises `ConfigError` when the survivor's address is not known and not given."""
+        """Plan the new cluster. Raises `ConfigError` if the survivor's peer address is neither known nor given."""
         name = name or self.owner.name
         own = [member for member in self.members if member.id == self.owner.identity.member_id]
         if peer is None and own and own[0].peers:
             peer = str(own[0].peer)
         if peer is None:
             raise ConfigError(
-                f"the peer address of {name} is not in its data yet", hint="give it with --listen-peer HOST:PORT"
+                f"the peer address of {name} is not recorded in its data directory",
+                hint="give it with --listen-peer HOST:PORT",
             )
         token = f"recovered-{self._disk.random_u64():016x}"
         scheme, _, client = (own[0].client_urls[0] if own and own[0].client_urls else "").rpartition("://")
         return RecoveryPlan(name, peer, token, found_cluster(f"{name}={peer}", token), client, scheme == "https")
 
     def build(self, plan: RecoveryPlan) -> RecoveryOutcome:
-        """Build the new cluster's member beside the old one, and decide. `finish` has to follow. Blocks.
+        """Build the new member's files beside the old ones and commit to the replacement. Call `finish` afterwards.
 
-        Raises `StorageError`; nothing has changed then.
+        This blocks. If it raises `StorageError`, nothing has changed.
         """
         self._discard_unfinished()
         index, term, revision, version = self._build_state(plan)
@@ -225,7 +226,8 @@ class Survivor:
     def _state(self) -> Iterator[StateMachine]:
         if not (self.data_dir / STATE / "data.mdb").exists():
             raise StorageError(
-                f"there is no state in {self.data_dir / STATE}", hint="is it the data directory of a member?"
+                f"there is no state in {self.data_dir / STATE}",
+                hint="check that --data-dir is a member's data directory",
             )
         store = StateStore.open(self.data_dir / STATE, identity=self.owner.identity)
         try:
@@ -246,8 +248,8 @@ class Survivor:
         log = self._log
         if not log.first_index - 1 <= machine.applied_index <= log.last_index:
             raise StorageError(
-                f"the state is at index {machine.applied_index}, and the log covers {log.first_index} to "
-                f"{log.last_index}: they are not from one member",
+                f"the state is at index {machine.applied_index}, but the log covers {log.first_index} to "
+                f"{log.last_index}: they are not from the same member",
                 hint="restore both from the same copy",
             )
 
@@ -282,9 +284,9 @@ class Survivor:
 
 @contextmanager
 def open_survivor(data_dir: Path, *, disk: Disk | None = None) -> Iterator[Survivor | None]:
-    """Lock the directory and look at it, changing nothing. None: a recovery that was cut short is now finished.
+    """Lock and inspect a data directory without changing it. Yield None if this completed an interrupted recovery.
 
-    Raises `DirectoryInUse` while the member runs, `ConfigError` when this is no data directory, `StorageError`.
+    Raises `DirectoryInUse` while the member runs, `ConfigError` if this is not a data directory, or `StorageError`.
     """
     disk = OsDisk() if disk is None else disk
     if not (data_dir / OWNER).exists() and not (data_dir / PENDING_NAME).exists():
@@ -305,12 +307,12 @@ def open_survivor(data_dir: Path, *, disk: Disk | None = None) -> Iterator[Survi
 
 
 def finish(data_dir: Path, *, disk: Disk | None = None) -> None:
-    """Carry out what `Survivor.build` has decided, after `open_survivor` has let go of the directory."""
+    """Complete the replacement that `Survivor.build` committed to, after `open_survivor` has released the lock."""
     finish_pending(data_dir, change_owner=True, disk=disk)
 
 
 def read_owner(data_dir: Path) -> Owner:
-    """Whose directory it is. Raises `ConfigError`."""
+    """Return the owner of a data directory. Raises `ConfigError` if ``member.json`` is unreadable."""
     try:
         owner = msgspec.json.decode((data_dir / OWNER).read_bytes(), type=Owner)
         _ = owner.identity
@@ -322,13 +324,13 @@ def read_owner(data_dir: Path) -> Owner:
 
 
 def encode_owner(name: str, identity: Identity, incarnation: int, version: int) -> bytes:
-    """A ``member.json`` whose next start draws a new store id. ``version``: of the cluster."""
+    """Encode a ``member.json`` without a store ID, for a cluster of the given ``version``."""
     owner = Owner(name, f"{identity.cluster_id:x}", f"{identity.member_id:x}", incarnation, data_format(version))
     return msgspec.json.format(msgspec.json.encode(owner)) + b"\n"
 
 
 def begin_cluster(machine: StateMachine, cluster: ClusterIdentity) -> None:
-    """Make the state that of a new cluster: its data, and nobody of the old one."""
+    """Turn the state into that of a new cluster: keep the data, and drop the old members and sessions."""
     machine.cluster = ClusterState.founded(cluster, machine.cluster.version)
     machine.sessions = {}
 
@@ -340,10 +342,10 @@ def grow_commands(
     listen_client: str,
     certificates: TlsFiles | None = None,
 ) -> list[str]:
-    """What to type next: start the survivor, then one more member at a time.
+    """Return the commands that start the survivor and then add the other members one at a time.
 
-    ``certificates``: those that the operator's own client shows and believes. The members' own are not known here: DIR
-    stands for where they are, and ``--client-auth`` is the safe side.
+    ``certificates`` are the TLS files of the operator's client. The members' own are not known here, so DIR stands for
+    their directory, and ``--client-auth`` is included as the safe default.
     """
     serve_tls = " --tls DIR --client-auth" if plan.tls else ""
     client_tls = _client_flags(certificates or (_SOME_FILES if plan.tls else TlsFiles()))
@@ -382,12 +384,13 @@ def restore_member(
     bump_revision: int = 0,
     disk: Disk | None = None,
 ) -> SnapshotInfo:
-    """Make the data directory of one founder of a new cluster that begins with the snapshot's data.
+    """Create the data directory of one founder of a new cluster from a snapshot.
 
-    ``bump_revision``: how many revisions the new cluster begins above the snapshot's, which then all count as
-    compacted (`_founded_meta`). Every founder does the same and ends with the same state, at the same index. Cut short,
-    it begins anew when it is run again: only the last step makes the directory a member's. Raises `ConfigError` for a
-    directory that has something in it, `DamagedSnapshot`, `StorageError`.
+    The new cluster starts ``bump_revision`` revisions above the snapshot, with all earlier ones compacted
+    (`_founded_meta`). Every founder ends up with the same state at the same index. An interrupted restore starts over
+    when run again, because only the last step makes the directory a member's.
+
+    Raises `ConfigError` if the directory is not empty, `DamagedSnapshot`, or `StorageError`.
     """
     disk = OsDisk() if disk is None else disk
     identity = Identity(cluster.cluster_id, cluster.member(name).id)
@@ -397,11 +400,11 @@ def restore_member(
     if not 0 <= bump_revision <= MAX_REVISION - newest:
         raise ConfigError(
             f"--bump-revision {bump_revision} is out of range: the snapshot is at revision {newest}",
-            hint="use about as many revisions as the cluster can have made since the snapshot, and some to spare",
+            hint="use a number safely above the revisions that the cluster may have made since the snapshot",
         )
     if cluster.cluster_id == info.cluster_id:
         raise ConfigError(
-            f"the new cluster would have the id of the old one, {info.cluster_id:x}",
+            f"the new cluster would have the same ID as the old one, {info.cluster_id:x}",
             hint="choose a --cluster-token that was never used",
         )
     try:
@@ -425,12 +428,12 @@ def restore_member(
 
 
 def _claim(data_dir: Path, disk: Disk) -> None:
-    """Take an empty directory, or one that an earlier attempt has left."""
+    """Claim a directory for the restore. It must be empty or left by an interrupted restore."""
     disk.make_directory(data_dir)
     names = contents(disk.list_directory(data_dir)) - {"LOCK"}
     if OWNER in names or (names and _RESTORING not in names and names != {"restoring.tmp"}):
         raise ConfigError(
-            f"{data_dir} is not empty", hint="restore into a new directory; an old one is moved away by hand"
+            f"{data_dir} is not empty", hint="restore into a new directory, or move the old one away first"
         )
     write_file(data_dir / _RESTORING, b"a snapshot is being restored into this directory\n", disk=disk,
                temporary="restoring.tmp")  # fmt: skip
@@ -439,11 +442,11 @@ def _claim(data_dir: Path, disk: Disk) -> None:
 
 
 def _founded_meta(info: SnapshotInfo, cluster: ClusterIdentity, bump_revision: int) -> bytes:
-    """The snapshot's state as that of the new cluster.
+    """Return the snapshot's metadata, rewritten for the new cluster.
 
-    The old cluster may have gone on behind the snapshot. Whoever watched it, or has cached what it read, knows
-    revisions that the new one would give out again, for other changes. Begun far enough above them, and with
-    everything up to there compacted, it tells such clients that they have to read anew, instead of nothing.
+    The old cluster may have advanced past the snapshot, so its watchers and caches may know revisions that the new one
+    would reuse for other changes. Starting far above them, with everything earlier compacted, gives such clients a
+    compaction error that makes them reread, instead of silently missing changes.
     """
     state = decode_state_meta(info.meta)
     version = ClusterState.decode(state.cluster).version
@@ -469,5 +472,5 @@ def _label(member: Member) -> str:
 
 
 def _written_at(path: Path) -> str:
-    """When the newest segment was last changed: by the file system's clock, so a hint and no proof."""
+    """Return a file's modification time. It comes from the file system's clock, so it is only a hint."""
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(os.stat(path).st_mtime))

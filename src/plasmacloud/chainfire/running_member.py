@@ -1,10 +1,10 @@
-"""One ChainFire member while it runs: what is on disk restored, the replica with all that looks after it, and an end.
+"""The life cycle of a ChainFire member: restoring its state, running the replica and its tasks, and shutting down.
 
-A member knows nothing of processes, signals and clients' sockets: those who let clients in are its `ClientListener`.
-What it needs from the machine comes from its `Environment`, time and threads from the event loop.
+A member knows nothing about processes, signals or client sockets; its `ClientListener` accepts clients. Its
+`Environment` provides access to the machine, and the event loop provides time and threads.
 
-Leaving in good order means: hand leadership to a member that is up to date, finish the requests under way, write a
-last checkpoint. Not leaving at all is safe too: everything that was acknowledged is on disk.
+A graceful shutdown transfers leadership to an up-to-date member, finishes the requests in progress and writes a last
+checkpoint. A crash is safe too, because everything that was acknowledged is on disk.
 """
 
 import asyncio
@@ -47,36 +47,36 @@ from plasmacloud.storage.wal_errors import DiskFull
 from plasmacloud.storage.wal_format import Identity, LogMark
 
 _AGAIN_S = 0.1
-_FOUNDER_QUIET_S = 1.0  # who founds a cluster alone may have done so before and lost its disk: the others will say so
+_FOUNDER_QUIET_S = 1.0  # gives peers time to refuse a sole founder that has lost its disk and starts again
 _CLOSE_S = 5.0  # how long the log may take to write what is queued
 
 log = get_logger("chainfire")
 
 
 class ClientListener(Protocol):
-    """Where clients come in. Made when the member's state is restored, closed before its files are."""
+    """The client-facing server. It is created after the state is restored and closed before the member's files."""
 
     async def open(self) -> None:
-        """Let clients in: the other members can be heard. Raises `ConfigError` when that is impossible."""
+        """Start accepting clients, once the peer transport runs. Raises `ConfigError` if it cannot listen."""
 
     def set_serving(self, serving: bool) -> None:
-        """Whether there is a leader, so that requests have a chance."""
+        """Set whether the member has a leader and can serve requests."""
 
     async def drain(self) -> None:
-        """Let nobody in any more, and give those inside some time to finish."""
+        """Stop accepting clients and give the requests in progress time to finish."""
 
     async def close(self) -> None:
-        """Put everybody out. Also called after `drain`, and when `open` failed or never was called."""
+        """Disconnect all clients. This is also called after `drain`, and if `open` failed or was never called."""
 
 
 class ReplicaFailed(PlasmaError):
-    """Something happened that the code says cannot happen."""
+    """The replica stopped because of an internal error."""
 
 
 class RunningMember:
-    """Everything that one member opens and starts. `open`, `start`, `run`, and in any case `close`.
+    """All components of one running member. Call `open`, `start` and `run`, and always `close`.
 
-    The attributes are there from `open` on.
+    The attributes are set by `open`.
     """
 
     log_class = Wal
@@ -106,18 +106,18 @@ class RunningMember:
         self.identity = Identity(config.cluster.cluster_id, config.member.id)
         self._make_listener = listener
         self._loop = asyncio.get_running_loop()
-        self.fatal: asyncio.Future[None] = self._loop.create_future()  # never has a result, but perhaps an error
-        self.fatal.add_done_callback(asyncio.Future.exception)  # `run` raises it, if it still runs; the log has it
+        self.fatal: asyncio.Future[None] = self._loop.create_future()  # completes only with an error
+        self.fatal.add_done_callback(asyncio.Future.exception)  # mark it retrieved: it is logged, and `run` raises it
         self._received: asyncio.Future[Received] = self._loop.create_future()
         self._led = asyncio.Event()
         self._closers = contextlib.AsyncExitStack()
 
-    # Beginning
+    # Startup
 
     def open(self, received: Received | None = None) -> None:
-        """Open the data directory and restore the state. Blocks. Raises `ConfigError` and `StorageError`.
+        """Open the data directory and restore the state. This blocks, and raises `ConfigError` or `StorageError`.
 
-        ``received``: a snapshot that takes the place of the state first.
+        ``received`` is a snapshot to install first.
         """
         config, environment = self.config, self.environment
         started_ns = environment.now_ns()
@@ -127,7 +127,7 @@ class RunningMember:
             cluster_id=config.cluster.cluster_id,
             member_id=config.member.id,
             now_ns=started_ns,
-            # Who joins a cluster learns its version from a snapshot.
+            # A joining member learns the cluster version from a snapshot.
             founding_version=(config.founding_version or config.tuning.newest_version)
             if config.cluster.members
             else cluster_version.FIRST,
@@ -181,7 +181,7 @@ class RunningMember:
         self._closers.push_async_callback(self.snapshots.close)
 
     async def start(self) -> None:
-        """Talk to the other members and let clients in. Raises `ConfigError` when an address cannot be used."""
+        """Connect to the peers and start accepting clients. Raises `ConfigError` if an address cannot be used."""
         alone_and_new = self.wal.recovery.created and len(self.config.cluster.members) == 1
         await self.replica.start(quiet_s=_FOUNDER_QUIET_S if alone_and_new else 0.0)
         await self.listener.open()
@@ -196,12 +196,12 @@ class RunningMember:
         self._closers.push_async_callback(_end, task)
 
     def _task_ended(self, task: "asyncio.Task[None]") -> None:
-        """A member without one of its tasks is not a member: nothing would be saved, or nobody looked after."""
+        """Treat the failure of a background task as fatal: checkpoints or maintenance would silently stop."""
         if not task.cancelled() and (error := task.exception()) is not None:
             self._on_fatal(error if isinstance(error, Exception) else ReplicaFailed(repr(error)))
 
     def _finish_installation(self, received: Received | None, path: Path) -> None:
-        """Put a received snapshot in the place of the state, and finish what a crash may have interrupted."""
+        """Install a received snapshot, and finish any installation that a crash interrupted."""
         disk = self.environment.disk
         if received is not None:
             begin_install(path, received.path, identity=self.identity, prepared=True, disk=disk)
@@ -210,13 +210,13 @@ class RunningMember:
             log.info("snapshot installed", what=finished.what)
 
     def _restore(self) -> None:
-        """Log, applied state and raft, as the disk has them."""
+        """Restore the log, the applied state and Raft from disk."""
         config, environment, tuning = self.config, self.environment, self.config.tuning
         self.store = environment.stores.open(self.data.state, identity=self.identity)
         self._closers.callback(self.store.close)
         self.machine = machine = self._restore_machine()
-        # The founders begin behind entry 1, which holds nothing but themselves. A new member has not even that, and so
-        # always gets a snapshot first: the only way in which it learns who belongs to the cluster.
+        # Founders start after entry 1, which holds only the founding membership. A joining member lacks even that
+        # entry, so it always gets a snapshot first, which is the only way it learns the membership.
         begun = LogMark(min(machine.applied_index, 1), min(machine.applied_term, 1), machine.cluster.conf.encode())
         self.wal = wal = self.log_class.open(
             self.data.wal,
@@ -236,7 +236,7 @@ class RunningMember:
             wal.append_blocking(HardState(wal.term(wal.last_index()), 0, wal.log_mark.index), [])
         if not wal.log_mark.index <= machine.applied_index <= wal.last_index():
             raise StorageError(
-                f"the applied state in {self.data.state} is at index {machine.applied_index}, and the log in "
+                f"the applied state in {self.data.state} is at index {machine.applied_index}, but the log in "
                 f"{self.data.wal} covers {wal.log_mark.index} to {wal.last_index()}",
                 hint="one of the two was replaced by another copy; restore both from the same backup, or move the data "
                 "directory away and let the member join again while the others have a quorum",
@@ -257,8 +257,10 @@ class RunningMember:
         )
 
     def _restore_machine(self) -> StateMachine:
-        """The applied state. That of a founder is saved before there is a log: who founded the cluster stands nowhere
-        else, and need not be said again by the flags of the next start."""
+        """Restore the applied state, saving a founder's first checkpoint before the log exists.
+
+        The founders are recorded nowhere else, so later starts need not repeat them in their flags.
+        """
         config, store = self.config, self.store
         founded = ClusterState.founded(config.cluster, self.data.founding_version)
         machine = self.machine_class.restore(
@@ -294,7 +296,7 @@ class RunningMember:
         )
 
     async def make_snapshot(self, path: Path) -> SnapshotInfo:
-        """Write the state as it is now to a file. Raises `StorageError`, among others when there is no space."""
+        """Write the current state to a snapshot file. Raises `StorageError`, for example if the disk is full."""
         if self.state_check.is_corrupt:
             raise StorageError(f"the data of this member is corrupt: {self.state_check.reason}")
         await self.checkpointer.save_now()
@@ -311,9 +313,9 @@ class RunningMember:
     # Running
 
     async def run(self, stop: asyncio.Event) -> Received | None:
-        """Serve until told to stop, then hand over and drain.
+        """Serve until ``stop`` is set, then transfer leadership and drain.
 
-        Returns a snapshot when the member has to start anew with it. Raises `StorageError` when the disk failed.
+        Returns a received snapshot if the member must restart to install it. Raises `StorageError` if the disk fails.
         """
         ready = self._loop.create_task(self._announce())
         ready.add_done_callback(self._task_ended)
@@ -333,7 +335,7 @@ class RunningMember:
             await asyncio.gather(ready, stopped, return_exceptions=True)
 
     async def _announce(self) -> None:
-        """When there is a leader, tell the others how clients reach this member, and the log that it is ready."""
+        """Publish this member's client addresses once there is a leader, then log that it is ready."""
         config = self.config
         while True:
             await self._led.wait()
@@ -344,18 +346,18 @@ class RunningMember:
             try:
                 await answer
             except _NotPublished:
-                await asyncio.sleep(_AGAIN_S)  # no leader in time: once more
+                await asyncio.sleep(_AGAIN_S)  # no leader in time; retry
                 continue
             log.info("ready to serve clients", clients=str(config.listen_client))
             forget = partial(forget_asides, config.data_dir, disk=self.environment.disk)
             try:
                 await self._loop.run_in_executor(None, forget)
             except StorageError as error:
-                log.warning("the copy of the replaced data cannot be deleted", reason=str(error))
+                log.warning("cannot delete the backup copy of the replaced data", reason=str(error))
             return
 
     async def _look_after(self) -> None:
-        """What a leader does about the members, and every member about its own timing, several times a second."""
+        """Run the periodic membership, version, history and timing tasks several times a second."""
         tasks = self.replica.leader_tasks
         while True:
             await asyncio.sleep(tasks.beat_s)
@@ -365,7 +367,7 @@ class RunningMember:
             tasks.look_after_timing(self.wal.metrics)
 
     def _evidence(self, member_id: int) -> Evidence:
-        """What the replicated state knows of a member's lives."""
+        """Return the store ID and incarnation that the replicated state records for a member."""
         machine = self.machine
         member, session = machine.cluster.get(member_id), machine.sessions.get(member_id)
         known = Known(member.store_id if member else 0, session.incarnation if session else 0)
@@ -383,7 +385,7 @@ class RunningMember:
         else:
             log.warning("no leader", term=term)
         if leader != self.config.member.id:
-            self.snapshots.stop_sending("this member does not lead any more")
+            self.snapshots.stop_sending("this member is no longer the leader")
         if leader:
             self._led.set()
         else:
@@ -394,23 +396,23 @@ class RunningMember:
         if self.fatal.done():
             return
         if isinstance(error, PlasmaError):
-            log.error("stopping at once", error=str(error))
+            log.error("fatal error; stopping", error=str(error))
         else:
-            log.error("stopping at once, this is a bug", exc_info=error)
+            log.error("internal error; stopping (this is a bug)", exc_info=error)
             error = ReplicaFailed(
-                f"the member stopped because of a defect: {type(error).__name__}: {error}",
+                f"the member stopped because of an internal error: {type(error).__name__}: {error}",
                 hint="its data is intact; please report the log of this member",
             )
         self.fatal.set_exception(error)
 
-    # Ending
+    # Shutdown
 
     async def _leave(self) -> None:
-        """Leadership to another member, answers to those who wait, a last checkpoint."""
+        """Transfer leadership, finish pending requests and write a last checkpoint."""
         replica, config = self.replica, self.config
         if replica.is_leader and (target := replica.handover_target()):
             moved = await replica.hand_over(target, 2 * config.election_timeout_s)
-            log.info("leadership handed over" if moved else "leadership not taken over in time", to=format_id(target))
+            log.info("leadership handed over" if moved else "leadership transfer timed out", to=format_id(target))
         self.listener.set_serving(False)
         replica.refuse_new()
         await self.listener.drain()
@@ -421,17 +423,17 @@ class RunningMember:
             log.warning("the last checkpoint took too long; the next start replays the log")
 
     async def close(self) -> None:
-        """Let go of everything that was opened, in whatever state `open`, `start` and `run` left it."""
+        """Release everything that was opened, however far `open`, `start` and `run` got."""
         try:
             await self._closers.aclose()
         except StorageError as error:
             if not self.fatal.done():
                 raise
-            log.error("closing failed too", error=str(error))
+            log.error("shutdown after a fatal error also failed", error=str(error))
 
 
 class MemberSupervisor:
-    """A member from its start to its stop: it starts anew whenever it has received a snapshot."""
+    """The supervisor of a member, which restarts it whenever it has received a snapshot."""
 
     def __init__(
         self,
@@ -441,7 +443,7 @@ class MemberSupervisor:
         *,
         member_class: type[RunningMember] = RunningMember,
     ) -> None:
-        self.member: RunningMember | None = None  # the present life
+        self.member: RunningMember | None = None  # the current incarnation
         self._config = config
         self._environment = environment
         self._listener = listener
@@ -461,8 +463,8 @@ class MemberSupervisor:
                 self.member = None
             if arrived is None:
                 return
-            # While it was checked and prepared, another leader may have sent everything that is in it, and more: then
-            # the log may begin behind it. What was prepared is rubbish in that case, and the next start removes it.
+            # While the snapshot was verified and prepared, another leader may have sent all its entries and more, so
+            # the log may now start after it. The snapshot is then obsolete, and the next start removes it.
             received = arrived if arrived.info.index > member.state_check.held_index else None
 
 
@@ -472,11 +474,11 @@ async def _end(task: "asyncio.Task[None]") -> None:
 
 
 class _NotPublished(PlasmaError):
-    """The command was not executed, or nobody knows."""
+    """The publish command was not executed or has an unknown outcome."""
 
 
 class _FutureWaiter:
-    """Lets a coroutine wait for a command."""
+    """A waiter that completes a future, so that a coroutine can await a command."""
 
     def __init__(self, answer: "asyncio.Future[None]") -> None:
         self._answer = answer

@@ -1,45 +1,43 @@
-"""What a member remembers of the others' lives, so that none of them comes back without its memory.
+"""Detection of members that come back after losing their data.
 
-A vote and an acknowledgement are promises, and consensus is only safe while a member that gave them still knows them.
-A disk that was replaced, emptied or set back to an earlier day has forgotten, and the member on it cannot tell: every
-trace is gone. The others can. Each remembers of every member it ever met
+Votes and acknowledgements are promises, and Raft is safe only while the member that gave them remembers them. A member
+whose disk was replaced, emptied or rolled back has forgotten them and cannot tell, but its peers can. For every member
+it has met, each member records
 
-- its **store id**, drawn at random together with its log and never changed, and
-- the **incarnation** of its newest life met; every life says which lives its disk has had before (`datadir`).
+- the **store ID**, chosen at random when the log is created and never changed, and
+- the newest **incarnation** it has seen. A connecting member also lists its earlier incarnations (`datadir`).
 
-A claim is refused when
+A peer's claim is refused if
 
-1. the store id is another one than the one remembered: *the data directory was replaced*;
-2. the newest life met is neither the one that calls nor among those before it: *the disk was set back*, for it does
-   not know of a life that was really there.
+1. its store ID differs from the recorded one: *the data directory was replaced*;
+2. the recorded incarnation is neither its current one nor among its earlier ones: *the disk was rolled back*.
 
-(Comparing with only the one life before would not do. A disk that was set back and is started twice has a life before
-that is newer than the one it forgot.)
+Comparing only with the previous incarnation is not enough: a disk that was rolled back and started twice has a previous
+incarnation that is newer than the one it forgot.
 
-**No healthy member is refused.** Its store id is constant for its member id (a member that is removed and joins again
-gets a new id). Each of its lives is on its own disk before anybody hears of it, so whichever of them a peer has met
-last is this one or among those before. That holds whichever lives the peer has missed, for any number of members that
-restart at the same time, for a crash between a life's beginning and its first word, and for a start that failed. A peer
-whose own memory is older, damaged or gone remembers less, and the less is remembered the less is refused; all members
-new, nothing is. The lock of the data directory keeps a second process from beginning a life beside the first. A list
-that is full (`MAX_EARLIER`) may have dropped the life that a peer met long ago; such a peer does not refuse. A greeting
-of a dead process that arrives late is refused: to nobody's harm, nobody reads the answer.
+**No healthy member is refused.** The store ID is constant for a member ID (a member that is removed and joins again
+gets a new ID). Each incarnation is on the member's disk before any peer hears of it, so the last one that a peer saw is
+the current or an earlier one. This holds however many incarnations the peer missed, for simultaneous restarts, for a
+crash before the first message, and for a failed start. A peer whose own records are old, damaged or missing knows less
+and therefore refuses less; if all members are new, none is refused. The directory lock prevents a second process from
+starting a concurrent incarnation. A full history (`MAX_EARLIER`) may have dropped the incarnation that a peer saw long
+ago, and that peer then does not refuse. A late handshake from a dead process is refused, which is harmless.
 
-**A member that forgot is refused by everybody it had spoken to since the state it fell back to.** An emptied disk has
-another store id. A copy was made before the life that the peer has met began, and so no life that descends from the
-copy lists it. None gets the same incarnation by chance: they follow the clock in nanoseconds, and where that stands
-still, jump at random. A life that was refused is withdrawn from the disk's past, so a refused member that is restarted
-for ever never fills the list. What a peer has admitted is on its disk (`peers.json`, synced) before a frame of that
-life passes, and the member keeps silent until all peers within reach have given their verdict (`rpc.peer.admission`).
-So it takes a member that forgot *and* everybody who had met its last life gone or cut off at once; that is a loss of
-two members, which three do not survive, by whatever protocol. A copy made within the last life itself lists all there
-was, and passes here; the leader knows what that life had acknowledged, and says so by its heartbeats (`StateLost`).
+**A member that lost data is refused by every peer it has contacted since the state it fell back to.** An emptied disk
+has a different store ID. A copy made before the incarnation that the peer saw cannot list that incarnation, nor can any
+of its successors. Incarnations do not collide by chance: they follow the clock in nanoseconds and jump at random if it
+stops. A refused incarnation is withdrawn from the history, so a restart loop never fills the list. A peer syncs an
+admitted incarnation to `peers.json` before it accepts a frame from it, and the member stays silent until all reachable
+peers have given their verdict (`rpc.peer.admission`). So the check fails only if a member loses its data *and* every
+peer that saw its last incarnation is gone or cut off. That is a loss of two members, which no protocol survives with
+three. A copy made during the last incarnation lists the full history and passes this check; the leader knows what that
+incarnation acknowledged, and its heartbeats reveal the loss (`StateLost`).
 
-The second witness is the replicated state: the store id that a member published and the incarnation of its last command
-in the log. It covers those who have lost their `peers.json` or were not there. It tells of lives that really were, so
-the same argument holds.
+The replicated state is a second source: the store ID that a member published and the incarnation of its last command in
+the log. It covers peers that lost their `peers.json` or were absent. It names only real incarnations, so the same
+argument holds.
 
-The one who is refused ends itself, with an explanation (`Forgotten`, exit code 6): a restart cannot help.
+A refused member exits with an explanation (`MemberRejected`, exit code 6), because a restart cannot help.
 """
 
 import asyncio
@@ -59,17 +57,17 @@ from plasmacloud.storage.small_files import read_durably, write_file
 from plasmacloud.storage.wal_errors import is_full
 
 MAX_REMEMBERED = 4096
-"""More members than any cluster sees in its life; what claims to be one beyond that is let in and not remembered."""
+"""The limit on recorded members, more than any real cluster sees. Further ones are admitted but not recorded."""
 
 _FORMAT = 1
 _TEMPORARY = "peers.tmp"
-_SPACE_S = 1.0  # so often it is looked for space again
+_SPACE_S = 1.0  # retry interval while the disk is full
 
 log = get_logger("chainfire")
 
 
 class Known(NamedTuple):
-    """What is known of a member's lives. 0: nothing."""
+    """A member's recorded store ID and incarnation; 0 means unknown."""
 
     store_id: int = 0
     incarnation: int = 0  # the newest
@@ -79,14 +77,14 @@ UNKNOWN = Known()
 
 
 class Evidence(NamedTuple):
-    """What the replicated state says of a member."""
+    """What the replicated state records about a member."""
 
     known: Known = UNKNOWN
     departed: bool = False
 
 
 class PeerIdentities:
-    """The decisions: pure, apart from its own memory."""
+    """The recorded identities of all peers, and the checks against them. This class does no I/O."""
 
     def __init__(self, known: dict[int, Known] | None = None) -> None:
         self._known = dict(known or {})
@@ -95,53 +93,56 @@ class PeerIdentities:
         return len(self._known)
 
     def known(self, member_id: int) -> Known:
-        """What is remembered of a member."""
+        """Return the recorded identity of a member."""
         return self._known.get(member_id, UNKNOWN)
 
     def judge(self, claim: PeerClaim, evidence: Evidence = Evidence()) -> PeerRefusal | None:  # noqa: B008 - immutable
-        """Why the member cannot be who it says it is, or None. Changes nothing."""
+        """Return the reason to refuse a peer's claim, or None to admit it. Changes nothing."""
         if evidence.departed:
             return PeerRefusal(
                 RefusalCode.REMOVED, f"member {claim.member_id:x} was removed from the cluster and its id is not reused"
             )
         if claim.incarnation <= max(claim.earlier, default=0):
-            return PeerRefusal(RefusalCode.SENDER, "it says that it is older than its own earlier life")
+            return PeerRefusal(RefusalCode.SENDER, "its incarnation is not newer than its previous incarnations")
         for known in (self.known(claim.member_id), evidence.known):
             if not known.store_id:
-                continue  # an incarnation alone says nothing: it may be of a directory before a restored backup
+                continue  # an incarnation alone proves nothing: it may predate a restore from backup
             if claim.store_id != known.store_id:
                 return PeerRefusal(
                     RefusalCode.AMNESIA,
-                    f"the data directory of member {claim.member_id:x} was replaced: it was made with store id "
-                    f"{known.store_id:x}, and this one with {claim.store_id:x}",
+                    f"the data directory of member {claim.member_id:x} was replaced: expected store ID "
+                    f"{known.store_id:x}, got {claim.store_id:x}",
                 )
             if not _knows(claim, known.incarnation):
                 return PeerRefusal(
                     RefusalCode.AMNESIA,
                     f"the data directory of member {claim.member_id:x} was restored from an old copy, or a copy of it "
-                    f"is in use: it does not know of its life {known.incarnation}",
+                    f"is in use: its history lacks incarnation {known.incarnation}",
                 )
         return None
 
     def note(self, claim: PeerClaim) -> bool:
-        """Remember an admitted member. Returns whether that was news, which has to be made durable."""
+        """Record an admitted member. Return whether the record changed and must be persisted."""
         news = Known(claim.store_id, claim.incarnation)
         old = self._known.get(claim.member_id)
         if old == news or (old is None and len(self._known) >= MAX_REMEMBERED):
             return False
-        assert old is None or (old.store_id in (0, news.store_id) and old.incarnation < news.incarnation), "not judged"
+        assert old is None or (old.store_id in (0, news.store_id) and old.incarnation < news.incarnation), "unchecked"
         self._known[claim.member_id] = news
         return True
 
     def encode(self, cluster_id: int) -> bytes:
-        """As a file, with a checksum."""
+        """Serialize the records as JSON with a checksum."""
         known = {f"{member:x}": _Life(f"{k.store_id:x}", k.incarnation) for member, k in sorted(self._known.items())}
         content = _Content(_FORMAT, f"{cluster_id:x}", known)
         return msgspec.json.format(msgspec.json.encode(_File(_checksum(content), content))) + b"\n"
 
     @classmethod
     def decode(cls, data: bytes, cluster_id: int) -> "PeerIdentities":
-        """Raises `DamagedMemory`. What was remembered of another cluster's members is left out."""
+        """Parse the output of `encode`, ignoring records of another cluster.
+
+        Raises `DamagedPeerFile` if it is invalid.
+        """
         try:
             file = msgspec.json.decode(data, type=_File)
             content = file.content
@@ -149,14 +150,14 @@ class PeerIdentities:
         except (msgspec.MsgspecError, ValueError) as error:
             raise DamagedMemory(str(error)) from error
         if file.checksum != _checksum(content):
-            raise DamagedMemory("the checksum does not fit")
+            raise DamagedMemory("the checksum does not match")
         if content.format != _FORMAT:
-            raise DamagedMemory(f"format {content.format} is not {_FORMAT}")
+            raise DamagedMemory(f"unsupported format {content.format}, expected {_FORMAT}")
         return cls(known if content.cluster_id == f"{cluster_id:x}" else {})
 
 
 def _knows(claim: PeerClaim, incarnation: int) -> bool:
-    """Whether this life is, or descends from, that one."""
+    """Return whether the claim has this incarnation or descends from it."""
     if incarnation == claim.incarnation or incarnation in claim.earlier:
         return True
     return len(claim.earlier) >= MAX_EARLIER and incarnation < min(claim.earlier)
@@ -183,15 +184,15 @@ def _checksum(content: _Content) -> str:
 
 
 class DamagedMemory(StorageError):
-    """The bytes are not what was written."""
+    """The content of ``peers.json`` is damaged."""
 
 
 class Forgotten(ConfigError):
-    """Another member says that this one has no memory of what it promised, or is no member any more."""
+    """A peer refused this member because it has lost its data or was removed from the cluster."""
 
 
 class PeerRegister:
-    """The memory with its file: the `PeerValidator` of the peer transport. Belongs to one event loop."""
+    """The peer identities, persisted in a file: the transport's `PeerValidator`. Bound to one event loop."""
 
     def __init__(
         self,
@@ -209,8 +210,8 @@ class PeerRegister:
         self._evidence = evidence
         self._on_fatal = on_fatal
         self._closed = False
-        self._saving: asyncio.Future[None] | None = None  # the write under way
-        self._waiting: asyncio.Future[None] | None = None  # the one after it, for what came too late for it
+        self._saving: asyncio.Future[None] | None = None  # the write in progress
+        self._waiting: asyncio.Future[None] | None = None  # the next write, for changes made since that one started
 
     @classmethod
     def open(
@@ -222,10 +223,10 @@ class PeerRegister:
         on_fatal: Callable[[Exception], None],
         disk: Disk | None = None,
     ) -> "PeerRegister":
-        """Read the file. Without it, or when it is damaged, nothing is remembered: that refuses nobody.
+        """Load the file. If it is missing or damaged, start with no records, which refuses no peer.
 
-        ``evidence`` says what the replicated state knows of a member. ``on_fatal`` is called when the file cannot be
-        written. Raises `StorageError` when it cannot be read.
+        ``evidence`` returns what the replicated state knows about a member. ``on_fatal`` is called if the file cannot
+        be written. Raises `StorageError` if it cannot be read.
         """
         disk = OsDisk() if disk is None else disk
         try:
@@ -233,14 +234,14 @@ class PeerRegister:
         except FileNotFoundError:
             memory = PeerIdentities()
         except DamagedMemory as error:
-            log.warning("what was remembered of the other members is lost", file=str(path), reason=str(error))
+            log.warning("peer identity file is damaged; ignoring it", file=str(path), reason=str(error))
             memory = PeerIdentities()
         except OSError as error:
             raise StorageError(f"cannot read {path}: {error.strerror}") from error
         return cls(path, cluster_id, memory, evidence, on_fatal, disk)
 
     def judge(self, claim: PeerClaim) -> "PeerRefusal | asyncio.Future[None] | None":
-        """See `rpc.peer.admission.PeerValidator`."""
+        """Validate a peer's claim, as specified by `rpc.peer.admission.PeerValidator`."""
         refusal = self.memory.judge(claim, self._evidence(claim.member_id))
         if refusal is not None:
             return refusal
@@ -270,20 +271,20 @@ class PeerRegister:
     def _written(self, done: "asyncio.Future[None]", write: "asyncio.Future[None]") -> None:
         error = None if write.cancelled() else write.exception()
         if is_full(error) and not self._closed:
-            # Nothing was replaced, and who is new is not let in before it is written down.
-            log.warning("no space to remember a member, it has to wait", file=str(self._path))
+            # The old file is intact, and the new peer is not admitted until it has been recorded.
+            log.warning("no disk space to record a peer's identity; delaying its connection", file=str(self._path))
             asyncio.get_running_loop().call_later(_SPACE_S, self._again, done)
             return
         if write.cancelled() or error is not None:
             failure = StorageError(
                 f"cannot write {self._path}: {getattr(error, 'strerror', None) or error or 'interrupted'}",
-                hint="without it this member would not recognise a member that lost its memory; free space or check "
-                "the disk, then start it again",
+                hint="the file is needed to detect members that have lost their data; free space or check "
+                "the disk, then restart this member",
             )
             done.set_exception(failure)
             if self._waiting is not None:
                 self._waiting.set_exception(failure)
-            self._saving = self._waiting = done  # until the member has stopped nobody is let in any more
+            self._saving = self._waiting = done  # admit no more peers until the member has stopped
             self._on_fatal(failure)
             return
         done.set_result(None)
@@ -296,28 +297,28 @@ class PeerRegister:
             self._write(done)
 
     def close(self) -> None:
-        """Write nothing more: the member stops, and lets nobody in any more."""
+        """Stop writing the file. The member is shutting down and admits no more peers."""
         self._closed = True
 
 
 def _retrieve(future: "asyncio.Future[None]") -> None:
-    """A failure is reported once, by `on_fatal`; asyncio need not complain that nobody asked for it."""
+    """Silence asyncio's warning about an unretrieved exception; `on_fatal` reports the failure."""
     if not future.cancelled():
         future.exception()
 
 
 def forgotten(accuser: str, member_id: int, refusal: PeerRefusal) -> Forgotten:
-    """What a member tells its operator when ``accuser`` has refused it for what it is."""
+    """Return the error with which this member exits after the peer ``accuser`` has rejected its identity."""
     remove = f"`plasma chainfire member remove {member_id:x}`"
     if refusal.code is RefusalCode.REMOVED:
         return Forgotten(
-            f"this member was removed from the cluster, says {accuser}: {refusal.reason}",
-            hint="to bring this machine back: `plasma chainfire member add` on the cluster, then start it with an "
+            f"this member was removed from the cluster, according to {accuser}: {refusal.reason}",
+            hint="to bring this machine back, run `plasma chainfire member add` on the cluster, then start it with an "
             "empty --data-dir and --join",
         )
     return Forgotten(
-        f"this member must not take part: {accuser} refuses it: {refusal.reason}. It may have forgotten votes and "
+        f"this member was refused by {accuser}: {refusal.reason}. It may have lost votes and "
         "writes that the cluster relies on",
-        hint=f"on the other members: {remove}; then start this one with an empty --data-dir and --join ADDRESS. "
-        "Or put the newest copy of its data directory back, if it still exists",
+        hint=f"run {remove} on the cluster, then start this member with an empty --data-dir and --join ADDRESS. "
+        "Or restore the latest copy of its data directory, if it still exists",
     )

@@ -1,15 +1,15 @@
-"""What the leader does about members on its own: promote who has caught up, clear away who never came, report who died.
+"""The leader's automatic membership changes: promote learners, remove stale ones, and report dead members.
 
-Pure: `decide` is called now and then with what the leader sees and the time, and returns what should be done. It is
-careful in one direction: a decision not taken costs a moment, a wrong one costs availability. So
+This module is pure: `decide` is called periodically with the leader's view and the time, and returns the actions to
+take. It errs toward doing nothing, because a late decision costs a moment and a wrong one costs availability:
 
-- at most one change is under way, and none while a configuration is joint or an earlier entry is not applied;
-- a learner is promoted after several *rounds* in a row (Raft thesis, section 4.2.1): a round is the replication of
-  everything the leader had when the round began, and counts only if it was finished within an election timeout. A
-  learner that keeps up with the load passes; one that is for ever behind does not, however small its lag looks;
-- nobody is removed unless the voters that remain have a working quorum without it;
-- time in which this process did not run, or did not ask, is no evidence against anybody: the policy's clock advances
-  by `MAX_STEP_S` at most from one call to the next, and starts anew with every term.
+- At most one change is in flight, and none while the configuration is joint or an earlier change is unapplied.
+- A learner is promoted after several consecutive *rounds* (Raft thesis, section 4.2.1). A round replicates everything
+  the leader had when it began, and counts only if it finishes within an election timeout. A learner that keeps up with
+  the load passes; one that always trails does not, however small its lag.
+- No member is removed unless the remaining voters have a working quorum without it.
+- Time in which this process was paused or did not call `decide` counts against no member: the policy's clock advances
+  by at most `MAX_STEP_S` per call, and tracking restarts with every term.
 """
 
 from enum import Enum
@@ -25,18 +25,18 @@ _RATE_SMOOTHING = 0.3
 
 
 class DeadPolicy(Enum):
-    """What happens to a member that was silent for too long."""
+    """What to do with a member that has been silent for too long."""
 
     REPORT = "report"
     REMOVE = "remove"
 
 
 class PolicyConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Times in seconds. ``round_s`` is the election timeout.
+    """The settings of the membership policy, with times in seconds.
 
-    ``learner_deadline_s``: a learner that never received anything is removed then; ``learner_stall_s``: so is one on
-    its way to become a voter that makes no progress. ``dead_after_s``: a silent member is dead. ``retry_s``: no second
-    decision about a member before then.
+    ``round_s`` is the election timeout. A learner is removed after ``learner_deadline_s`` if it never received
+    anything, or after ``learner_stall_s`` without progress if it awaits promotion. A member is dead after
+    ``dead_after_s`` of silence. ``retry_s`` is the minimum time between two changes for the same member.
     """
 
     auto_promote: bool = True
@@ -51,34 +51,34 @@ class PolicyConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Promote(NamedTuple):
-    """The learner has caught up: make it a voter."""
+    """A decision to promote a learner that has caught up."""
 
     member_id: int
 
 
 class RemoveStaleLearner(NamedTuple):
-    """The learner never came, or came to a halt: remove it."""
+    """A decision to remove a learner that never connected or has stalled."""
 
     member_id: int
     why: str
 
 
 class RemoveDead(NamedTuple):
-    """The member is dead and not needed for a quorum: remove it."""
+    """A decision to remove a dead member that the quorum does not need."""
 
     member_id: int
     silent_s: float
 
 
 class ReportDead(NamedTuple):
-    """Tell the operator; once per silence."""
+    """A decision to report a dead member, made once per outage."""
 
     member_id: int
     silent_s: float
 
 
 class ReportBack(NamedTuple):
-    """A member reported dead answers again."""
+    """A decision to report that a dead member is responding again."""
 
     member_id: int
 
@@ -88,7 +88,7 @@ Decision = Change | ReportDead | ReportBack
 
 
 class JoinProgress(NamedTuple):
-    """How far a learner is on its way. ``None`` where nothing can be said yet. Rates in entries per second."""
+    """A learner's catch-up progress. Rates are in entries per second; ``None`` means not yet known."""
 
     percent: int
     lag_entries: int
@@ -101,7 +101,7 @@ class JoinProgress(NamedTuple):
 
 
 class _Track:
-    """What the leader remembers about one member of its term. All times are of the policy's clock."""
+    """The leader's tracking state for one member in the current term, timed by the policy's clock."""
 
     def __init__(self, now: float, view: MembershipView, member: MemberView) -> None:
         self.first_seen = now
@@ -119,12 +119,12 @@ class _Track:
 
 
 def _mark(member: MemberView) -> tuple[int, int]:
-    """Grows whenever the member receives anything."""
+    """Return a progress marker that grows whenever the member receives anything."""
     return member.match or 0, member.snapshot_percent or 0
 
 
 class MembershipPolicy:
-    """One per member; it acts only while its member leads."""
+    """A member's membership policy. It acts only while the member is the leader."""
 
     def __init__(self, config: PolicyConfig | None = None) -> None:
         self.config = config or PolicyConfig()
@@ -138,21 +138,21 @@ class MembershipPolicy:
 
     @property
     def in_flight(self) -> Change | None:
-        """The change that was asked for last, until it is `settled`, seen in the view, or given up."""
+        """The last requested change, until it is `settled`, appears in the view, or times out."""
         return self._in_flight
 
     def set_round(self, round_s: float) -> None:
-        """The election timeout has changed: a round may take that long (seconds)."""
+        """Set the time limit of a round after the election timeout has changed."""
         self.config = msgspec.structs.replace(self.config, round_s=round_s)
 
     def settled(self) -> None:
-        """The change asked for last was answered, by success or refusal."""
+        """Record that the last requested change has succeeded or was refused."""
         self._in_flight = None
 
     def decide(self, view: MembershipView, now: float) -> list[Decision]:
-        """What to do now: any number of reports, and at most one change, which comes last.
+        """Return the actions to take now: any number of reports, followed by at most one change.
 
-        ``now``: monotonic seconds. Call it several times a second.
+        ``now`` is in monotonic seconds. Call this several times a second.
         """
         self._advance(now)
         if not view.from_leader or view.term != self._term:
@@ -172,14 +172,14 @@ class MembershipPolicy:
         return decisions
 
     def stand_by(self, now: float) -> None:
-        """What `decide` does on a member that does not lead: remember nothing, but that time has passed."""
+        """Advance the clock and drop all tracking state, as `decide` does on a member that is not the leader."""
         self._advance(now)
         self._term = 0
         self._tracks = {}
         self._in_flight = None
 
     def progress(self, view: MembershipView) -> dict[int, JoinProgress]:
-        """How far each learner is; empty unless this member leads."""
+        """Return the progress of each learner. The result is empty unless this member is the leader."""
         return {
             member.id: self._progress_of(view, member, self._tracks[member.id])
             for member in view.members
@@ -218,7 +218,7 @@ class MembershipPolicy:
 
     def _count_rounds(self, view: MembershipView, member: MemberView, track: _Track) -> None:
         now = self._clock
-        overdue = now - track.round_began > self.config.round_s + self._step  # as exactly as it was looked at
+        overdue = now - track.round_began > self.config.round_s + self._step  # allow for the sampling interval
         if not member.active or member.state != "replicate":
             track.rounds = 0
         elif (member.match or 0) < track.round_target:
@@ -257,7 +257,7 @@ class MembershipPolicy:
         reports: list[Decision] = []
         for member in view.members:
             track = self._tracks.get(member.id)
-            if track is None or self._never_came(member, track):
+            if track is None or self._never_connected(member, track):
                 continue
             silent_s = self._silent_s(member, track)
             if silent_s >= self.config.dead_after_s and not track.reported:
@@ -297,12 +297,12 @@ class MembershipPolicy:
         )
 
     def _stale(self, member: MemberView, track: _Track) -> str:
-        """Why the learner should go; empty when it may stay."""
+        """Return the reason to remove a learner, or an empty string if it may stay."""
         if member.role is not MemberRole.LEARNER:
             return ""
         config = self.config
         idle_s = self._clock - track.progressed_at
-        if self._never_came(member, track):
+        if self._never_connected(member, track):
             if idle_s >= config.learner_deadline_s:
                 return f"it has not received anything for {format_duration(idle_s)} since it was added"
         elif member.promote and idle_s >= config.learner_stall_s:
@@ -313,16 +313,16 @@ class MembershipPolicy:
         return (
             self.config.dead_policy is DeadPolicy.REMOVE
             and member.role is not MemberRole.LEAVING
-            and not self._never_came(member, track)
+            and not self._never_connected(member, track)
             and self._silent_s(member, track) >= self.config.dead_after_s
             and quorum_works(view.voters - {member.id}, view.active)
         )
 
-    def _never_came(self, member: MemberView, track: _Track) -> bool:
+    def _never_connected(self, member: MemberView, track: _Track) -> bool:
         return member.role is MemberRole.LEARNER and not (member.started or track.moved or track.mark > (0, 0))
 
     def _silent_s(self, member: MemberView, track: _Track) -> float:
-        """For how long it has certainly been silent: what the leader counted, within this policy's own time."""
+        """Return how long a member has been silent, counting only time that this policy has observed."""
         watched_s = self._clock - track.first_seen
         return watched_s if member.last_contact_s is None else min(watched_s, member.last_contact_s)
 
@@ -334,7 +334,7 @@ class MembershipPolicy:
             percent = 100 * (member.match or 0) // max(1, view.last_index)
         idle_s = self._clock - track.progressed_at
         expires: float | None = None
-        if self._never_came(member, track):
+        if self._never_connected(member, track):
             expires = max(0.0, self.config.learner_deadline_s - idle_s)
         elif member.promote and not view.in_sync(member):
             expires = max(0.0, self.config.learner_stall_s - idle_s)

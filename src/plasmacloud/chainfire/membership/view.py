@@ -1,9 +1,9 @@
-"""What a member knows about the others right now, and the checks that need it.
+"""A member's current view of the membership, and the checks that depend on it.
 
-Roles and names are replicated; how far each member is and whether it answers only the leader knows. `MembershipView`
-puts both side by side, as plain values: for the policy (`policy`), for operators (`plasma chainfire
-members`), and for `admit`, with which the leader judges a membership command before it enters the log. The checks are
-etcd's strict reconfiguration checks: a change that would leave the cluster without a working quorum is refused.
+Roles and names are replicated, but only the leader knows each member's progress and liveness. `MembershipView` combines
+both as plain values for `policy`, for `plasma chainfire members`, and for `admit`, which the leader uses to check a
+membership command before it enters the log. These are etcd's strict reconfiguration checks: a change that would leave
+the cluster without a working quorum is refused.
 """
 
 from collections.abc import Mapping
@@ -32,28 +32,28 @@ UNHEALTHY = RefusalKind(StatusCode.UNAVAILABLE, "etcdserver: unhealthy cluster")
 
 IN_SYNC_ENTRIES = 1000
 IN_SYNC_SHARE = 0.1
-"""A member is in sync when it lacks at most this many entries, and at most this share of the log."""
+"""A member is in sync if it lags by at most `IN_SYNC_ENTRIES` entries and at most this share of the log."""
 
 ACTIVE_S = 1.0
-"""A member that was heard within this time is up, unless heartbeats are slower than that."""
+"""A member counts as up if it was heard from within this time, unless the heartbeat interval is longer."""
 
 
 class MemberRole(Enum):
-    """What a member may do."""
+    """A member's role in the Raft configuration."""
 
     VOTER = "voter"
     LEARNER = "learner"
     LEAVING = "leaving"
-    """It votes in the outgoing half of a joint configuration, for the moment."""
+    """The member votes only in the outgoing half of a joint configuration."""
 
 
 class MemberView(msgspec.Struct, frozen=True, kw_only=True):
-    """One member. What only a leader knows is None elsewhere. ``last_contact_s`` counts from the beginning of the
-    leader's term, or from the addition of the member, when nothing was heard since.
+    """The status of one member. Fields that only the leader knows are None on other members.
 
-    ``state``: leader, replicate, probe or snapshot. ``active``: it was heard a moment ago. ``snapshot_percent``: how
-    much it has of a snapshot that is on its way. ``program``: the release that it runs, empty while it is not
-    connected. ``accepts``: the newest version of the cluster that it is ready for, 0: it holds the present one.
+    ``last_contact_s`` counts from the start of the leader's term, or from the member's addition, if it has not been
+    heard from since. ``state`` is leader, replicate, probe or snapshot. ``active`` means that it was heard from
+    recently. ``snapshot_percent`` is the progress of a snapshot transfer to it. ``program`` is its release, or empty
+    while it is disconnected. ``accepts`` is the newest cluster version it accepts, or 0 if it holds the current one.
     """
 
     id: int
@@ -72,10 +72,11 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster as member ``own_id`` sees it. ``entry_bytes``: mean size of an entry in the log.
+    """The cluster as seen by the member ``own_id``.
 
-    ``election_timeout_s``: its own, as it is now, and as it is configured (`election_timeout`); 0 where that is not
-    known. ``change_pending``: a membership entry is in the log and not applied here, so that no other may follow yet.
+    ``entry_bytes`` is the mean size of a log entry. ``election_timeout_s`` is the member's (current, configured)
+    timeout (`election_timeout`), or 0 if unknown. ``change_pending`` means that a membership entry is in the log but
+    not yet applied here, so no other may follow.
     """
 
     own_id: int
@@ -92,29 +93,29 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def from_leader(self) -> bool:
-        """Whether the leader itself is looking."""
+        """Whether this is the leader's view."""
         return self.leader_id == self.own_id != 0
 
     def member(self, member_id: int) -> MemberView | None:
-        """The member with that id."""
+        """Return the member with this ID, if any."""
         return next((member for member in self.members if member.id == member_id), None)
 
     @property
     def voters(self) -> frozenset[int]:
-        """Who counts in the quorum from now on (not those that are leaving)."""
+        """The IDs of the voters, excluding those that are leaving."""
         return frozenset(member.id for member in self.members if member.role is MemberRole.VOTER)
 
     @property
     def active(self) -> frozenset[int]:
-        """Who was heard a moment ago."""
+        """The IDs of the members that were heard from recently."""
         return frozenset(member.id for member in self.members if member.active)
 
     def lag(self, member: MemberView) -> int:
-        """How many entries of the log it lacks."""
+        """Return how many log entries a member lacks."""
         return max(0, self.last_index - (member.match or 0))
 
     def in_sync(self, member: MemberView) -> bool:
-        """Whether it could vote without holding anybody up: it answers, it follows, and it lacks next to nothing."""
+        """Return whether a member could vote without delaying commits: it is active, replicating and barely lags."""
         most = min(IN_SYNC_ENTRIES, int(self.last_index * IN_SYNC_SHARE))
         return member.active and member.state == "replicate" and self.lag(member) <= most
 
@@ -131,10 +132,10 @@ def look(
     election_timeout_s: tuple[float, float] = (0.0, 0.0),
     releases: Mapping[int, Release] | None = None,
 ) -> MembershipView:
-    """What the member whose raft ``status`` this is knows now. ``tick_s``: seconds in a tick of its raft.
+    """Build a member's view from the cluster state and its Raft ``status``.
 
-    ``active_s`` should be a few heartbeat intervals. ``snapshot_percent``: by member, of snapshots on their way.
-    ``releases``: what those who are connected run.
+    ``tick_s`` is the length of a Raft tick, and ``active_s`` should be a few heartbeat intervals. ``snapshot_percent``
+    has the progress of snapshot transfers and ``releases`` the releases of connected members, both by member ID.
     """
     leads = bool(status.progress)
     members = []
@@ -186,10 +187,10 @@ def look(
 
 
 def min_match_index(view: MembershipView) -> int:
-    """On the leader: up to which entry everybody who counts has the log, so that it may be forgotten.
+    """Return the index up to which all relevant members have the log, so that the leader may truncate it.
 
-    Learners count while they follow the log. One that never came, is silent, or is being brought a snapshot needs no
-    entries, and must not keep them for everybody for as long as it is in the list.
+    Learners count only while they replicate. One that never connected, is silent or is receiving a snapshot needs no
+    entries, and must not block truncation for as long as it is a member.
     """
     return min(
         (
@@ -202,20 +203,20 @@ def min_match_index(view: MembershipView) -> int:
 
 
 def quorum(voters: int) -> int:
-    """How many of so many voters are a majority."""
+    """Return the size of a majority of this many voters."""
     return voters // 2 + 1
 
 
 def quorum_works(voters: frozenset[int], active: frozenset[int]) -> bool:
-    """Whether enough of the voters are up."""
+    """Return whether a majority of the voters is up."""
     return bool(voters) and len(voters & active) >= quorum(len(voters))
 
 
 def admit(kind: int, body: bytes, view: MembershipView) -> tuple[int, bytes]:
-    """The command that the leader puts into the log in place of a membership command: itself, or its refusal.
+    """Return the command that the leader logs for a membership request: the request itself, or its refusal.
 
-    Only for what the replicated state cannot decide; everything else (no such member …) is decided when the command
-    is applied. The result has the number of the original, so a command that comes again is answered as it first was.
+    This covers only what the replicated state cannot decide; other errors (such as an unknown member) are found when
+    the command is applied. The result keeps the original's sequence number, so a resent command gets the same answer.
     """
     refusal = refuse(kind, body, view)
     if refusal is None:
@@ -224,7 +225,7 @@ def admit(kind: int, body: bytes, view: MembershipView) -> tuple[int, bytes]:
 
 
 def refuse(kind: int, body: bytes, view: MembershipView) -> RpcRefusal | None:
-    """Why the leader must not propose this command now, if there is a reason."""
+    """Return the reason why the leader must not propose this command now, or None."""
     if kind not in (CommandKind.MEMBER_REMOVE, CommandKind.MEMBER_PROMOTE):
         return None
     try:
@@ -253,7 +254,7 @@ def _refuse_promotion(member_id: int, view: MembershipView) -> RpcRefusal | None
 
 
 def _refuse_voters(voters: frozenset[int], view: MembershipView) -> RpcRefusal | None:
-    """Whether these could not serve as the voters. A member that answers has started, whatever it published."""
+    """Return why this voter set would not work, or None. An active member counts as started, even if unpublished."""
     started = frozenset(member.id for member in view.members if member.started or member.active)
     if not quorum_works(voters, started):
         return NOT_ENOUGH_STARTED()

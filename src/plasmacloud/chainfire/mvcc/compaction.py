@@ -1,8 +1,8 @@
-"""Compactor the past, a slice at a time.
+"""Incremental removal of compacted history.
 
-The moment a compaction is applied, reads before its revision are refused on every member; that is all that is visible.
-Removing the records behind it may take long and happens in steps between other work, each member at its own pace.
-A compaction that a restart interrupts begins again from the first key: forgetting twice changes nothing.
+Once a compaction is applied, every member refuses reads before its revision; that is its only visible effect. Removing
+the records may take long, so each member does it in steps between other work, at its own pace. After a restart the
+removal starts again from the first key, which is safe because it is idempotent.
 """
 
 from plasmacloud.chainfire.mvcc.key_index import KeyIndex, bound, take
@@ -28,11 +28,11 @@ class Compaction:
         self._revived: list[bytes] = []
 
     def revived(self, key: bytes) -> None:
-        """A dead key was put again: it moves between the two lists and could be missed."""
+        """Note that a deleted key was put again. It moves between the two key lists, so the scan could miss it."""
         self._revived.append(key)
 
     def step(self, budget: int = SLICE_KEYS) -> bool:
-        """Look at about ``budget`` more keys. Returns whether everything is done."""
+        """Process about ``budget`` more keys and return whether the removal is complete."""
         while budget > 0:
             walk = self._index.living if self._living else self._index.buried
             wanted = min(_CHUNK_KEYS, budget)

@@ -1,4 +1,4 @@
-"""Hand-made protobuf encoding for the hot path.
+"""Hand-written protobuf encoding for the hot path.
 
 Building a reply through the protobuf runtime costs more than the put itself, and almost every byte of it is the same
 each time. So varints come from tables, the response header is cached up to the low 14 bits of the revision, and
@@ -30,7 +30,7 @@ def signed(n: int) -> bytes:
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """Decode the varint at ``at``; return it and the offset behind it."""
+    """Decode the varint at ``at`` and return it with the offset after it."""
     value = shift = 0
     while True:
         byte = data[at]
@@ -42,12 +42,12 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def kvs_prefix(size: int) -> bytes:
-    """Tag and length that turn a stored record of that size into an element of ``RangeResponse.kvs``."""
+    """Return the tag and length that turn a stored record of this size into an element of ``RangeResponse.kvs``."""
     return _KVS_PREFIX[size] if size < len(_KVS_PREFIX) else KVS_TAG + varint(size)
 
 
 def join_kvs(records: list[bytes]) -> bytes:
-    """The records as the repeated field ``RangeResponse.kvs``."""
+    """Encode records as the repeated field ``RangeResponse.kvs``."""
     table = _KVS_PREFIX
     limit = len(table)
     pieces: list[bytes] = []
@@ -59,9 +59,9 @@ def join_kvs(records: list[bytes]) -> bytes:
 
 
 def plain_put(body: bytes) -> int:
-    """Where the field of the value begins in a PutRequest of a short key and a value, and nothing else; 0: any other.
+    """Return the offset of the value field if a PutRequest has only a short key and a value, otherwise 0.
 
-    Only the canonical encoding counts, so that both fields can become part of a record as they are.
+    Only the canonical encoding is accepted, so that both fields can be copied into a record unchanged.
     """
     size = len(body)
     if size < 6 or body[0] != 10:
@@ -77,7 +77,7 @@ def plain_put(body: bytes) -> int:
 
 
 def splice_record(put: bytes, value_at: int, create_revision: int, mod_revision: int, version: int) -> bytes:
-    """As `encode_record`, from the bytes of a `plain_put`."""
+    """Build the same record as `encode_record` from the bytes of a `plain_put`."""
     return b"".join(
         (
             put[:value_at],
@@ -94,7 +94,7 @@ def splice_record(put: bytes, value_at: int, create_revision: int, mod_revision:
 
 
 def encode_record(key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int) -> bytes:
-    """An ``mvccpb.KeyValue`` in canonical field order."""
+    """Encode an ``mvccpb.KeyValue`` in canonical field order."""
     size = len(key)
     head = b"".join(
         (
@@ -116,12 +116,12 @@ def encode_record(key: bytes, create_revision: int, mod_revision: int, version: 
 
 
 def encode_tombstone(key: bytes, mod_revision: int) -> bytes:
-    """The record of a deletion: the ``KeyValue`` of etcd's DELETE event, key and revision only."""
+    """Encode a deletion record: the ``KeyValue`` of etcd's DELETE event, with only key and revision."""
     return b"".join((b"\n", varint(len(key)), key, b"\x18", varint(mod_revision)))
 
 
 def without_value(record: bytes) -> bytes:
-    """The record as ``keys_only`` shows it. The record is one of ours, so the field order is known."""
+    """Strip the value from a record for ``keys_only``. Relies on the field order of `encode_record`."""
     size, at = read_varint(record, 1)
     at += size
     end = len(record)
@@ -137,9 +137,9 @@ def without_value(record: bytes) -> bytes:
 
 
 class HeaderEncoder:
-    """Encodes ``ResponseHeader`` as field 1 of a reply.
+    """An encoder of ``ResponseHeader`` as field 1 of a reply.
 
-    Only the revision changes from reply to reply: all but its low 14 bits is kept ready.
+    Only the revision changes between replies, so everything except its low 14 bits is cached.
     """
 
     __slots__ = ("_back", "_front", "_high", "_identity", "term")
@@ -153,13 +153,13 @@ class HeaderEncoder:
         self._front = self._back = b""
 
     def set_term(self, term: int) -> None:
-        """The raft term that replies carry from now on."""
+        """Set the Raft term of subsequent replies."""
         if term != self.term:
             self.term = term
             self._high = -1
 
     def field(self, revision: int) -> bytes:
-        """The complete header field for a reply at this revision."""
+        """Return the complete header field for a reply at this revision."""
         if revision >> 14 != self._high:
             return self._slow(revision)
         return self._front + _CONTINUED[revision & _LOW] + self._back
@@ -177,6 +177,6 @@ class HeaderEncoder:
 
 
 def bare_header(revision: int) -> bytes:
-    """The header field of an operation inside a transaction: nothing but the revision."""
+    """Return the header field of an operation inside a transaction, which has only the revision."""
     digits = varint(revision)
     return b"\n" + bytes((len(digits) + 1,)) + b"\x18" + digits

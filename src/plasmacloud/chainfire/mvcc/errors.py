@@ -1,4 +1,4 @@
-"""The answers "no": gRPC status code and message, exactly those of etcd 3.5.
+"""Key-value errors, with exactly the gRPC status codes and messages of etcd 3.5.
 
 Clients compare the text, so these strings are part of the protocol.
 Source: the published error table of etcd's client API (api/v3rpc/rpctypes) and a running etcd.
@@ -11,7 +11,7 @@ from plasmacloud.rpc.status import StatusCode
 
 
 class RpcRefusal(PlasmaError):
-    """The request is answered with an error status; the state did not change. Equal: the same code and message."""
+    """A request was refused with an error status and changed nothing. Instances compare by code and message."""
 
     def __init__(self, code: StatusCode, message: str) -> None:
         super().__init__(message)
@@ -20,7 +20,7 @@ class RpcRefusal(PlasmaError):
 
     @property
     def refusal(self) -> "RefusalKind":
-        """What it says, to be kept: an exception holds the frames that it went through."""
+        """The code and message in a form that is safe to store; an exception keeps its stack frames alive."""
         return RefusalKind(self.code, self.message)
 
     def __eq__(self, other: object) -> bool:
@@ -34,17 +34,16 @@ class RpcRefusal(PlasmaError):
 
 
 class RefusalKind(NamedTuple):
-    """What such an answer says. Calling it makes the exception.
+    """The code and message of a refusal. Calling it creates the exception.
 
-    A constant must not be the exception itself: every ``raise`` of the same instance adds to its traceback, and with it
-    keeps the frames, and all that they hold, of every request that was ever refused.
+    Constants must not be exception instances: every ``raise`` of the same instance extends its traceback, which would
+    keep the frames of every refused request alive.
     """
 
     code: StatusCode
     message: str
 
     def __call__(self) -> RpcRefusal:
-        """A new exception to raise."""
         return RpcRefusal(self.code, self.message)
 
 
@@ -66,5 +65,5 @@ LEASE_TTL_TOO_LARGE = RefusalKind(StatusCode.OUT_OF_RANGE, "etcdserver: too larg
 
 
 def not_a_message(name: str) -> RpcRefusal:
-    """The body of the request is no valid protobuf message of that type."""
+    """Return the error for a request body that is not a valid protobuf message of the named type."""
     return RpcRefusal(StatusCode.INTERNAL, f"grpc: error unmarshalling request: not a valid {name}")

@@ -1,6 +1,6 @@
-"""Changes as the events of etcd's watches.
+"""Encoding of changes as etcd watch events.
 
-Records are spliced into events as they are, as into the replies to reads (`encoding`).
+Records are spliced into events unchanged, as they are into read replies (`encoding`).
 """
 
 from typing import NamedTuple
@@ -14,7 +14,7 @@ _PREV_KV_TAG = b"\x1a"  # Event.prev_kv
 
 
 class Selection(NamedTuple):
-    """What a watch wants to hear of: ``end`` None is the one key, b"" is everything from ``key`` on."""
+    """The keys and event types of a watch. ``end`` is None for a single key and b"" for all keys from ``key`` on."""
 
     key: bytes
     end: bytes | None = None
@@ -23,17 +23,17 @@ class Selection(NamedTuple):
     prev_kv: bool = False
 
     def has_key(self, key: bytes) -> bool:
-        """Whether the key is among those watched."""
+        """Return whether the key is watched."""
         end = self.end
         return key == self.key if end is None else key >= self.key and (not end or key < end)
 
     def has_kind(self, identity: bytes) -> bool:
-        """Whether puts, or deletions, are wanted: whichever the record with this id is."""
+        """Return whether the event type (put or delete) of the record with this ID is watched."""
         return self.deletes if is_tombstone(identity) else self.puts
 
 
 def key_of(record: bytes) -> bytes:
-    """The key of a stored record."""
+    """Return the key of a stored record."""
     size = record[1]
     if size < 128:
         return record[2 : 2 + size]
@@ -42,7 +42,7 @@ def key_of(record: bytes) -> bytes:
 
 
 def creates(record: bytes) -> bool:
-    """Whether the put created its key: nothing was there before."""
+    """Return whether the put in this record created its key."""
     size, at = read_varint(record, 1)
     create_revision, at = read_varint(record, at + size + 1)
     mod_revision, at = read_varint(record, at + 1)
@@ -50,7 +50,7 @@ def creates(record: bytes) -> bool:
 
 
 def encode_event(identity: bytes, record: bytes, previous: bytes | None = None) -> bytes:
-    """One change as an element of ``WatchResponse.events``."""
+    """Encode one change as an element of ``WatchResponse.events``."""
     pieces = [kvs_prefix(len(record)), record]  # Event.kv has the same number as RangeResponse.kvs
     if is_tombstone(identity):
         pieces.insert(0, _DELETE)

@@ -1,4 +1,4 @@
-"""What the watches of one selection share: where the latest changes are, and events that are encoded already."""
+"""State shared by all watches with the same selection: the IDs of recent changes, and encoded events."""
 
 import struct
 from bisect import bisect_right
@@ -16,17 +16,16 @@ _TIDY = 256
 
 
 def revision_of(identity: bytes) -> int:
-    """The revision of the change with this record id."""
+    """Return the revision of a record ID."""
     revision: int = _MAIN.unpack_from(identity)[0]
     return revision
 
 
 class EventBatch:
-    """Events for a watch that needs a revision from ``first`` to ``last``, or none in between ``lowest`` and ``first``.
+    """All events of a selection from revision ``first`` to ``last``. There are none from ``lowest`` up to ``first``.
 
-    They are all there are of those revisions. ``parts``: encoded as ``WatchResponse.events``, in order; more than one
-    only where a revision is very large. ``compacted``: there are no events, because the past was compacted at this
-    revision.
+    ``parts`` are the events in order, encoded as ``WatchResponse.events``; only a very large revision needs several. A
+    nonzero ``compacted`` means that there are no events because the history was compacted at that revision.
     """
 
     __slots__ = ("compacted", "first", "is_full", "last", "lowest", "message", "parts", "size_bytes")
@@ -39,32 +38,32 @@ class EventBatch:
         self.is_full = is_full
         self.compacted = compacted
         self.message: tuple[int, bytes] | None = None
-        """For whoever sends it: what it was made into last, and for watches with which id."""
+        """The sender's cache: a watch ID and the message that was last encoded for it."""
 
 
 class Feed:
-    """Of one selection. ``idle``: watches that have everything there is."""
+    """The shared state of the watches with one selection. ``idle`` holds the watches that are up to date."""
 
     __slots__ = ("_begin", "_floor", "_recent", "idle", "latest", "selection", "watches", "work")
 
     def __init__(self, selection: Selection, begin: int) -> None:
-        """It is told of all changes from the revision ``begin`` on."""
+        """Create a feed that receives all changes from revision ``begin`` on."""
         self.selection = selection
         self.watches = 0
         self.idle: dict[Watch, None] = {}
         self.latest: EventBatch | None = None
         self.work: dict[int, Work[EventBatch]] = {}
-        """Batches in the making, by their first revision."""
+        """Batches under construction, by their first revision."""
         self._recent: list[bytes] = []  # ids of the latest changes, ascending
-        self._begin = 0  # the place of the first that counts
+        self._begin = 0  # index of the first valid entry
         self._floor = end_of(begin - 1)
 
     def add(self, identity: bytes) -> None:
-        """A change of a selected key."""
+        """Record a change to a selected key."""
         self._recent.append(identity)
 
     def forget_oldest(self) -> None:
-        """There are many changes, in whatever feeds: from now on this one is looked up in the records."""
+        """Evict the oldest change ID to bound memory. That change is then read from the record store."""
         self._floor = end_of(revision_of(self._recent[self._begin]))
         self._begin += 1
         if self._begin >= _TIDY and self._begin * 2 > len(self._recent):
@@ -77,16 +76,16 @@ class Feed:
         return revision_of(self._recent[-1] if self._recent else self._floor)
 
     def knows(self, after: bytes) -> bool:
-        """Whether all changes behind this id are known here."""
+        """Return whether the feed has all changes after this ID."""
         return after >= self._floor
 
     def following(self, after: bytes, before: bytes, most: int) -> list[bytes]:
-        """The ids of the next changes: ``after`` < id < ``before``."""
+        """Return the IDs of the next changes, with ``after`` < ID < ``before``."""
         recent = self._recent
         place = bisect_right(recent, after, self._begin)
         return recent[place : min(place + most, bisect_right(recent, before, place))]
 
     def before(self, identity: bytes) -> int:
-        """A revision behind which, and up to this change, there is no other."""
+        """Return a revision after which the feed has no change earlier than this one."""
         place = bisect_right(self._recent, identity, self._begin) - 1
         return revision_of(self._recent[place - 1] if place > self._begin else self._floor)

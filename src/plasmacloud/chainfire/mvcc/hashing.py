@@ -21,10 +21,10 @@ _SLICE_BYTES = 1 << 20
 
 
 class StateHash:
-    """A hash being computed. Call `step` until it returns True, or `close`."""
+    """An incremental hash computation. Call `step` until it returns True, or `close` to abandon it."""
 
     def __init__(self, store: "MvccStore", revision: int = 0) -> None:
-        """``revision`` 0: the newest. Raises `RpcRefusal` for revisions that cannot be read."""
+        """Start hashing at ``revision`` (0 for the latest). Raises `RpcRefusal` if it cannot be read."""
         self.revision = revision or store.revision
         self.compact_revision = store.compact_revision
         if self.revision > store.revision:
@@ -37,10 +37,10 @@ class StateHash:
         self._digest.update(b"%d %d" % (self.revision, self.compact_revision))
         self._after: bytes | None = None
         self._pinned = True
-        store.pin(self.compact_revision)  # what this compact revision keeps stays
+        store.pin(self.compact_revision)  # keep a later compaction from removing records
 
     def step(self, max_keys: int = SLICE_KEYS) -> bool:
-        """Go on with the next keys, fewer when they are large; returns whether the hash is complete."""
+        """Hash the next keys, fewer if they are large, and return whether the hash is complete."""
         assert self._pinned, "the hash is closed"
         read_bytes = 0
         while max_keys > 0 and read_bytes < _SLICE_BYTES:
@@ -55,7 +55,7 @@ class StateHash:
         return False
 
     def _add(self, keys: list[bytes]) -> int:
-        """All that can be read of these keys; returns how much it is."""
+        """Hash all readable versions of these keys and return the number of bytes hashed."""
         index, upper, lower = self._store.index, self._upper, self._lower
         found: list[bytes] = []
         for key in keys:
@@ -74,12 +74,12 @@ class StateHash:
         return len(data)
 
     def digest(self) -> bytes:
-        """The 16 bytes of the hash."""
-        assert not self._pinned, "not complete"
+        """Return the 16-byte hash."""
+        assert not self._pinned, "the hash is not complete"
         return self._digest.digest()
 
     def close(self) -> None:
-        """Let go of the history; a hash that is not complete is lost."""
+        """Unpin the history. An incomplete hash is discarded."""
         if self._pinned:
             self._pinned = False
             self._store.unpin(self.compact_revision)

@@ -1,15 +1,15 @@
-"""Which revisions each key has: the in-memory index over the records.
+"""The in-memory index from each key to its revisions.
 
 For ten million keys three things matter: bytes per key, what the cyclic garbage collector has to walk, and that nothing
 grows all at once. The index is therefore dicts of ``bytes`` to ``bytes``, which the collector does not track at all, in
 shards (`ShardedMap`):
 
 ``live``        key -> 28 bytes: id of the newest record, create revision, version
-``tombstones``  key -> 12 bytes: id of the newest record, which is one (until compaction forgets the key)
+``tombstones``  key -> 12 bytes: id of the newest record, a tombstone (until compaction removes the key)
 ``history``     key -> ids of all older records, ascending, 12 bytes each; for dead keys, and those that have older ones
 
 Ids are big endian, so "at or before revision R" is one comparison of bytes with ``bound(R)``, the first bytes of every
-id behind R. A history is immutable ``bytes`` while it is short; a long one becomes a ``bytearray``, so that a hot
+id after R. A history is immutable ``bytes`` while it is short; a long one becomes a ``bytearray``, so that a hot
 counter does not copy its whole past with every put.
 
 Two sorted lists give the order: one of the living keys, which answers reads of the newest revision and counts in
@@ -34,7 +34,7 @@ _NO_IDS: list[bytes] = []
 
 
 def bound(revision: int) -> bytes:
-    """Ids at or before ``revision`` are smaller than this, all others are not."""
+    """Return the ID prefix that is greater than all IDs at or before ``revision``, and not greater than any other."""
     return _MAIN.pack(revision + 1)
 
 
@@ -69,9 +69,9 @@ class KeyIndex:
         return entry[:RECORD_ID_BYTES], create, version
 
     def delete(self, key: bytes, main: int, sub: int) -> bytes:
-        """Record the deletion of a living key; return the id of its tombstone."""
+        """Record the deletion of a live key and return the ID of its tombstone."""
         old = self.live.pop(key)
-        assert old is not None, "only living keys are deleted"
+        assert old is not None, "cannot delete a key that does not exist"
         self.order.remove(key)
         self._remember(key, old[:RECORD_ID_BYTES])
         self.dead.add(key)
@@ -91,12 +91,12 @@ class KeyIndex:
             history[key] = bytearray(old) + identity
 
     def newest(self, key: bytes) -> bytes | None:
-        """The id of the newest record of a living key."""
+        """Return the ID of a live key's newest record, or None."""
         entry = self.live.shards[hash(key) & SHARD_MASK].get(key)
         return None if entry is None else entry[:RECORD_ID_BYTES]
 
     def numbers(self, key: bytes) -> tuple[int, int, int]:
-        """Mod revision, create revision and version of a key; of one that does not live, 0."""
+        """Return a key's mod revision, create revision and version, or zeros if it does not exist."""
         entry = self.live.shards[hash(key) & SHARD_MASK].get(key)
         if entry is None:
             return 0, 0, 0
@@ -104,7 +104,7 @@ class KeyIndex:
         return main, create, version
 
     def at(self, key: bytes, limit: bytes) -> bytes | None:
-        """The id of the record that was the key's value before ``limit`` (see `bound`), None if it had none."""
+        """Return the ID of the record that held the key's value before ``limit`` (see `bound`), or None."""
         entry = self.live.get(key)
         if entry is not None:
             if entry < limit:
@@ -123,7 +123,7 @@ class KeyIndex:
         return None if is_tombstone(identity) else identity
 
     def ids(self, key: bytes) -> list[bytes]:
-        """All record ids of a key, oldest first."""
+        """Return all record IDs of a key, oldest first."""
         past = bytes(self.history.get(key) or b"")
         found = [past[i : i + RECORD_ID_BYTES] for i in range(0, len(past), RECORD_ID_BYTES)]
         entry = self.live.get(key) or self.tombstones.get(key)
@@ -132,31 +132,31 @@ class KeyIndex:
         return found
 
     def count(self, start: bytes, end: bytes) -> int:
-        """How many living keys the range has."""
+        """Return the number of live keys in the range."""
         order = self.order
         behind = order.bisect_left(end) if end else len(order)
         return max(0, int(behind - order.bisect_left(start)))
 
     def living(self, start: bytes, end: bytes, *, after: bytes | None = None, reverse: bool = False) -> Iterator[bytes]:
-        """The living keys of the range in order, from behind ``after`` on. Do not change the index meanwhile."""
+        """Iterate over the live keys of the range, starting after ``after``. The index must not change meanwhile."""
         return _walk(self.order, start, end, after, reverse)
 
     def buried(self, start: bytes, end: bytes, *, after: bytes | None = None) -> Iterator[bytes]:
-        """The dead keys of the range in order."""
+        """Iterate over the deleted keys of the range in order."""
         return _walk(self.dead, start, end, after, reverse=False)
 
     def known(self, start: bytes, end: bytes, *, after: bytes | None = None, reverse: bool = False) -> Iterator[bytes]:
-        """The living and the dead keys of the range in order: candidates for a read in the past."""
+        """Iterate over the live and deleted keys of the range in order, as candidates for a historical read."""
         living = _walk(self.order, start, end, after, reverse)
         if not self.dead:
             return living
         return heapq.merge(living, _walk(self.dead, start, end, after, reverse), reverse=reverse)
 
     def compact(self, key: bytes, limit: bytes) -> list[bytes]:
-        """Forget what no read at the compacted revision or behind can see; return the record ids to delete.
+        """Drop the versions that no read at or after the compacted revision can see, and return their record IDs.
 
-        ``limit``: the `bound` of the revision before, so all changes of the compacted one stay, also deletions. Of what
-        is older the newest record is kept, unless it is a tombstone or the compacted revision has replaced it.
+        ``limit`` is the `bound` of the preceding revision, so all changes of the compacted revision stay, including
+        deletions. The newest older record is kept too, unless it is a tombstone or the compacted revision replaced it.
         """
         ids = self.history.get(key)
         if ids is None:
@@ -187,7 +187,7 @@ class KeyIndex:
         return _split(ids[:cut])
 
     def load(self, key: bytes, identity: bytes, create: int, version: int) -> None:
-        """Take a record of a checkpoint; they come in the order of their ids. `load_done` completes the index."""
+        """Add a checkpoint record. Records must come in ID order, followed by a call of `load_done`."""
         old = self.live.get(key)
         if old is None:
             old = self.tombstones.pop(key)
@@ -202,12 +202,12 @@ class KeyIndex:
             self.live[key] = identity + _CREATE_VERSION.pack(create, version)
 
     def load_done(self) -> None:
-        """Build the order of the loaded keys."""
+        """Build the sorted key lists after loading."""
         self.order = SortedList(self.live)
         self.dead = SortedList(self.tombstones)
 
     def check(self) -> None:
-        """Assert what must hold between the parts. Walks everything: for tests."""
+        """Assert the invariants of the index. This walks every key and is meant for tests."""
         assert list(self.order) == sorted(self.live)
         assert list(self.dead) == sorted(self.tombstones)
         live, tombstones = set(self.live), set(self.tombstones)
@@ -234,12 +234,12 @@ def _walk(keys: SortedList, start: bytes, end: bytes, after: bytes | None, rever
 
 
 def take(keys: Iterator[bytes], count: int) -> list[bytes]:
-    """The next ``count`` keys."""
+    """Return the next ``count`` keys."""
     return list(islice(keys, count))
 
 
 def _count_before(ids: bytes | bytearray, limit: bytes) -> int:
-    """How many of the ids are smaller than ``limit``."""
+    """Return how many of the IDs are smaller than ``limit``."""
     low, high = 0, len(ids) // RECORD_ID_BYTES
     if ids[(high - 1) * RECORD_ID_BYTES :] < limit:
         return high

@@ -1,24 +1,24 @@
-"""The leases of the store: which there are, and which keys are attached to each.
+"""The store's leases and the keys attached to each.
 
-This is replicated state, so there is no time in it: a lease ends by a command in the log. When its time is up the
-leader decides (`chainfire.leases.lessor`).
+This is replicated state, so it contains no deadlines: a lease ends through a command in the log, and the leader decides
+when (`chainfire.leases.lessor`).
 
-Checkpoints save the id and the time to live of each lease, and not its keys. Those are derived from the records when
-they are loaded: every record says which lease its key is attached to, and the newest record of a living key is right.
-Saved a second time they could contradict the records, and each checkpoint would have to write all of them.
+Checkpoints save each lease's ID and TTL, but not its keys. Those are derived on load from the newest record of each
+live key, which names its lease. A second copy could contradict the records, and every checkpoint would have to write
+all of it.
 """
 
 from collections.abc import Iterator, Mapping
 
 SavedLease = tuple[int, int]
-"""Of a lease: its time to live in seconds, and ``granted_at``."""
+"""A lease's TTL in seconds and its ``granted_at`` index."""
 
 
 class Lease:
-    """One lease, from its grant to its end.
+    """A lease and its attached keys.
 
-    An id that is granted again is another lease: ``granted_at``, the index of the entry, tells the two apart.
-    ``attached``: how often this member has seen a key come to it.
+    An ID that is granted again is a different lease, told apart by ``granted_at``, the log index of the grant.
+    ``attached`` counts the key attachments that this member has seen.
     """
 
     __slots__ = ("attached", "granted_at", "id", "keys", "ttl_s")
@@ -32,7 +32,7 @@ class Lease:
 
 
 class LeaseTable:
-    """All leases. ``of_key`` has every attached key with the id of its lease: empty while there is none."""
+    """All leases. ``of_key`` maps every attached key to its lease ID."""
 
     def __init__(self) -> None:
         self._leases: dict[int, Lease] = {}
@@ -46,30 +46,29 @@ class LeaseTable:
         return lease_id in self._leases
 
     def __iter__(self) -> Iterator[Lease]:
-        """In the order in which they were granted."""
+        """Iterate over the leases in the order they were granted."""
         return iter(self._leases.values())
 
     def newest_first(self) -> Iterator[Lease]:
-        """The one granted last comes first."""
+        """Iterate over the leases, most recently granted first."""
         return reversed(self._leases.values())
 
     def get(self, lease_id: int) -> Lease | None:
-        """The lease with that id."""
         return self._leases.get(lease_id)
 
     def grant(self, lease_id: int, ttl_s: int, granted_at: int) -> None:
-        """A new lease, without keys."""
-        assert lease_id, "no lease has the id 0"
-        assert lease_id not in self._leases, f"lease {lease_id:x} exists"
+        """Add a lease without keys."""
+        assert lease_id, "lease ID 0 is reserved"
+        assert lease_id not in self._leases, f"lease {lease_id:x} already exists"
         self._leases[lease_id] = Lease(lease_id, ttl_s, granted_at)
         self._saved[lease_id] = ttl_s, granted_at
 
     def forget(self, lease_id: int) -> None:
-        """The lease has ended, and all of its keys have been deleted."""
+        """Remove a lease whose keys have all been deleted."""
         del self._leases[lease_id], self._saved[lease_id]
 
     def attach(self, key: bytes, lease_id: int) -> None:
-        """From now on the key belongs to this lease and to no other; 0: to none."""
+        """Attach a key to a lease, detaching it from any other. A ``lease_id`` of 0 only detaches it."""
         old = self.of_key.get(key, 0)
         if old == lease_id:
             return
@@ -83,12 +82,12 @@ class LeaseTable:
             self.of_key[key] = lease_id
 
     def saved(self) -> dict[int, SavedLease]:
-        """What a checkpoint keeps, by id."""
+        """Return the leases to save in a checkpoint, by ID."""
         return dict(self._saved)
 
     def load(self, saved: Mapping[int, SavedLease], of_key: dict[bytes, int]) -> None:
-        """The leases of a checkpoint, and what its records say: the lease of each living key that has one."""
-        assert not self._leases, "leases are loaded once"
+        """Load a checkpoint's leases. ``of_key`` has the lease ID of each live key with a lease."""
+        assert not self._leases, "leases are already loaded"
         for lease_id, (ttl_s, granted_at) in saved.items():
             self.grant(lease_id, ttl_s, granted_at)
         for key, lease_id in of_key.items():

@@ -1,22 +1,22 @@
-"""The commonest transaction, without parsing it: if one key is as I know it, put one.
+"""A fast path for the most common transaction, compare-and-put, without protobuf parsing.
 
-Locks, elections, Patroni, Kubernetes and every controller send little else. One comparison with the revision or version
-of a key; if it holds, a `plain_put`; else nothing, or a read of one key. Only the canonical encoding counts. Everything
-else goes through `mvcc.txn`, also this transaction when its comparison does not hold, and with the same result.
+Locks, elections, Patroni, Kubernetes and the controllers send little else: one comparison of a key's revision or
+version, a `plain_put` on success, and nothing or a single-key read on failure. Only the canonical encoding is
+recognized. Everything else, including a failed comparison, goes through `mvcc.txn`, which gives the same result.
 """
 
 from plasmacloud.chainfire.mvcc.encoding import bare_header, plain_put
 
 PlainTxn = tuple[bytes, int, int, int, bytes, int]
-"""Key, target, result and operand of the comparison; the PutRequest, and where its value begins."""
+"""The comparison's key, target, result and operand, then the PutRequest and the offset of its value."""
 
 _VERSION, _CREATE, _MOD = 0, 1, 2
 _EQUAL, _GREATER, _LESS, _NOT_EQUAL = 0, 1, 2, 3
-_LONGEST_OPERAND = 9  # bytes: all that is not negative
+_LONGEST_OPERAND = 9  # bytes: enough for any non-negative int64
 
 
 def plain_txn(body: bytes) -> PlainTxn | None:
-    """Take a TxnRequest apart; None: it is another one, or none at all."""
+    """Decode a TxnRequest of the fast-path shape. Return None for any other bytes."""
     size = len(body)
     if size < 16 or body[0] != 0x0A or body[1] > 127:  # field 1, `compare`
         return None
@@ -65,7 +65,7 @@ def plain_txn(body: bytes) -> PlainTxn | None:
 
 
 def _length(body: bytes, at: int) -> tuple[int, int]:
-    """Where what follows begins, and its length, of two bytes at most; a longer one makes no sense to the caller."""
+    """Decode a length of at most two bytes into (data offset, length). A longer one gives an impossible length."""
     low = body[at]
     if low < 128 or at + 1 >= len(body):
         return at + 1, low
@@ -74,7 +74,7 @@ def _length(body: bytes, at: int) -> tuple[int, int]:
 
 
 def _reads_one_key(body: bytes, at: int) -> bool:
-    """Whether all behind ``at`` is field 3, `failure`, with a RangeRequest of nothing but a short key."""
+    """Return whether the rest from ``at`` is field 3, `failure`, with a RangeRequest of only a short key."""
     size = len(body) - at
     return (
         8 <= size < 128
@@ -88,7 +88,7 @@ def _reads_one_key(body: bytes, at: int) -> bool:
 
 
 def holds(txn: PlainTxn, mod_revision: int, create_revision: int, version: int) -> bool:
-    """Whether the comparison holds for a key with these; a missing one has 0 of each."""
+    """Return whether the comparison holds for a key with these values, which are 0 for a missing key."""
     target, result, given = txn[1], txn[2], txn[3]
     actual = version if target == _VERSION else create_revision if target == _CREATE else mod_revision
     if result == _EQUAL:
@@ -99,7 +99,7 @@ def holds(txn: PlainTxn, mod_revision: int, create_revision: int, version: int) 
 
 
 def put_reply(revision: int) -> bytes:
-    """What a TxnResponse has behind its header when the comparison held."""
+    """Return the TxnResponse of a successful comparison, without its header."""
     header = bare_header(revision)
     size = len(header)
     return b"".join((b"\x10\x01\x1a", bytes((size + 2, 0x12, size)), header))

@@ -1,4 +1,4 @@
-"""A Range in slices.
+"""Incremental execution of Range requests.
 
 A range over a million keys takes a second; heartbeats run on the same event loop and cannot wait that long. So a range
 is an object that advances by a budget of keys per step and reads at one fixed revision throughout. While writes go on
@@ -30,13 +30,14 @@ if TYPE_CHECKING:
 
 SLICE_KEYS = 1000  # about 2 ms of work
 _CHUNK_BYTES = 128 * 1024
-_RUN_ITEMS = 4096  # what is sorted in one go
+_RUN_ITEMS = 4096  # items sorted at a time
 _KEY_BYTES = 1024  # a record longer than this counts as several keys of the budget
 
 _Item = tuple[Any, bytes]
 _sort_value = itemgetter(0)
 
-_KEY, _NONE, _DESCEND = int(RangeRequest.KEY), int(RangeRequest.NONE), int(RangeRequest.DESCEND)  # slow to ask for
+# cached: lookups are slow
+_KEY, _NONE, _DESCEND = int(RangeRequest.KEY), int(RangeRequest.NONE), int(RangeRequest.DESCEND)
 _FIELDS: dict[int, Callable[[kv_pb2.KeyValue], Any]] = {
     RangeRequest.KEY: lambda kv: kv.key,
     RangeRequest.VERSION: lambda kv: kv.version,
@@ -54,14 +55,14 @@ class _Phase(Enum):
 
 
 def range_end(end: bytes) -> bytes | None:
-    """The end of a request as the index wants it: None is "this key only", b"" is "to the last key"."""
+    """Convert a request's ``range_end`` for the index: None is "this key only", b"" is "to the last key"."""
     if not end:
         return None
     return b"" if end == b"\0" else end
 
 
 def is_plain_range(request: RangeRequest) -> bool:
-    """Whether it asks for one key as it is now: the commonest read, which needs no query."""
+    """Return whether the request reads the current value of one key, which needs no `RangeQuery`."""
     return not (
         request.range_end
         or request.revision > 0
@@ -84,9 +85,9 @@ class RangeQuery:
     )  # fmt: skip
 
     def __init__(self, store: "MvccStore", request: RangeRequest, current: int) -> None:
-        """Begin reading. ``current`` is the revision that counts as the newest: it is that, or pinned.
+        """Start the query. ``current`` is the revision to treat as the latest; it must be the latest or pinned.
 
-        Raises `RpcRefusal` for a revision of the future or before the compaction.
+        Raises `RpcRefusal` for a future or compacted revision.
         """
         revision = request.revision
         if revision > current:
@@ -108,7 +109,7 @@ class RangeQuery:
         self._descending = order == _DESCEND
         self._field = None if by_key else _FIELDS[target]
         self._after: bytes | None = None
-        self._chunk = CHUNK_RECORDS  # nothing is known yet of how large they are
+        self._chunk = CHUNK_RECORDS  # start small: record sizes are not known yet
         self._count = self._matched = 0
         self._blobs: list[bytes] = []
         self._runs: list[list[_Item]] = []
@@ -116,7 +117,7 @@ class RangeQuery:
         self._merged: Iterator[_Item] | None = None
         self._pinned = False
         self._phase = _Phase.WALK
-        # At the newest revision the index counts; a read in the past looks at every key, or at every change since.
+        # At the latest revision the index gives the count; a historical read visits every key, or every later change.
         self._whole_walk = revision < store.tip
         self._left = self._supply(order)
         if self._end is not None and not self._whole_walk:
@@ -132,7 +133,7 @@ class RangeQuery:
                 self._phase = _Phase.DONE
 
     def _consider_undo(self, count: int) -> None:
-        """For a page of a large range it is less work to count it as it is now, and undo what has changed since."""
+        """Choose the cheaper count for a page of a large range: count it as it is now, then undo later changes."""
         self._undo_left = (count - self._limit) // 2
         if self._store.tip - self._revision <= self._undo_left:
             self._phase, self._count, self._whole_walk = _Phase.UNDO, count, False
@@ -150,15 +151,15 @@ class RangeQuery:
         self._undo_left -= cost
         if is_all:
             self._phase = _Phase.WALK
-        elif self._undo_left < 0:  # these revisions were large ones
+        elif self._undo_left < 0:  # these revisions had too many changes
             self._phase, self._count, self._whole_walk = _Phase.WALK, 0, True
         return cost
 
     def _supply(self, order: int) -> int:
-        """How many records may be read before the rest is only counted; -1: all of them.
+        """Return how many records to read before only counting the rest, or -1 to read all.
 
-        A sort target without an order is a trap that etcd's clients may rely on: the limit then picks the first keys,
-        and only those, with one more, are sorted.
+        Clients may rely on a quirk of etcd: with a sort target but no order, the limit picks the first keys plus one,
+        and only those are sorted.
         """
         if not self._limit:
             return -1
@@ -172,7 +173,7 @@ class RangeQuery:
         return self._phase is _Phase.DONE
 
     def step(self, budget: int = SLICE_KEYS) -> bool:
-        """Look at about ``budget`` more keys. Returns whether the query is complete."""
+        """Process about ``budget`` more keys and return whether the query is complete."""
         while self._phase is not _Phase.DONE and budget > 0:
             if self._phase is _Phase.MERGE:
                 budget -= self._merge(budget)
@@ -189,13 +190,13 @@ class RangeQuery:
         return done
 
     def run(self) -> bytes:
-        """All steps at once."""
+        """Run the query to completion and return the serialized RangeResponse."""
         while not self.step():
             pass
         return self.body()
 
     def close(self) -> None:
-        """Give up: an abandoned query must not hold back the compaction."""
+        """Abandon the query, so that it does not hold back compaction."""
         self._phase = _Phase.DONE
         self._blobs, self._runs, self._pending, self._merged = [], [], [], None
         if self._pinned:
@@ -203,11 +204,11 @@ class RangeQuery:
             self._store.unpin(self._revision)
 
     def body(self, *, inside_txn: bool = False) -> bytes:
-        """The serialized RangeResponse."""
+        """Return the serialized RangeResponse."""
         return b"".join(self.pieces(inside_txn=inside_txn))
 
     def pieces(self, *, inside_txn: bool = False) -> list[bytes]:
-        """The same, in pieces of a few kilobytes. Call one of the two, once."""
+        """Return the serialized RangeResponse in pieces of a few kilobytes. Call either this or `body`, once."""
         assert self._phase is _Phase.DONE
         pieces = [self._store.header_field(self._current, inside_txn), *self._blobs]
         self._blobs = []
@@ -263,7 +264,7 @@ class RangeQuery:
         return self._left == 0 and (self._filter is None or self._matched > self._limit)
 
     def _take(self, ids: list[bytes]) -> int:
-        """Add what the records with these ids contribute; return the cost of long records in keys."""
+        """Add these records to the result and return the extra cost of long records, in keys."""
         field, keep = self._field, self._filter
         if self._has_enough:
             self._chunk = CHUNK_KEYS
@@ -334,15 +335,14 @@ class RangeQuery:
         return self._weigh(len(records), size if self._keys_only else len(blob))
 
     def _weigh(self, records: int, size: int) -> int:
-        """Records of together ``size`` bytes were read: their cost in keys. From now on as many are read at a time as
-        are likely to have a moderate size."""
+        """Return the cost in keys of reading ``size`` bytes, and adapt the chunk size to the mean record size."""
         if size:
             self._chunk = max(1, min(CHUNK_KEYS, _CHUNK_BYTES * records // size))
         return size // _KEY_BYTES
 
 
 def _drain(run: list[_Item]) -> Iterator[_Item]:
-    """The items of a run, freed as they are used: to free a million of them in the last step takes too long."""
+    """Yield the items of a run and free each one, because freeing a million at the end would block too long."""
     run.reverse()
     while run:
         yield run.pop()

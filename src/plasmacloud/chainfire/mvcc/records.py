@@ -1,4 +1,4 @@
-"""Where records live between the moment they are applied and the moment they are on disk.
+"""Memtables that hold applied records until a checkpoint has written them to disk.
 
 A *record* is the encoded ``mvccpb.KeyValue`` of one change, under a *record id*: main revision (8 bytes, big endian),
 then twice the sub revision, plus one for a tombstone (4 bytes). Ids therefore sort in the order of the changes, which
@@ -28,13 +28,13 @@ class RecordStore(Protocol):
     def get(self, key: bytes, /) -> bytes | None: ...
 
     def get_many(self, keys: Sequence[bytes], /) -> Sequence[bytes | None]:
-        """The values in the order of the keys."""
+        """Return the values in the order of the keys."""
 
     def scan(self, start: bytes = b"", end: bytes | None = None, /) -> Iterator[tuple[bytes, bytes]]:
-        """All pairs with start <= key < end in order of the keys."""
+        """Iterate in key order over all pairs with start <= key < end."""
 
     def meta(self, name: str, /) -> bytes | None:
-        """A value committed as meta data of a checkpoint."""
+        """Return a metadata value of the last checkpoint."""
 
 
 class EmptyRecordStore:
@@ -54,21 +54,21 @@ class EmptyRecordStore:
 
 
 class RecordMissing(StorageError):
-    """The index knows a record that the store does not have: the data directory is damaged."""
+    """A record is in the index but not in the store, so the data directory is damaged."""
 
 
 def record_id(main: int, sub: int, tombstone: bool) -> bytes:
-    """The id of the change ``sub`` of revision ``main``."""
+    """Return the ID of change ``sub`` of revision ``main``."""
     return RECORD_ID.pack(main, sub << 1 | tombstone)
 
 
 def is_tombstone(identity: bytes) -> bool:
-    """Whether the id is that of a deletion."""
+    """Return whether the record ID marks a deletion."""
     return bool(identity[RECORD_ID_BYTES - 1] & 1)
 
 
 def end_of(revision: int) -> bytes:
-    """An id behind all changes of a revision, and before those of the next."""
+    """Return an ID after all changes of a revision and before those of the next."""
     return RECORD_ID.pack(revision, _LAST_SUB)
 
 
@@ -80,27 +80,27 @@ class Records:
     def __init__(self, base: RecordStore) -> None:
         self._base = base
         self.active: dict[bytes, bytes] = {}
-        self.active_bytes = 0  # record bytes in the active memtable; a reason to take a checkpoint
+        self.active_bytes = 0  # size of the active memtable; triggers checkpoints
         self._frozen: dict[bytes, bytes] | None = None
         self._deletes: list[bytes] = []
-        self._gone_count = 0  # records that were in an active memtable, and are there no more
+        self._gone_count = 0  # records that have left an active memtable
         self._gone_bytes = 0
         self.kept_before = 0
-        """Records that there were in the store at the start, less those dropped since."""
+        """The number of records in the store at startup, minus those dropped since."""
 
     @property
     def kept_count(self) -> int:
-        """Records that a reader can reach."""
+        """The number of records that a reader can reach."""
         return self.kept_before + self.added_count
 
     @property
     def added_count(self) -> int:
-        """Records ever added."""
+        """The number of records added since startup."""
         return self._gone_count + len(self.active)
 
     @property
     def added_bytes(self) -> int:
-        """Their bytes."""
+        """The total size of the records added since startup."""
         return self._gone_bytes + self.active_bytes
 
     @property
@@ -109,12 +109,12 @@ class Records:
         return bool(self._deletes)
 
     def add(self, identity: bytes, record: bytes) -> None:
-        """A new record."""
+        """Add a record to the active memtable."""
         self.active[identity] = record
         self.active_bytes += len(record)
 
     def get(self, identity: bytes) -> bytes:
-        """One record. Raises `RecordMissing`."""
+        """Return a record. Raises `RecordMissing` if it is not stored."""
         record = self.active.get(identity)
         if record is None and self._frozen is not None:
             record = self._frozen.get(identity)
@@ -125,7 +125,7 @@ class Records:
         return record
 
     def get_many(self, identities: list[bytes]) -> list[bytes]:
-        """The records in the order of the ids. Raises `RecordMissing`."""
+        """Return the records in the order of the IDs. Raises `RecordMissing` if one is not stored."""
         found = list(map(self.active.get, identities))  # no record is empty, so truth means found
         if all(found):
             return cast(list[bytes], found)
@@ -143,10 +143,10 @@ class Records:
         return cast(list[bytes], found)
 
     def following(self, after: bytes, before: bytes, most: int) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """The next changes by id, ``after`` < id < ``before``, and whether that are all until then.
+        """Return the next changes with ``after`` < ID < ``before``, and whether no more remain.
 
-        There are at most ``most``, fewer when they are large, and some unless that are all. Not for compacted
-        revisions: some of their changes are gone. Raises `RecordMissing`.
+        The list has at most ``most`` changes, fewer if they are large, and is empty only if none remain. Do not use
+        this for compacted revisions, which lack some changes. Raises `RecordMissing` if a revision has no record.
         """
         found: list[tuple[bytes, bytes]] = []
         left_bytes = _FOLLOWING_BYTES
@@ -171,7 +171,7 @@ class Records:
         return found, True
 
     def _next_in_memory(self, identity: bytes) -> tuple[bytes, bytes] | None:
-        """The change that follows another one, if it is in memory: of the same revision, else the first of the next."""
+        """Return the next change if it is in memory: the next of the same revision, or the first of the next."""
         main, sub = RECORD_ID.unpack(identity)
         active, frozen = self.active, self._frozen
         sub = (sub | 1) + 1
@@ -185,16 +185,16 @@ class Records:
         return None
 
     def _is_next(self, after: bytes, identity: bytes) -> bool:
-        """Whether nothing that is in the store alone lies between a change and the next one in memory.
+        """Return whether no record that is only on disk lies between a change and the next one in memory.
 
-        A revision is in memory as a whole, or not at all.
+        A revision is in memory either completely or not at all.
         """
         if after[:_MAIN_BYTES] == identity[:_MAIN_BYTES] or RECORD_ID.unpack(after)[1] == _LAST_SUB:
             return True
         return after in self.active or (self._frozen is not None and after in self._frozen)
 
     def stored(self) -> Iterator[tuple[bytes, bytes]]:
-        """All records of the store, in the order of their ids; those in the memtables are not among them."""
+        """Iterate over the records on disk in ID order, excluding those in the memtables."""
         return self._base.scan()
 
     def drop(self, identities: Iterable[bytes]) -> None:
@@ -216,7 +216,7 @@ class Records:
         return self._frozen is not None
 
     def freeze(self) -> tuple[dict[bytes, bytes], list[bytes]]:
-        """Start a new memtable; return the puts and deletes to commit. Neither changes any more."""
+        """Start a new memtable and return the puts and deletes to commit, which no longer change."""
         assert self._frozen is None, "the previous checkpoint is still being committed"
         frozen, deletes = self.active, self._deletes
         self._frozen = frozen
@@ -226,13 +226,13 @@ class Records:
         return frozen, deletes
 
     def commit_done(self) -> None:
-        """What `freeze` returned is in the store."""
+        """Release the frozen memtable once it has been committed."""
         assert self._frozen is not None, "no checkpoint is being committed"
         self._frozen = None
 
 
 def _next_id(identity: bytes) -> bytes:
-    """The smallest id behind another one."""
+    """Return the smallest ID greater than the given one."""
     return (int.from_bytes(identity, "big") + 1).to_bytes(RECORD_ID_BYTES, "big")
 
 

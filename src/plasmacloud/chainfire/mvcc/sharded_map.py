@@ -1,7 +1,7 @@
-"""A mapping from keys to bytes that never stops the event loop to grow.
+"""A mapping with bytes keys that grows without blocking the event loop.
 
-A dict of five million keys takes a quarter of a second to move into its next larger table, all in one insertion, and on
-all members at the same entry of the log. Many small dicts move one after the other, a millisecond each.
+Resizing a dict of five million keys takes a quarter of a second in one insertion, and happens on all members at the
+same log entry. Many small dicts resize one at a time, in a millisecond each.
 """
 
 from collections.abc import Iterator
@@ -14,9 +14,9 @@ SHARD_MASK = _SHARDS - 1
 
 
 class ShardedMap(Generic[V]):
-    """Keys to values. Iteration has no order.
+    """An unordered mapping, split into many dicts.
 
-    ``shards[hash(key) & SHARD_MASK]`` is the dict that a key is in, for who looks at one key several times.
+    Callers that access a key several times can use its dict directly: ``shards[hash(key) & SHARD_MASK]``.
     """
 
     __slots__ = ("shards",)
@@ -25,7 +25,6 @@ class ShardedMap(Generic[V]):
         self.shards: list[dict[bytes, V]] = [{} for _ in range(_SHARDS)]
 
     def get(self, key: bytes) -> V | None:
-        """The value of a key; None: it has none."""
         return self.shards[hash(key) & SHARD_MASK].get(key)
 
     def __getitem__(self, key: bytes) -> V:
@@ -35,7 +34,7 @@ class ShardedMap(Generic[V]):
         self.shards[hash(key) & SHARD_MASK][key] = value
 
     def pop(self, key: bytes) -> V | None:
-        """Remove a key; returns the value that it had, if any."""
+        """Remove a key and return its value, if any."""
         return self.shards[hash(key) & SHARD_MASK].pop(key, None)
 
     def __contains__(self, key: object) -> bool:
@@ -49,6 +48,6 @@ class ShardedMap(Generic[V]):
             yield from shard
 
     def values(self) -> Iterator[V]:
-        """All values, in the order of `__iter__`."""
+        """Iterate over the values in the order of `__iter__`."""
         for shard in self.shards:
             yield from shard.values()

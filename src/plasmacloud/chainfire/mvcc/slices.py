@@ -1,8 +1,8 @@
-"""Work in slices: what may take long is done piece by piece, with room for others in between.
+"""Cooperative slicing of long operations, so that other work can run in between.
 
-A generator does a piece, yields what that cost, and returns its result in the end. The unit is a key looked at or
-changed, a few microseconds. Whoever drives it decides how much is enough for now; that depends on nothing but the
-requests and the state, so a simulated run has its slices in the same places each time.
+A generator does one piece of work, yields its cost, and finally returns its result. The unit of cost is one key read or
+changed, a few microseconds. The caller decides when a slice is full. That depends only on the requests and the state,
+so a simulation slices at the same points every time.
 """
 
 from collections.abc import Generator
@@ -13,15 +13,15 @@ T = TypeVar("T")
 Work = Generator[int, None, T]
 
 SLICE_KEYS = 1000
-"""Enough for now: a few milliseconds."""
+"""The cost of one slice: a few milliseconds."""
 CHUNK_KEYS = 128
-"""So much at most, roughly, is done between two yields."""
+"""The approximate maximum cost between two yields."""
 CHUNK_RECORDS = 16
-"""The same where records are read: each may be a megabyte."""
+"""The maximum number of records read between two yields; each may be a megabyte."""
 
 
 def finish(work: Work[T]) -> T:
-    """All pieces at once."""
+    """Run sliced work to completion and return its result."""
     try:
         while True:
             next(work)

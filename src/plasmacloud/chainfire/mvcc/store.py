@@ -5,7 +5,7 @@ changes nothing leaves the revision alone. Operations raise `RpcRefusal` before 
 Semantics: https://etcd.io/docs/v3.5/learning/api/, verified against a running etcd by the differential tests.
 
 A request that changes very many keys is executed in slices (`slices`). Readers that come in between see the state
-before it: ``revision`` moves when the last change is made, and until then every read is one in the past.
+before it: ``revision`` moves when the last change is made, and until then every read is a historical one.
 """
 
 from collections.abc import Mapping
@@ -57,11 +57,11 @@ class MvccStore:
         """The revision of the newest record: ahead of ``revision`` inside a transaction that has written."""
         self.compact_revision = NEVER_COMPACTED
         self.compaction: Compaction | None = None
-        """The removal that is still to be done, in steps."""
+        """The pending physical removal of compacted records."""
         self.change_crc = 0
         """CRC-32 over all changes ever applied: equal on all members at the same applied index."""
         self.chunk_keys = CHUNK_KEYS
-        """Work in slices can be interrupted every so many keys."""
+        """The number of keys after which sliced work can be interrupted."""
         self._sub = 0
         self._pins: dict[int, int] = {}
         self.watches = WatchHub(self)
@@ -73,14 +73,14 @@ class MvccStore:
         return RangeQuery(self, request, self.revision)
 
     def range(self, request: rpc_pb2.RangeRequest) -> bytes:
-        """The whole Range at once, as a serialized RangeResponse. Raises `RpcRefusal`."""
+        """Execute a Range in one go and return the serialized RangeResponse. Raises `RpcRefusal`."""
         reply = self.begin_range(request)
         return reply if isinstance(reply, bytes) else reply.run()
 
     def begin_range(self, request: rpc_pb2.RangeRequest) -> bytes | RangeQuery:
-        """The serialized RangeResponse when one slice of work is enough, else the query to go on with.
+        """Return the serialized RangeResponse if one slice of work is enough, otherwise the query to continue.
 
-        Raises `RpcRefusal`.
+        Raises `RpcRefusal` for a future or compacted revision.
         """
         if self.tip == self.revision and is_plain_range(request):
             return self._newest_of_key(request.key, self.header.field(self.revision))
@@ -88,34 +88,34 @@ class MvccStore:
         return query.body() if query.step() else query
 
     def newest_in_txn(self, request: rpc_pb2.RangeRequest, at: int | None) -> bytes | None:
-        """The reply to a range in a transaction when that asks for the newest of one key; None: it takes a query.
+        """Answer a single-key read of the latest value inside a transaction, or return None if it needs a query.
 
-        A transaction that writes sees what it has written; one that only reads sees the state ``at`` its revision, and
-        never half of another.
+        A writing transaction sees its own writes. A read-only one sees the state at revision ``at``, and never part of
+        another transaction.
         """
         if (at is not None and self.tip != at) or not is_plain_range(request):
             return None
         return self._newest_of_key(request.key, bare_header(self.tip))
 
     def _newest_of_key(self, key: bytes, header: bytes) -> bytes:
-        """The commonest read."""
+        """Return the RangeResponse for the latest value of one key."""
         record = self.newest_record(key)
         return header if record is None else b"".join((header, kvs_prefix(len(record)), record, b"\x20\x01"))
 
     def header_field(self, revision: int, inside_txn: bool = False) -> bytes:
-        """The header field of a reply; inside a transaction it carries nothing but the revision."""
+        """Return the header field of a reply. Inside a transaction it has only the revision."""
         return bare_header(revision) if inside_txn else self.header.field(revision)
 
     def behind_newest(self) -> bytes:
-        """An id behind every record that there is, and behind none that is to come."""
+        """Return an ID after every existing record and not after any future one."""
         return end_of(self.tip) if self.tip == self.revision else record_id(self.tip, self._sub, False)
 
     def pin(self, revision: int) -> None:
-        """A query reads at this revision: a later compaction must wait."""
+        """Keep a revision readable: a compaction past it waits until `unpin`."""
         self._pins[revision] = self._pins.get(revision, 0) + 1
 
     def unpin(self, revision: int) -> None:
-        """The query is done."""
+        """Release a revision that was pinned with `pin`."""
         left = self._pins[revision] - 1
         if left:
             self._pins[revision] = left
@@ -123,28 +123,28 @@ class MvccStore:
             del self._pins[revision]
 
     def newest_record(self, key: bytes) -> bytes | None:
-        """The stored ``KeyValue`` of a living key."""
+        """Return the stored ``KeyValue`` of a live key, or None."""
         identity = self.index.newest(key)
         return None if identity is None else self.records.get(identity)
 
     def seen(self, key: bytes, at: int) -> bytes | None:
-        """The id of the key's record as of the revision ``at``: the present one, or one that is pinned."""
+        """Return the ID of the key's record at revision ``at``, which must be current or pinned."""
         return self.index.newest(key) if self.tip == at else self.index.at(key, bound(at))
 
     def seen_keys(self, start: bytes, end: bytes, after: bytes | None, at: int) -> list[bytes]:
-        """The next keys of the range that may have been there at that revision; `seen` tells of each whether it was."""
+        """Return the next keys of the range that may have existed at revision ``at``. Check each with `seen`."""
         index = self.index
         walk = index.living if self.tip == at else index.known
         return take(walk(start, end, after=after), self.chunk_keys)
 
     def read_txn(self, request: rpc_pb2.TxnRequest) -> bytes:
-        """Answer a Txn that only reads, at once; return the serialized TxnResponse. Raises `RpcRefusal`."""
+        """Execute a read-only Txn in one go and return the serialized TxnResponse. Raises `RpcRefusal`."""
         return finish(self.read_txn_work(request))
 
     def read_txn_work(self, request: rpc_pb2.TxnRequest) -> Work[bytes]:
-        """Answer a Txn that only reads, in slices. Raises `RpcRefusal`.
+        """Execute a read-only Txn in slices. Raises `RpcRefusal`.
 
-        What is written meanwhile is not seen: all of it is read at the revision of the beginning, which is pinned.
+        Concurrent writes are not visible: everything is read at the starting revision, which is pinned.
         """
         revision = self.revision
         self.pin(revision)
@@ -167,7 +167,7 @@ class MvccStore:
         return self.header.field(self.revision) + body
 
     def put_plain(self, body: bytes, value_at: int) -> None:
-        """Apply a Put that is still encoded; ``value_at`` is from `plain_put`. The reply is the header and no more."""
+        """Apply a Put that is still encoded; ``value_at`` comes from `plain_put`. Its reply is only the header."""
         key = body[2:value_at]
         if key in self._leased:
             self.leases.attach(key, 0)
@@ -183,16 +183,16 @@ class MvccStore:
         self.revision = self.tip = main
 
     def try_plain_txn(self, txn: PlainTxn) -> bool:
-        """Apply a `plain_txn` if its comparison holds. False: nothing has changed."""
+        """Apply a `plain_txn` if its comparison holds. Return False, with nothing changed, if it does not."""
         if not holds(txn, *self.index.numbers(txn[0])):
             return False
         self.put_plain(txn[4], txn[5])
         return True
 
     def put_part(self, request: rpc_pb2.PutRequest) -> bytes:
-        """Apply a put as (a part of) the running transaction; return the reply behind its header.
+        """Apply a put within the current transaction and return its reply without the header.
 
-        Raises `RpcRefusal` when a previous value is needed and there is none.
+        Raises `RpcRefusal` if the put needs a previous value and there is none.
         """
         key = request.key
         value = request.value
@@ -229,7 +229,7 @@ class MvccStore:
         self.tip = self.revision + 1
 
     def _publish(self, body: bytes) -> bytes:
-        """The running transaction is complete: from now on readers see what it wrote. Returns its reply."""
+        """Make the current transaction's writes visible to readers and return its reply."""
         self.revision = self.tip
         self._sub = 0
         return self.header.field(self.revision) + body
@@ -239,11 +239,11 @@ class MvccStore:
         return finish(self.delete_range_work(request))
 
     def delete_range_work(self, request: rpc_pb2.DeleteRangeRequest) -> Work[bytes]:
-        """Apply a DeleteRange in slices, for the serialized DeleteRangeResponse. Nothing else may write meanwhile."""
+        """Apply a DeleteRange in slices and return the serialized response. No other write may run meanwhile."""
         return self._publish((yield from self.delete_part(request)))
 
     def delete_part(self, request: rpc_pb2.DeleteRangeRequest) -> Work[bytes]:
-        """Delete as (a part of) the running transaction, for the reply behind its header."""
+        """Delete a range within the current transaction and return the reply without the header."""
         index = self.index
         chunk = min(self.chunk_keys, CHUNK_RECORDS) if request.prev_kv else self.chunk_keys
         deleted, main = 0, self.revision + 1
@@ -268,12 +268,12 @@ class MvccStore:
         return b"".join((b"\x10", varint(deleted), *previous)) if deleted else b""
 
     def _delete(self, key: bytes, main: int) -> None:
-        """One living key."""
+        """Write a tombstone for a live key."""
         identity = self.index.delete(key, main, self._sub)
         self._record(identity, encode_tombstone(key, main))
 
     def _previous(self, keys: list[bytes]) -> list[bytes]:
-        """Their records, as elements of ``DeleteRangeResponse.prev_kvs``."""
+        """Return the keys' records as elements of ``DeleteRangeResponse.prev_kvs``."""
         records = self.records.get_many([self.index.live[key][:RECORD_ID_BYTES] for key in keys])
         return [b"".join((PREV_KVS_TAG, varint(len(record)), record)) for record in records]
 
@@ -282,9 +282,9 @@ class MvccStore:
         return finish(self.txn_work(request, want_reply=want_reply))
 
     def txn_work(self, request: rpc_pb2.TxnRequest, *, want_reply: bool = True) -> Work[bytes]:
-        """Apply a Txn in slices, for the serialized TxnResponse. Raises `RpcRefusal`, before anything changed.
+        """Apply a Txn in slices and return the serialized TxnResponse. Raises `RpcRefusal` before changing anything.
 
-        Where nobody waits for the reply its reads need not be done. Nothing else may write meanwhile.
+        Reads are skipped unless ``want_reply`` is set. No other write may run meanwhile.
         """
         plan = yield from plan_txn(self, request, self.revision)
         return self._publish((yield from execute(self, plan, want_reply=want_reply)))
@@ -292,9 +292,9 @@ class MvccStore:
     # -- leases ----------------------------------------------------------------------------------------------------
 
     def grant(self, request: rpc_pb2.LeaseGrantRequest, index: int) -> bytes:
-        """Apply a LeaseGrant with an id; return the serialized LeaseGrantResponse. Raises `RpcRefusal`.
+        """Apply a LeaseGrant that has an ID and return the serialized LeaseGrantResponse.
 
-        ``index``: of the entry that it is in.
+        ``index`` is the index of its log entry. Raises `RpcRefusal` if the ID is 0 or in use.
         """
         if not request.ID:
             raise LEASE_NOT_FOUND()
@@ -305,15 +305,15 @@ class MvccStore:
         return self.header.field(self.revision) + reply.SerializeToString()
 
     def revoke_work(self, lease: Lease | None) -> Work[bytes]:
-        """End a lease in slices, for the serialized LeaseRevokeResponse. Raises `RpcRefusal`; None: there is none.
+        """Revoke a lease in slices and return the serialized LeaseRevokeResponse. Raises `RpcRefusal` for None.
 
-        Its keys are deleted in one revision, in the order of their bytes, as etcd does. Nothing else may write
-        meanwhile; until the last slice readers see the lease with all of its keys.
+        As in etcd, its keys are deleted in one revision, in key order. No other write may run meanwhile; until the last
+        slice, readers see the lease with all its keys.
         """
         if lease is None:
             raise LEASE_NOT_FOUND()
         keys = list(lease.keys)
-        heapify(keys)  # in order bit by bit: to sort very many would take as long as some slices
+        heapify(keys)  # sort lazily: sorting many keys at once would take several slices
         main = self.revision + 1
         while keys:
             chunk = min(len(keys), self.chunk_keys)
@@ -328,9 +328,9 @@ class MvccStore:
     # -- compaction ------------------------------------------------------------------------------------------------
 
     def compact(self, request: rpc_pb2.CompactionRequest) -> bytes:
-        """Forget what happened before a revision; return the serialized CompactionResponse. Raises `RpcRefusal`.
+        """Compact the history before a revision and return the serialized CompactionResponse. Raises `RpcRefusal`.
 
-        Only the promise is made here; `compact_step` keeps it.
+        This only makes the history unreadable; `compact_step` removes the records.
         """
         revision = request.revision
         if revision <= self.compact_revision:
@@ -338,7 +338,7 @@ class MvccStore:
         if revision > self.revision:
             raise FUTURE_REVISION()
         self.compact_revision = revision
-        if self.compaction is None:  # else it follows: beginning anew each time, the last keys would never be reached
+        if self.compaction is None:  # else it runs next: restarting each time would never reach the last keys
             self.compaction = Compaction(revision, self.index, self.records)
         return self.header.field(self.revision)
 
@@ -349,13 +349,13 @@ class MvccStore:
         return compaction is not None and not (self._pins and min(self._pins) < compaction.revision)
 
     def has_removed(self, revision: int) -> bool:
-        """Whether the compaction at ``revision`` is done, and not only promised."""
+        """Return whether the records compacted at ``revision`` have been physically removed."""
         return revision <= self.compact_revision and (self.compaction is None or revision < self.compaction.revision)
 
     def compact_step(self, budget: int = SLICE_KEYS) -> bool:
-        """Do a slice of the pending compaction. Returns whether nothing is left to do now or ever.
+        """Run one slice of the pending compaction and return whether it is complete.
 
-        While a query still reads before the compacted revision, nothing happens and the answer is False.
+        While a query still reads before the compacted revision, this does nothing and returns False.
         """
         if self.compaction is None:
             return True
@@ -377,11 +377,11 @@ class MvccStore:
         change_crc: int,
         leases: Mapping[int, SavedLease] = MappingProxyType({}),
     ) -> None:
-        """Rebuild index and leases from the record store, which holds a checkpoint taken at ``revision``.
+        """Rebuild the index and leases from the record store, which holds a checkpoint taken at ``revision``.
 
-        ``leases``: `LeaseTable.saved` of then.
+        ``leases`` is the checkpoint's `LeaseTable.saved`.
         """
-        assert self.revision == FIRST_REVISION, "a store is loaded once, when it is new"
+        assert self.revision == FIRST_REVISION, "only a new store can be loaded"
         attached: dict[bytes, int] = {}
         load = self.index.load
         parse = kv_pb2.KeyValue.FromString
@@ -405,7 +405,7 @@ class MvccStore:
             self.compaction = Compaction(compact_revision, self.index, self.records)
 
     def state_hash(self, revision: int = 0) -> bytes:
-        """`StateHash` at once. Walks everything. Raises `RpcRefusal` for revisions that cannot be read."""
+        """Compute a `StateHash` in one go, reading every record. Raises `RpcRefusal` for an unreadable revision."""
         whole = StateHash(self, revision)
         while not whole.step():
             pass

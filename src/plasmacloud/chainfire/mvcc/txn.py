@@ -1,4 +1,4 @@
-"""Transactions: decide, check, execute.
+"""Planning, checking and execution of transactions.
 
 As in etcd, all comparisons of a transaction, those of nested transactions included, look at the state before it. They
 select the branch of every (nested) transaction: the *plan*. Then all puts of the plan are checked, then all ranges;
@@ -25,20 +25,20 @@ _SUCCEEDED = b"\x10\x01"
 _RESPONSES_TAG = b"\x1a"
 _NO_RESPONSE = _RESPONSES_TAG + b"\x00"
 _PUT, _RANGE, _DELETE, _TXN = "request_put", "request_range", "request_delete_range", "request_txn"
-# Asking the message class for these each time is slow.
+# Cached, because looking these up on the message class is slow.
 _VERSION, _CREATE, _MOD, _VALUE, _LEASE = (
     int(target) for target in (Compare.VERSION, Compare.CREATE, Compare.MOD, Compare.VALUE, Compare.LEASE)
 )
 _EQUAL, _NOT_EQUAL, _GREATER, _LESS = (
     int(result) for result in (Compare.EQUAL, Compare.NOT_EQUAL, Compare.GREATER, Compare.LESS)
 )
-_FEW = 8  # so many operations are not worth a look at the budget
-_KEY_BYTES = 128  # of a range's reply, or of records that are compared, count as a key
-_CHECKS = 32  # of one key against a range count as a key
+_FEW = 8  # up to this many operations run without yielding
+_KEY_BYTES = 128  # this many bytes of a range reply or of compared records cost one key
+_CHECKS = 32  # this many checks of a key against a range cost one key
 
 
 Operation = tuple[str, Any]
-"""The name of the kind, as the field of a RequestOp, and the request; of a nested transaction its `TxnPlan`."""
+"""The RequestOp field name of an operation and its request, or the `TxnPlan` of a nested transaction."""
 
 
 class TxnPlan(NamedTuple):
@@ -49,9 +49,9 @@ class TxnPlan(NamedTuple):
 
 
 def plan_txn(store: "MvccStore", request: TxnRequest, at: int) -> Work[TxnPlan]:
-    """Decide all comparisons, which look at the state ``at`` this revision, and check the selected operations.
+    """Evaluate all comparisons at revision ``at`` and check the selected operations.
 
-    It is the present one, or pinned. Raises `RpcRefusal`.
+    The revision must be current or pinned. Raises `RpcRefusal` if an operation would fail.
     """
     operations: list[Operation] = []
     plan = yield from _decide(store, request, at, operations)
@@ -101,15 +101,15 @@ def _decide(store: "MvccStore", request: TxnRequest, at: int, selected: list[Ope
 
 
 def _holds(store: "MvccStore", comparison: Compare, at: int) -> bool:
-    """Whether a comparison with one key holds."""
+    """Return whether a comparison on a single key holds."""
     identity = store.seen(comparison.key, at)
     if identity is None:
-        return _holds_for_nothing(comparison)
+        return _holds_for_missing_key(comparison)
     return _compare(comparison, kv_pb2.KeyValue.FromString(store.records.get(identity)))
 
 
 def _holds_for_all(store: "MvccStore", comparison: Compare, at: int) -> Work[bool]:
-    """Whether a comparison holds for every key of a range."""
+    """Return whether a comparison holds for every key of a range."""
     end = range_end(comparison.range_end)
     assert end is not None
     parse = kv_pb2.KeyValue.FromString
@@ -127,11 +127,11 @@ def _holds_for_all(store: "MvccStore", comparison: Compare, at: int) -> Work[boo
             break
         yield len(keys)
         after = keys[-1]
-    return not empty or _holds_for_nothing(comparison)
+    return not empty or _holds_for_missing_key(comparison)
 
 
-def _holds_for_nothing(comparison: Compare) -> bool:
-    """A missing key compares as revision, version and lease 0. It has no value, not even an empty one."""
+def _holds_for_missing_key(comparison: Compare) -> bool:
+    """Evaluate a comparison on a missing key, which has revision, version and lease 0, and no value at all."""
     return comparison.target != _VALUE and _compare(comparison, _NOTHING)
 
 
@@ -200,11 +200,11 @@ def _check_vanishing(operations: list[Operation]) -> Work[None]:
 
 
 def execute(store: "MvccStore", plan: TxnPlan, *, want_reply: bool = True, at: int | None = None) -> Work[bytes]:
-    """Run the operations, for the TxnResponse behind its header. The plan is checked: nothing can fail.
+    """Run a checked plan and return the TxnResponse without its header.
 
-    Without ``want_reply`` the reads are left out, and the reply is not one. ``at``: there are no writes, and what is
-    read is the state at that revision, whatever others write meanwhile; a past revision that an operation asks for may
-    then be compacted before its turn comes, which raises `RpcRefusal`.
+    Without ``want_reply``, reads are skipped and the result is not a valid reply. ``at`` is given for a read-only plan,
+    which then reads at that revision regardless of concurrent writes. Only in that case can execution fail: an older
+    revision that an operation asks for may be compacted in the meantime, which raises `RpcRefusal`.
     """
     pieces = [_SUCCEEDED] if plan.succeeded else []
     if len(plan.operations) > _FEW:

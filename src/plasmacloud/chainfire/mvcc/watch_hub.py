@@ -1,18 +1,18 @@
-"""Who watches what, and what each reader gets next. Pure: no clock, no loop, no connections.
+"""The registry of watches and the source of their events. It is pure: no clock, event loop or connections.
 
-Readers *pull*. A watch is little more than the next revision that it needs; nothing is queued for it, so a reader that
-is slow, or stands still, costs what an idle one does, and whoever writes never waits for it.
+Readers *pull*. A watch is little more than the next revision it needs. Nothing is queued for it, so a slow or stalled
+reader costs no more than an idle one, and writers never wait for it.
 
-`advance` looks at what was applied since, once for all watches, and makes those ready that it concerns. `read` gives a
-watch its next `EventBatch`: whole revisions, without a gap, each once. The latest changes are known by their ids, and
-whatever was encoded for one watch is there for all others of the same selection. What is older is read from the records
-of the store, a slice at a time; a reader that lags gets larger batches, and so catches up.
+`advance` scans newly applied changes once for all watches and marks the affected ones ready. `read` returns a watch's
+next `EventBatch`: whole revisions, without gaps or duplicates. Recent changes are tracked by ID, and events encoded for
+one watch are reused for all watches with the same selection. Older changes are read from the record store in slices; a
+lagging reader gets larger batches and so catches up.
 
-A watch is *idle* (it has everything), *ready* (in a queue, one after the other), or in the hands of whoever takes it
-from that queue: it goes back with `read`, or with `put_back` when its client could not take more then.
+A watch is *idle* (up to date), *ready* (in a FIFO queue), or held by the caller that took it from the queue. The caller
+returns it with `read`, or with `put_back` if its client cannot accept more.
 
-Compactions end watches that lag behind them, but none that has kept up: what was applied just before is not removed
-until everybody who was idle had a turn to read it.
+Compaction cancels watches that lag behind it, but never one that has kept up: recently applied changes are not removed
+until every idle watch has had a turn to read them.
 """
 
 from collections import deque
@@ -32,61 +32,61 @@ if TYPE_CHECKING:
 _FIRST_CHANGE = 2  # the empty store has revision 1
 
 SLICE_CHANGES = 256
-"""So many are looked at in one go: a quarter of a millisecond."""
+"""The number of changes scanned per slice: a quarter of a millisecond."""
 CHUNK_CHANGES = 16
-"""So many records are read at a time: each may be a megabyte."""
+"""The number of records read at a time; each may be a megabyte."""
 _SHORT_HISTORY_BYTES = 32 * RECORD_ID_BYTES
 
 
 class Watch:
-    """One reader's place in the history of a selection. ``next_revision``: the first that it lacks."""
+    """A reader's position in the history of a selection. ``next_revision`` is the first revision it lacks."""
 
     __slots__ = ("feed", "next_revision", "selection")
 
     def __init__(self, selection: Selection, start_revision: int = 0) -> None:
-        """``start_revision`` 0: what comes from now on."""
+        """Create a watch. A ``start_revision`` of 0 selects only future changes."""
         self.selection = selection
         self.next_revision = start_revision
         self.feed: Feed | None = None  # while it is open
 
 
-def _nobody() -> None:
-    """Nobody serves watches."""
+def _no_op() -> None:
+    """Do nothing; the default for `WatchHub.wake`."""
 
 
 class WatchHub:
-    """Of one store. ``revision``: up to here all watches were made ready."""
+    """The watches of one store. ``revision`` is the last revision scanned for them."""
 
     batch_bytes = 32 * 1024
-    """A batch is full when it is larger than this: at the end of a revision."""
+    """A batch ends at the first revision boundary after this size."""
     part_bytes = 1024 * 1024
-    """A larger revision comes in parts."""
+    """A revision larger than this is split into parts."""
     recent_changes = 50_000
-    """Changes known by their ids, over all feeds: a few megabytes."""
+    """The number of change IDs kept across all feeds: a few megabytes."""
     kept_bytes = 16 * 1024 * 1024
-    """Encoded events that are kept for other readers."""
+    """The size limit of the cache of encoded events."""
 
     def __init__(self, store: "MvccStore") -> None:
         self.revision = 0
-        self.wake: Callable[[], None] = _nobody
-        """Called when changes were applied and there are watches: whoever serves them then calls `advance`."""
+        self.wake: Callable[[], None] = _no_op
+        """A callback for newly applied changes while watches exist. Its owner then calls `advance`."""
         self.feeds: dict[Selection, Feed] = {}
         self._store = store
-        self._ready: deque[Watch | int] = deque()  # a number: who was made ready up to this revision had a turn
-        self._has_mark = False  # whether there is a number
-        self._pinned = 0  # nothing behind this revision is removed
+        self._ready: deque[Watch | int] = deque()  # an int marks that all watches ready at that revision have run
+        self._has_mark = False  # whether the queue holds such a mark
+        self._pinned = 0  # changes after this revision are not removed
         self._interest: Interest[Feed] = Interest()
         self._seen = b""  # the id of the last change looked at
-        # Feeds with changes that their watches were not told of, and up to which revision there was nothing to tell.
+        # Feeds with changes that their watches have not been woken for, and the last revision before those changes.
         self._touched: dict[Feed, int] = {}
-        self._recent: deque[Feed] = deque()  # whose changes are known by id, the oldest first
+        self._recent: deque[Feed] = deque()  # the feed of each tracked change ID, oldest first
         self._kept: dict[tuple[Feed, int], EventBatch] = {}
         self._kept_bytes = 0
 
     # -- watches ---------------------------------------------------------------------------------------------------
 
     def open(self, watch: Watch) -> None:
-        """From now on the watch is served."""
+        """Start serving a watch."""
         store, selection = self._store, watch.selection
         if not self.feeds:
             self.revision, self._seen = store.revision, end_of(store.revision)
@@ -96,14 +96,14 @@ class WatchHub:
         if feed is None:
             feed = self.feeds[selection] = Feed(selection, revision_of(self._seen) + 1)
             self._interest.add(feed)
-            self._touched[feed] = 0  # it was not told of what was looked at of the next revision
+            self._touched[feed] = 0  # it missed the part of the next revision that was already scanned
         feed.watches += 1
         watch.feed = feed
         watch.next_revision = max(watch.next_revision, _FIRST_CHANGE) if watch.next_revision > 0 else store.revision + 1
         self.put_back(watch)
 
     def close(self, watch: Watch) -> None:
-        """It is no longer served; closing it again changes nothing."""
+        """Stop serving a watch. Closing it again has no effect."""
         feed, watch.feed = watch.feed, None
         if feed is None:
             return
@@ -121,7 +121,7 @@ class WatchHub:
             self._has_mark, self._kept_bytes = False, 0
 
     def take(self) -> Watch | None:
-        """The next watch that is ready; None: there is none."""
+        """Return the next ready watch, or None."""
         ready = self._ready
         while ready:
             watch = ready.popleft()
@@ -134,7 +134,7 @@ class WatchHub:
         return None
 
     def _mark(self) -> None:
-        """When everybody who is ready now had a turn, what was applied up to now may be removed."""
+        """Queue a mark that unpins the history up to now once all currently ready watches have had a turn."""
         if not self._has_mark and self._pinned < self.revision:
             self._has_mark = True
             self._ready.append(self.revision)
@@ -150,7 +150,7 @@ class WatchHub:
         return bool(self._ready)
 
     def put_back(self, watch: Watch) -> None:
-        """It was taken from the queue, or is new, and shall be served when there is something for it."""
+        """Schedule a new or taken watch to be served when it has events."""
         if watch.feed is None:
             return
         if watch.next_revision <= self.revision:
@@ -159,16 +159,16 @@ class WatchHub:
             watch.feed.idle[watch] = None
 
     def progress(self, watch: Watch) -> int:
-        """Its reader has got every event up to this revision."""
+        """Return the revision up to which the watch has received every event."""
         heard, feed = watch.next_revision - 1, watch.feed
         if feed is None or watch not in feed.idle:
             return heard
-        return max(heard, self._touched.get(feed, self.revision))  # it may be about to be told of something
+        return max(heard, self._touched.get(feed, self.revision))  # it may be about to be woken
 
     # -- what was applied ------------------------------------------------------------------------------------------
 
     def advance(self, most: int = SLICE_CHANGES) -> bool:
-        """Look at the next changes that were applied; whether that were all."""
+        """Scan the next applied changes and return whether none remain."""
         store = self._store
         if not self.feeds or self.revision == store.revision:
             return True
@@ -180,17 +180,17 @@ class WatchHub:
                     self._touched.setdefault(feed, self.revision)
                     self._recent.append(feed)
         self._seen = end_of(store.revision) if is_all else changes[-1][0]
-        self.revision = store.revision if is_all else revision_of(self._seen) - 1  # there may be more of the last one
-        self._tell()
+        self.revision = store.revision if is_all else revision_of(self._seen) - 1  # it may have more changes
+        self._wake_idle()
         self._mark()
         while len(self._recent) > self.recent_changes:
             self._recent.popleft().forget_oldest()
         return self.revision == store.revision
 
-    def _tell(self) -> None:
+    def _wake_idle(self) -> None:
         for feed in [feed for feed in self._touched if feed.newest <= self.revision]:
             heard = self._touched.pop(feed)
-            for watch in feed.idle:  # whatever is compacted up to there, they have heard of it
+            for watch in feed.idle:  # they have seen everything up to there, even if it is compacted
                 watch.next_revision = max(watch.next_revision, heard + 1)
             self._ready.extend(feed.idle)
             feed.idle.clear()
@@ -198,9 +198,9 @@ class WatchHub:
     # -- reading ---------------------------------------------------------------------------------------------------
 
     def read(self, watch: Watch) -> EventBatch | None:
-        """What the watch gets next. None: nothing now; it is in the queue again, or will be when there is something.
+        """Return the watch's next batch, or None if there is none yet, and reschedule the watch.
 
-        When its past is compacted, the watch is closed, and the batch says so.
+        If the revision it needs has been compacted, the watch is closed and the batch reports that.
         """
         feed, needed = watch.feed, watch.next_revision
         if feed is None:
@@ -222,7 +222,7 @@ class WatchHub:
         return batch if batch.parts else None
 
     def _find(self, feed: Feed, needed: int) -> EventBatch | None:
-        """The batch that a watch of the feed gets which needs this revision; None: it takes more slices."""
+        """Return the feed's batch for the revision ``needed``, or None if building it takes more slices."""
         after = end_of(needed - 1)
         lowest = first = needed
         if feed.knows(after):
@@ -232,14 +232,14 @@ class WatchHub:
             first, lowest = revision_of(following[0]), feed.before(following[0]) + 1
         batch = self._kept.get((feed, first))
         if batch is None or not (batch.is_full or batch.last >= self.revision):
-            batch = self._go_on(feed, first)
+            batch = self._build_slice(feed, first)
             if batch is not None and not batch.compacted:
                 batch.lowest = lowest
                 self._keep(feed, batch)
         return batch
 
-    def _go_on(self, feed: Feed, first: int) -> EventBatch | None:
-        """A slice of the work on a batch, which is returned if it is done with that."""
+    def _build_slice(self, feed: Feed, first: int) -> EventBatch | None:
+        """Run one slice of work on a batch and return the batch if it is complete."""
         work = feed.work.get(first)
         if work is None:
             work = feed.work[first] = self._collect(feed, first)
@@ -254,7 +254,7 @@ class WatchHub:
         return None
 
     def _keep(self, feed: Feed, batch: EventBatch) -> None:
-        """For the other watches of the feed."""
+        """Cache a batch for the other watches of the feed."""
         if batch.last >= self.revision:
             feed.latest = batch
         kept, key = self._kept, (feed, batch.first)
@@ -266,7 +266,7 @@ class WatchHub:
             self._kept_bytes -= kept.pop(next(iter(kept))).size_bytes
 
     def _collect(self, feed: Feed, first: int) -> Work[EventBatch]:
-        """All events from a revision on, up to the present one or until there are enough for a batch."""
+        """Collect events from revision ``first`` until the current revision or until the batch is full."""
         store, last = self._store, self.revision
         after, before = end_of(first - 1), end_of(last)
         parts: list[bytes] = []
@@ -297,7 +297,7 @@ class WatchHub:
         return EventBatch(first, last, parts, is_full=size >= self.batch_bytes)
 
     def _changes(self, feed: Feed, after: bytes, before: bytes) -> tuple[list[tuple[bytes, bytes]], bool, bytes]:
-        """Some of the next changes for a feed, whether that are all, and the id behind which to go on."""
+        """Return a feed's next changes, whether none remain, and the ID after which to continue."""
         records, selection = self._store.records, feed.selection
         if feed.knows(after):
             ids = feed.following(after, before, CHUNK_CHANGES)

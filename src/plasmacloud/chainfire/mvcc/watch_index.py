@@ -1,8 +1,7 @@
-"""Who wants to hear of a key: the selections of all watches, found by key.
+"""An index from a key to the watch selections that contain it.
 
-Watches are of single keys and of prefixes, with very few exceptions. Both are looked up in dictionaries, prefixes once
-for each length that occurs; so ten thousand of them cost a change no more than ten. Other ranges are compared one by
-one.
+Almost all watches are on single keys or prefixes. Both are looked up in dictionaries, prefixes once for each distinct
+length, so ten thousand watches cost a change no more than ten. Other ranges are compared one by one.
 """
 
 from typing import Generic, Protocol, TypeVar
@@ -12,7 +11,7 @@ from plasmacloud.chainfire.mvcc.events import Selection
 
 
 class Interested(Protocol):
-    """Whoever has a selection."""
+    """An object with a watch selection."""
 
     @property
     def selection(self) -> Selection: ...
@@ -22,16 +21,15 @@ T = TypeVar("T", bound=Interested)
 
 
 class Interest(Generic[T]):
-    """A set of those who are interested."""
+    """A set of objects that can be searched by a key in their selections."""
 
     def __init__(self) -> None:
         self._keys: dict[bytes, list[T]] = {}
         self._prefixes: dict[bytes, list[T]] = {}
-        self._lengths: dict[int, int] = {}  # of prefixes -> how many have it
+        self._lengths: dict[int, int] = {}  # prefix length -> number of prefixes
         self._ranges: list[T] = []
 
     def add(self, interested: T) -> None:
-        """One more."""
         key, end = interested.selection.key, interested.selection.end
         if end is None:
             self._keys.setdefault(key, []).append(interested)
@@ -43,7 +41,6 @@ class Interest(Generic[T]):
             self._ranges.append(interested)
 
     def remove(self, interested: T) -> None:
-        """One less."""
         key, end = interested.selection.key, interested.selection.end
         if end is None:
             _remove(self._keys, key, interested)
@@ -57,7 +54,7 @@ class Interest(Generic[T]):
             self._ranges.remove(interested)
 
     def in_key(self, key: bytes) -> list[T]:
-        """Those whose selections have the key."""
+        """Return the objects whose selections contain the key."""
         found = list(self._keys[key]) if key in self._keys else []
         for length in self._lengths:
             if length <= len(key) and (prefix := key[:length]) in self._prefixes:

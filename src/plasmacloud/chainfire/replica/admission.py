@@ -1,21 +1,21 @@
-"""How many commands may wait at once: as many as can be executed within the delay that is worth waiting for.
+"""Admission control: limit the queue to the commands that can be executed within an acceptable delay.
 
-A fixed number is either too small for a burst or too large for a crowd that stays: 20 000 commands are half a second of
-work on a fast machine and ten on a slow one. So delay decides, in the manner of CoDel (RFC 8289): when commands wait
-longer than the *bound* for a whole interval and do not become fewer, the queue is a standing one, and gets a limit: the
-rate times the bound (Little's law). The rate is that of the best half second of the last three: commands are executed
-in bursts, so an instant says too much, and in batches, so a limit that followed every dip would follow it down. Whoever
-comes above the limit is refused at once: not executed, safe to retry. When nobody had to be refused for a while, the
-limit goes.
+A fixed limit is too small for a burst or too large for sustained overload: 20 000 commands are half a second of work on
+a fast machine and ten seconds on a slow one. So the limit follows the delay, as in CoDel (RFC 8289). If commands wait
+longer than the *bound* for a whole interval and the queue does not shrink, it is a standing queue, and is limited to
+the rate times the bound (Little's law). The rate is that of the best half second in the last three seconds. A shorter
+window would overestimate it, because commands are executed in bursts, and a limit that followed every dip would spiral
+down, because they are executed in batches. Commands above the limit are refused at once: they are not executed and are
+safe to retry. The limit is lifted after a period without refusals.
 
-The bound is the *base*, what a command takes where there is no queue, plus ``target_s`` of waiting. A slow disk or a
-long way to the other members is no queue, and a limit below what is on its way there would only cost rate. The base is
-the least wait seen. It rises in two cases in which a longer wait is not the queue's: nobody was refused for a while,
-and the waits are still above the bound; or the limit has come down to the ``floor``, and has not shortened them.
+The bound is the *base* latency of a command without queueing, plus ``target_s``. A slow disk or network is not a queue,
+and a limit below the number of commands in transit would only cost throughput. The base is the shortest wait seen. It
+is raised in two cases in which the queue is not the cause of long waits: nothing was refused for a while and waits
+still exceed the bound, or the limit has dropped to the ``floor`` without shortening them.
 
-A burst on a calm member, and what has piled up during a failover, pass: there the queue shrinks.
+A burst on an idle member and the backlog of a failover are admitted, because the queue shrinks in both cases.
 
-Pure: the time is an argument (seconds, monotonic).
+This module is pure: time is an argument, in monotonic seconds.
 """
 
 import math
@@ -27,13 +27,13 @@ INTERVAL_S: Final = 0.1
 CALM_S: Final = 1.0
 FLOOR: Final = 64
 _REMEMBERED_S: Final = 3.0
-_TOGETHER: Final = 5  # intervals
-_TOO_LONG: Final = 1.5  # times the bound: the limit is still too high
+_TOGETHER: Final = 5  # intervals per rate sample
+_TOO_LONG: Final = 1.5  # waits above this multiple of the bound mean that the limit is still too high
 _CUT: Final = 0.7
 
 
 class Admission:
-    """The limit of one queue. Tell it what was executed, and whom you refused."""
+    """The adaptive limit of one queue. The caller reports executed and refused commands."""
 
     def __init__(
         self,
@@ -44,26 +44,26 @@ class Admission:
         interval_s: float = INTERVAL_S,
         calm_s: float = CALM_S,
     ) -> None:
-        """``ceiling``: the limit in calm times."""
+        """Create the limit. ``ceiling`` is its value when there is no overload."""
         self._ceiling = ceiling
         self._floor = min(floor, ceiling)
         self._target_s = target_s
         self._interval_s = interval_s
         self._calm_s = calm_s
         self._base_s = float("inf")
-        self._began_s = 0.0  # of the interval
+        self._began_s = 0.0  # start of the current interval
         self._executed = 0  # in the interval
         self._least_wait_s = float("inf")  # in the interval
-        self._left_before = 0  # at the end of the interval before
+        self._left_before = 0  # queue length at the end of the previous interval
         self._refused_s = float("-inf")
         self._cut_s = float("-inf")
         self._past: deque[tuple[float, int, float]] = deque()  # intervals: their end, commands executed, seconds
         self.limit = ceiling
-        """How many may wait."""
+        """The maximum number of waiting commands."""
 
     @property
     def shedding(self) -> bool:
-        """Whether load is refused that would be taken in calm times."""
+        """Whether the limit is below the ceiling because of overload."""
         return self.limit < self._ceiling
 
     @property
@@ -72,9 +72,9 @@ class Admission:
         return self._base_s + self._target_s
 
     def executed(self, waited_s: float, count: int, left: int, now: float) -> int:
-        """``count`` commands were executed together, the oldest had waited for so long, and ``left`` wait on.
+        """Record that ``count`` commands were executed together, and return the new limit.
 
-        Returns the limit.
+        ``waited_s`` is the wait of the oldest of them, and ``left`` is the number still queued.
         """
         passed_s = now - self._began_s
         if passed_s > 10 * self._interval_s:  # nothing was executed for a while: that says nothing about the rate
@@ -97,18 +97,18 @@ class Admission:
         return self.limit
 
     def refused(self, now: float) -> None:
-        """Somebody was refused because of the limit."""
+        """Record that a command was refused because of the limit."""
         self._refused_s = now
 
     def _set_limit(self, now: float) -> None:
         wanted = int(self._best_rate_per_s() * self.bound_s)
         if not self.shedding:
-            self._refused_s = self._cut_s = now  # the calm begins to count now
+            self._refused_s = self._cut_s = now  # the period without refusals starts now
         elif now - self._refused_s > self._calm_s:
             self._forget_queue()
             return
         elif now - self._least_wait_s > self._cut_s and self._least_wait_s > _TOO_LONG * self.bound_s:
-            # Whoever has waited so long had come below the limit.
+            # Commands admitted under the current limit still wait too long.
             if self.limit == self._floor:
                 self._forget_queue()
                 return
@@ -119,7 +119,7 @@ class Admission:
         self.limit = max(self._floor, min(self._ceiling, wanted))
 
     def _forget_queue(self) -> None:
-        """It is not a queue that makes the waits long: expect them."""
+        """Lift the limit and accept the current wait as the base, because queueing is not its cause."""
         self._base_s = self._least_wait_s
         self.limit = self._ceiling
 

@@ -1,10 +1,8 @@
-"""Committed entries become state, and their results answers.
+"""Application of committed entries to the state machine, and replies to this member's clients.
 
-Every member applies every entry; the commands that came from its own clients are answered on the way.
-
-An entry that takes long, because it deletes very many keys, is applied in slices, one in each turn of the pump:
-heartbeats, votes, appends and reads are served in between, and see the state before it. Entries behind it wait, and so
-does a checkpoint, which has to be that of a whole entry.
+A long entry, such as a large delete, is applied in slices, one per run of the replica's pump. Heartbeats, votes,
+appends and reads are served in between and see the state before the entry. Later entries wait, and so do checkpoints,
+which must fall on an entry boundary.
 """
 
 import asyncio
@@ -29,20 +27,20 @@ log = get_logger("chainfire")
 
 
 class ApplierHost(Protocol):
-    """What the applier tells its replica."""
+    """The replica callbacks that the applier uses."""
 
     def wake(self) -> None:
-        """Run the pump at the end of this turn of the loop."""
+        """Schedule the replica's pump for the end of this event loop iteration."""
 
     def follow_members(self) -> None:
-        """The members, or their addresses, may have changed."""
+        """React to a possible change of the members or their addresses."""
 
     def follow_version(self) -> None:
-        """The cluster's version has risen."""
+        """React to a raised cluster version."""
 
 
 class Applier:
-    """Belongs to one replica, which calls `run` once in each turn of its pump."""
+    """A replica's queue of committed entries. The replica calls `run` once per run of its pump."""
 
     def __init__(
         self, host: ApplierHost, *, raft: Raft, machine: StateMachine, proposer: Proposer, requests: ClientRequests
@@ -56,10 +54,10 @@ class Applier:
         self._changes = requests.changes
         self._loop = asyncio.get_running_loop()
         self._entries: deque[Entry] = deque()  # the first may be half applied
-        self._waiting: list[Callable[[], None]] = []  # for a state that is whole
+        self._waiting: list[Callable[[], None]] = []  # callbacks waiting for an entry boundary
 
     def take(self, entries: Iterable[Entry]) -> None:
-        """These are committed, and follow the ones before."""
+        """Queue the next committed entries."""
         self._entries.extend(entries)
 
     def run(self) -> None:
@@ -87,7 +85,7 @@ class Applier:
             entries.popleft()
             self._raft.applied_to(entry.index)
             if self._waiting:
-                self._tell_waiting()
+                self._run_waiting()
             if self._loop.time() >= until:
                 break
         if machine.store.watches.feeds:
@@ -97,9 +95,9 @@ class Applier:
             self._host.wake()
 
     async def when_whole(self, work: Callable[[], T]) -> T:
-        """The result of ``work``, which is called at once or as soon as no entry is half applied.
+        """Call ``work`` as soon as no entry is partly applied, and return its result.
 
-        It may have been called although whoever waits for it has been cancelled meanwhile.
+        ``work`` may run even if the caller is cancelled in the meantime.
         """
         if self._machine.is_whole:
             return work()
@@ -112,7 +110,7 @@ class Applier:
         self._waiting.append(call)
         return await result
 
-    def _tell_waiting(self) -> None:
+    def _run_waiting(self) -> None:
         waiting, self._waiting = self._waiting, []
         for call in waiting:
             call()
@@ -134,8 +132,8 @@ class Applier:
                 else:
                     self._requests.stats.commands_failed += 1
                     waiter.fail(error.code, error.message)
-            except Exception:  # the state is as it should be: one client hears nothing, the replica goes on
-                log.error("an answer could not be given", exc_info=True)
+            except Exception:  # the state is intact: only this client misses its reply
+                log.error("failed to send a reply to a client", exc_info=True)
         session_queue.progressed(now)
 
     def _apply_change(self, entry: Entry, now: float) -> None:

@@ -1,34 +1,32 @@
-"""How much of the past is kept when nobody compacts: the changes of the last so many bytes.
+"""Automatic compaction, which limits the history to a number of bytes.
 
-Overwriting a few keys for ever makes a history without an end. In etcd that is so by default, until its space is used
-up and it refuses every write. Here the leader compacts by itself: what is older than the last ``limit_bytes`` of
-changes is forgotten, as if a client had asked for it. Bytes, and not revisions or hours, because what is to be bounded
-is memory and disk. Clients that compact by themselves, more often than that, never notice.
+Overwriting a few keys forever creates an unbounded history. By default etcd keeps it until the quota is exhausted and
+then refuses writes. Here the leader compacts everything older than the last ``limit_bytes`` of changes, as if a client
+had asked. The limit is in bytes rather than revisions or hours because its purpose is to bound memory and disk. Clients
+that compact more often than that never notice.
 
-Every member counts what it applies, so that a new leader knows as much as the one before. After a restart counting
-begins anew: the history may then reach twice the limit, once.
-
-Pure.
+Every member counts what it applies, so a new leader knows as much as the old one. The count restarts with the member,
+so the history may reach twice the limit once after a restart. This module is pure.
 """
 
 from collections import deque
 
-_MARKS = 16  # moments remembered within the limit: so much finer is the cut
+_MARKS = 16  # samples kept within the limit; sets the granularity of compaction
 RECORD_BYTES = 100
-"""What a record costs beside its own bytes: its place in the index, its id and page on disk."""
+"""The overhead of a record: its index entry, its ID and its share of a disk page."""
 
 
 class HistoryLimit:
-    """Of one member. ``limit_bytes`` 0: everything is kept."""
+    """A member's tracker of the history size. A ``limit_bytes`` of 0 keeps everything."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit = limit_bytes
         self._marks: deque[tuple[int, int]] = deque()  # (bytes written, revision then), the oldest first
 
     def look(self, written: int, revision: int) -> int:
-        """``written`` bytes of changes were applied so far, and the state is at ``revision``. To be called often.
+        """Return the revision to compact at, or 0 for none. Call this frequently.
 
-        Returns the revision before which everything can be forgotten; 0: none.
+        ``written`` is the total size of the changes applied so far, and ``revision`` is the current revision.
         """
         if not self._limit:
             return 0

@@ -1,44 +1,45 @@
-"""When the leader waits a moment before it makes the next entry of the log: anticipation.
+"""Adaptive batching: the leader may wait briefly for more commands before it creates the next log entry.
 
-An entry costs much, whatever it holds: a synced write on every member, two messages for each follower, some wake-ups.
-A command in it costs little. So many commands in few entries are cheaper than the same ones in many.
+An entry is expensive whatever it holds: a synced write on every member, two messages per follower, and several
+wake-ups. A command within it is cheap, so fewer and larger entries cost less.
 
-Clients that have just been answered often come back at once: a pool of workers, each with its next write. A leader that
-makes an entry of the few commands that arrived meanwhile, in the very turn in which it answers the others, splits the
-clients into two groups that take turns from then on, with entries of half the size. So a leader of such clients answers
-first, and waits until as many commands are there as have waited or were answered. Never for long: not for longer than
-half of what an entry takes, than half a millisecond, or than a fifth of that without a new command.
+Clients that were just answered often send their next write at once, as a pool of workers does. If the leader created an
+entry from the few commands that arrived in the meantime, the clients would split into two alternating groups with
+entries of half the size. So the leader replies first and then waits until the answered clients have joined those
+already waiting. It never waits longer than half the time of an entry, half a millisecond, or a fifth of that without a
+new command.
 
-Clients that come when they please gain nothing from that. What came back in time is measured, and a leader that mostly
-waits in vain stops: entries are made at once, also while others are on their way. Now and then it tries again.
+Clients with independent arrivals gain nothing from this. The leader measures how many come back in time, and stops
+waiting if it mostly waits in vain: entries are then created at once, even while others are in flight. It periodically
+tries again.
 
-Pure: the time is an argument (seconds, monotonic).
+This module is pure: time is an argument, in monotonic seconds.
 """
 
 DEFAULT_LIMIT_S = 0.0005
 MAX_BYTES = 128 * 1024
-"""Beyond this the size of the commands is what an entry costs."""
+"""Above this size an entry's cost is dominated by its commands, so waiting does not help."""
 UNTIL_ANSWERED = float("inf")
-_FIRST = 0.4  # of the limit: answers need so long to reach clients, and the next requests to come
+_FIRST = 0.4  # share of the limit for the first wait: one round trip to the clients
 _GAP = 0.2
-_SHORT = 10  # limits: an entry that takes longer waits for networks and disks, and nobody should have to wait for two
-_GRAIN_S = 1e-6  # less is no wait: timers have a grain
-_ENOUGH = 0.5  # of the clients that were answered, so many have come back in time
+_SHORT = 10  # entries slower than this many limits are I/O-bound; no client should wait for two
+_GRAIN_S = 1e-6  # shorter waits are below the timer resolution
+_ENOUGH = 0.5  # share of the answered clients that must come back in time
 _TRY_EVERY = 16
-_WEIGHT = 0.25  # of the last wait in the average
+_WEIGHT = 0.25  # weight of the last wait in the moving average
 
 
 class Batching:
-    """Of one leader, in one term."""
+    """The batching state of one leader in one term."""
 
     def __init__(self, limit_s: float) -> None:
-        """``limit_s``: commands wait for no longer than this; 0: never."""
+        """Create the state. ``limit_s`` is the longest wait; 0 disables waiting."""
         self._limit_s = limit_s
-        self._came_back = 1.0  # of those who were answered, moving average
+        self._came_back = 1.0  # moving average of the share of answered clients that came back
         self._rounds = 0
-        self._took_s = 0.0  # the last entry, until its commands were answered
+        self._took_s = 0.0  # time from creating the last entry to answering its commands
         self._made_at = 0.0
-        self._answered = 0  # how many were answered last; 0: nobody is expected
+        self._answered = 0  # clients answered last; 0: none are expected back
         self._waiting = 0  # how many waited then
         self._seen = 0  # how many have been seen waiting since
         self._until = 0.0
@@ -47,18 +48,18 @@ class Batching:
 
     @property
     def worthwhile(self) -> bool:
-        """Whether clients come back in time, as a rule, or whether it is time to find out again."""
+        """Whether clients usually come back in time, or it is time to test that again."""
         if self._took_s >= self._limit_s * _SHORT:
             return False
         return self._came_back >= _ENOUGH or self._rounds % _TRY_EVERY == 0
 
     def made(self, now: float) -> None:
-        """An entry of commands was made."""
+        """Record that an entry of commands was created."""
         self._made_at = now
         self._answered = 0
 
     def answered(self, count: int, waiting: int, now: float) -> None:
-        """So many clients have been answered, while so many others wait."""
+        """Record that ``count`` clients were answered while ``waiting`` others had commands queued."""
         self._rounds += 1
         self._took_s = now - self._made_at
         self._answered, self._waiting, self._seen = count, waiting, waiting
@@ -67,7 +68,7 @@ class Batching:
         self._until = min(now + self._limit_s * _FIRST, self._latest)
 
     def wait_s(self, waiting: int, now: float) -> float:
-        """For how long at most the commands that wait should wait for others; 0: not at all."""
+        """Return how much longer the queued commands should wait for others, or 0 to propose them now."""
         if not self._answered or not self.worthwhile:
             return 0.0
         if now > self._forget_at:

@@ -1,6 +1,6 @@
-"""Checkpoints: the applied state goes to disk behind the log, and the log is shortened behind the checkpoints.
+"""Periodic checkpoints of the applied state, and truncation of the log that they cover.
 
-A checkpoint is one synced transaction on a worker thread, about once a second or when much has gathered. It holds the
+A checkpoint is one synced transaction on a worker thread, about once a second or when much is unsaved. It holds the
 applied index together with the data, so that a restart replays only what came later. A full disk is survived: the log
 keeps everything until a later checkpoint succeeds. Any other failure of the disk is fatal, as in the log.
 """
@@ -34,7 +34,7 @@ class _Saved(msgspec.Struct, frozen=True):
 
 
 class Checkpointer:
-    """Runs until cancelled. ``on_fatal`` is called when the state cannot be saved any more."""
+    """The task that writes checkpoints until it is cancelled. ``on_fatal`` is called if saving fails permanently."""
 
     def __init__(
         self,
@@ -56,11 +56,11 @@ class Checkpointer:
         self._running = asyncio.Lock()
         self._savings: dict[asyncio.Task[None], None] = {}
         self._tuning = replica.config.tuning
-        self._taken: Checkpoint | None = None  # and not yet committed
+        self._taken: Checkpoint | None = None  # taken but not yet committed
         replica.space.quota.stored_bytes = store.in_use_bytes()
 
     async def run(self) -> None:
-        """Save when it is time, and do the housekeeping that goes with it."""
+        """Write a checkpoint whenever one is due, then truncate the log."""
         due = self._loop.time() + self._interval_s
         while True:
             await asyncio.sleep(_POLL_S)
@@ -84,13 +84,13 @@ class Checkpointer:
             except DiskFull as error:
                 if not self._replica.space.state_is_full:
                     self._replica.space.state_is_full = True
-                    log.warning("no space for a checkpoint, the log keeps everything", error=str(error))
+                    log.warning("no disk space for a checkpoint; keeping the log and retrying", error=str(error))
                 await asyncio.sleep(_RETRY_S)
 
     async def save_now(self) -> None:
-        """Commit everything applied so far. Raises `DiskFull`, after which it may be tried again, or `StorageError`.
+        """Commit everything applied so far. Raises `DiskFull`, which can be retried, or `StorageError`.
 
-        Who waits for it may give up: what was begun is finished, because nothing else can be saved before.
+        Cancelling the caller does not cancel the commit, because no later checkpoint can be saved before it.
         """
         saving = self._loop.create_task(self._save())
         self._savings[saving] = None
@@ -101,11 +101,11 @@ class Checkpointer:
         del self._savings[saving]
         if saving.cancelled() or (error := saving.exception()) is None or isinstance(error, DiskFull):
             return
-        # Whoever asked: what could not be saved stays in memory, and the next checkpoint cannot be taken.
+        # Fatal for any caller: the unsaved data stays in memory, and no further checkpoint can be taken.
         self._on_fatal(error if isinstance(error, Exception) else StorageError(repr(error)))
 
     async def close(self) -> None:
-        """Save nothing more. A commit under way ends before the store is closed, on its own thread."""
+        """Stop saving. A commit in progress finishes on its own thread before the store is closed."""
         savings = list(self._savings)
         for saving in savings:
             saving.cancel()
@@ -120,7 +120,7 @@ class Checkpointer:
                 await self._commit(self._taken)
 
     def _take(self) -> None:
-        """Also when no entry came, but a compaction has removed something: its space counts until then."""
+        """Take a checkpoint if entries were applied or a compaction removed records, whose space counts until saved."""
         machine = self._replica.machine
         if machine.applied_index != self._saved.index or machine.store.records.has_dropped:
             # What was taken stays readable in memory until its own commit succeeds.
@@ -138,13 +138,13 @@ class Checkpointer:
         self._saved = _Saved(checkpoint.state.applied_index, checkpoint.state.applied_term, checkpoint.conf)
 
     def _shorten_log(self) -> None:
-        """Let entries go that are in a checkpoint here.
+        """Truncate log entries that the local checkpoint covers.
 
-        Those that some member lacks are kept, up to a limit in number and in bytes; so are those behind a snapshot that
-        is under way. A member that lacks more than that gets a snapshot.
+        Entries that another member lacks are kept, up to a limit in number and bytes, and so are those that follow a
+        snapshot being sent. A member that lags further gets a snapshot.
         """
         if self._replica.state_check.rebuilding:
-            return  # the state that comes may be older than this one, and the log has to continue it
+            return  # the incoming state may be older than this one, and the log must continue it
         wal, saved, tuning = self._wal, self._saved, self._tuning
         target = min(self._replica.min_match_index, saved.index) - tuning.keep_entries
         if self._replica.snapshots is not None and self._replica.snapshots.floor is not None:
@@ -158,5 +158,5 @@ class Checkpointer:
             wal.mark(saved.index, saved.term, saved.conf.encode(), keep=saved.index - target)
 
     def _middle(self) -> int:
-        """Half of what the log holds, when few large entries fill it."""
+        """Return the midpoint of the log, for truncating a log filled by a few large entries."""
         return (self._wal.first_index() + self._saved.index) // 2

@@ -1,7 +1,7 @@
-"""What this member's clients wait for: commands on their way into the log, and linearizable reads.
+"""The pending requests of this member's clients: commands and linearizable reads.
 
-Every request has a deadline and is answered exactly once. Whoever cannot be answered is told what is known: that
-nothing was executed, or that nobody knows. Under load new requests are refused before anything is done about them.
+Every request has a deadline and is answered exactly once. An error tells the client whether the request was not
+executed or has an unknown outcome. Under overload, new requests are refused before any work is done.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ _READS_S = 0.005  # answering reads yields to heartbeats after this long
 
 
 class ClientRequests:
-    """Belongs to one replica."""
+    """A replica's queues of pending commands and reads."""
 
     def __init__(self, config: ServerConfig, incarnation: int, stats: RequestStats) -> None:
         self._config = config
@@ -46,25 +46,25 @@ class ClientRequests:
     # Load
 
     def sheds_command(self) -> bool:
-        """Whether a write is refused now because of load: to be asked before anything is done about it."""
+        """Return whether to refuse a write because of overload. Call this before doing any work on it."""
         if full := self.writes.queue.full:
             self._admission.refused(self._loop.time())
             self.stats.overload_refusals += 1
         return full
 
     def sheds_read(self) -> bool:
-        """Whether a linearizable read is refused now because of load."""
+        """Return whether to refuse a linearizable read because of overload."""
         if full := len(self.reads) >= self._config.max_inflight_commands:
             self.stats.overload_refusals += 1
         return full
 
     @property
     def commands_limit(self) -> int:
-        """How many commands may wait now."""
+        """The current limit on pending commands."""
         return self.writes.queue.max_commands
 
     def executed(self, count: int, now: float) -> None:
-        """So many writes have been executed; to be called before they are taken off the queue."""
+        """Record that ``count`` writes were executed. Call this before they are removed from the queue."""
         queue = self.writes.queue
         waited_s = now - queue.oldest_deadline + self._config.request_timeout_s
         self.stats.executed(waited_s)
@@ -85,24 +85,24 @@ class ClientRequests:
         """Queue a read."""
         self.reads.submit(waiter, self._loop.time() + self._config.request_timeout_s)
 
-    # Those that wait
+    # Pending requests
 
     def pending(self) -> tuple[int, int]:
-        """Commands and reads that are not answered."""
+        """Return the numbers of unanswered commands and reads."""
         commands = sum(len(session_queue.queue) for session_queue in self.session_queues)
         return commands, len(self.reads) + len(self._answerable)
 
     def is_due(self, now: float) -> bool:
-        """Whether a command has to be sent again."""
+        """Return whether a command has to be resent."""
         return self.writes.is_due(now) or self.changes.is_due(now)
 
     def send_again_soon(self) -> None:
-        """Another member leads, or the leader is back: it may know nothing of what was sent."""
+        """Schedule a resend after a leader change or a reconnect, because the leader may have missed commands."""
         for session_queue in self.session_queues:
             session_queue.send_again_soon()
 
     def answer_reads(self, applied_index: int) -> bool:
-        """For a few milliseconds; True: some wait for their next turn, and see a later state."""
+        """Answer ready reads for a few milliseconds. Return True if some remain for the next run."""
         answerable = self._answerable
         answerable.extend(self.reads.take_ready(applied_index))
         if not answerable:
@@ -115,7 +115,7 @@ class ClientRequests:
         return False
 
     def expire(self, now: float, *, leaderless: bool) -> None:
-        """Give up what has waited too long; without a leader, everything that was certainly not executed."""
+        """Fail the requests that have timed out and, without a leader, all that were definitely not executed."""
         if leaderless:
             for read in self.reads.abandon():
                 read.fail(StatusCode.UNAVAILABLE, NO_LEADER)
@@ -131,7 +131,7 @@ class ClientRequests:
             read.fail(StatusCode.UNAVAILABLE, TIMED_OUT)
 
     def stop(self) -> None:
-        """Answer everybody: the member ends."""
+        """Fail all pending requests because the member is stopping."""
         for session_queue in self.session_queues:
             for waiter in session_queue.queue.refuse_unsent():
                 waiter.fail(StatusCode.UNAVAILABLE, STOPPING)

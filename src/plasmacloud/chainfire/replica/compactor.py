@@ -1,10 +1,10 @@
-"""Removing what compactions have put out of reach: a slice in each turn of the loop, at the pace of the writes.
+"""Background removal of compacted records: one slice per event loop iteration, paced by the write rate.
 
-A compaction that lags behind the writes is a leak: each pass begins with more to remove than the one before, and the
-history grows for as long as the load lasts. A fixed slice for each turn is such a compaction, because under load turns
-are long and hold many writes. So the slice follows the writes: for each record that was added since the last one, more
-than removing a record takes. What a pass finds is therefore at most what was written since the pass before began,
-whatever the load.
+A compaction that falls behind the writes is a leak: each pass starts with more to remove than the last, and the history
+grows for as long as the load lasts. A fixed slice size would fall behind, because iterations under load are long and
+hold many writes. So the slice grows with the writes: each record added since the last slice adds more budget than
+removing a record takes. A pass therefore finds at most what was written since the previous pass began, whatever the
+load.
 """
 
 import asyncio
@@ -12,27 +12,27 @@ from typing import Final
 
 from plasmacloud.chainfire.mvcc.store import MvccStore
 
-SLICE: Final = 6_000  # of a compaction's budget: about half a millisecond
-PACE: Final = 24  # of the budget for each record added; removing one takes 9, or 17 when it is its key's only old one
+SLICE: Final = 6_000  # minimum budget of a slice: about half a millisecond
+PACE: Final = 24  # budget per added record; removing one takes 9, or 17 if it is its key's only old one
 LARGEST_SLICE: Final = 60_000  # some 4 ms: PACE for as many records as can be applied in a turn
 _POLL_S: Final = 0.05
 
 
 class Compactor:
-    """Belongs to one member. Runs until cancelled."""
+    """A member's background task that removes compacted records."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
         self._added = store.records.added_count
 
     async def run(self) -> None:
-        """Whenever there is something to remove, and no reader needs it."""
+        """Remove compacted records as soon as no reader needs them, until cancelled."""
         while True:
             more = self.step()
             await asyncio.sleep(0 if more else _POLL_S)
 
     def step(self) -> bool:
-        """One slice. Returns whether more can be removed at once."""
+        """Run one slice and return whether more can be removed immediately."""
         store = self._store
         added, self._added = self._added, store.records.added_count
         if not store.may_compact:

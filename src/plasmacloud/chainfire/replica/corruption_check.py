@@ -1,13 +1,13 @@
-"""Whether this member holds what the others hold, and what happens when it does not: etcd's alarm CORRUPT.
+"""Detection and handling of a state that differs from the other members': etcd's CORRUPT alarm.
 
-The leader has all members note their state at one place of the log (`state.noted_state`): a summary every ten seconds
-in which something was written, the records themselves now and then. The members tell each other what they found, and
-judge (`hash_votes`).
+The leader makes all members hash their state at the same log position (`state.hash_command`): a summary every ten
+seconds if anything was written, and all records at a longer interval. The members exchange their digests and each
+compares them (`hash_votes`).
 
-A member whose state differs from that of a majority serves no clients any more, hands leadership over, and gives nobody
-a snapshot. It goes on voting and keeping the log, which is not what is wrong. That it is corrupt is written into the
-state itself, so it knows it in its next life, and the knowledge goes with the state: when an operator asks for it
-(`rebuild`), the member gets a snapshot from the leader in place of what it has, and is as good as any other.
+A member whose state differs from the majority's stops serving clients, transfers leadership, and sends no snapshots. It
+keeps voting and appending to its log, which is not affected. The corrupt mark is stored in the state itself, so it
+survives a restart and disappears with the state. When an operator requests a `rebuild`, the member replaces its state
+with a snapshot from the leader and is healthy again.
 """
 
 import asyncio
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from plasmacloud.chainfire.replica.replica import Replica
 
 _SUMMARY_S = 10.0
-_FIRST_S = 60.0  # behind the election of a leader the records are compared
-_WORK_SHARE = 30  # so many times as long as reading them has taken, they are left alone
+_FIRST_S = 60.0  # delay of the first full comparison after an election
+_WORK_SHARE = 30  # the pause between full hashes is at least this multiple of their duration
 _LOOK_S = 0.5
 _SLICE_KEYS = 200  # one or two milliseconds,
-_PAUSE_S = 0.01  # and a pause behind them
+_PAUSE_S = 0.01  # followed by this pause
 _REPEAT_S = 5.0
 _MARK = "corrupt"
 
@@ -42,64 +42,64 @@ log = get_logger("chainfire")
 
 
 class _Unanswered:
-    """Nobody waits for the command: its effect is `StateCheck.noted`."""
+    """A waiter that ignores the result of a hash command, which takes effect through `CorruptionCheck._note`."""
 
     done = False
 
     def reply(self, _body: bytes) -> None:
-        """It was executed."""
+        """Ignore the reply."""
 
     def fail(self, _code: StatusCode, message: str) -> None:
-        """The next one will do."""
-        log.debug("states are not compared now", reason=message)
+        """Log the failure; the next comparison replaces this one."""
+        log.debug("corruption check skipped", reason=message)
 
 
 class StateCheck:
-    """Belongs to one replica. `run` until cancelled."""
+    """A replica's corruption check. `run` drives it until cancelled."""
 
     votes_class = StateVotes
 
     def __init__(self, replica: "Replica", store: RecordStore, wal: Wal, *, interval_s: float) -> None:
-        """``interval_s``: between two readings of all records; 0: this member does not take part."""
+        """Create the check. ``interval_s`` is the time between full hashes; 0 disables hashing on this member."""
         self._replica = replica
         self._store = store
         self._wal = wal
         self._interval_s = interval_s
         self._loop = asyncio.get_running_loop()
         self._votes = self.votes_class()
-        self._noted_index = 0  # of the last entry in which something was noted
-        self._records: tuple[Place, StateHash] | None = None  # being read
+        self._noted_index = 0  # index of the last hash command applied
+        self._records: tuple[Place, StateHash] | None = None  # the full hash in progress
         self._reading_since = 0.0
-        self._place = Place(0, 0)  # of the last command that this member has asked for
-        self._summary_at = self._records_at = self._tell_at = self._ask_at = 0.0
+        self._place = Place(0, 0)  # identifies the last hash command that this member proposed
+        self._summary_at = self._records_at = self._broadcast_at = self._ask_at = 0.0
         mark = store.meta(_MARK)
-        self._word = Word(corrupt=bool(mark))
+        self._report = Word(corrupt=bool(mark))
         self.reason = (mark or b"").decode()
-        """Why this member's state counts as corrupt; empty: it does not."""
+        """Why this member's state is considered corrupt, or empty if it is not."""
         self.rebuilding = False
-        """Whether the state shall be replaced by the leader's, be it older."""
+        """Whether the state is to be replaced by the leader's, even by an older one."""
         self.on_corrupt: Callable[[], None] = _ignore
         replica.machine.on_noted = self._note
 
-    # What others ask
+    # Queries
 
     @property
     def is_corrupt(self) -> bool:
-        """Whether nobody may be served from this state. Who is the only voter is right, whatever it holds."""
-        return bool(self.reason) and self._has_judges
+        """Whether this state must not be served. A sole voter is never considered corrupt."""
+        return bool(self.reason) and self._has_other_voters
 
     def members(self) -> list[int]:
-        """Whose state is known to be corrupt; 0: somebody's, and nobody knows whose."""
+        """Return the IDs of the corrupt members. The ID 0 stands for a mismatch that no majority can resolve."""
         known = {member.id for member in self._replica.cluster.members}
         return sorted([*(self._votes.corrupt & known), *([0] if self.disputed() else [])])
 
     def disputed(self) -> list[int]:
-        """Members whose states differ, while no majority says which one is right."""
+        """Return the members whose states differ while no majority agrees on one."""
         return sorted(self._votes.disputed & {member.id for member in self._replica.cluster.members})
 
     @property
     def held_index(self) -> int:
-        """A snapshot up to this entry would bring nothing: it is in the state, or the log has gone on."""
+        """The index up to which a snapshot would be useless, because the state or the log is already past it."""
         return self._replaceable_index if self.rebuilding else self._replica.machine.applied_index
 
     @property
@@ -107,39 +107,39 @@ class StateCheck:
         return self._wal.log_mark.index - 1
 
     def rebuild(self) -> bool:
-        """Get the state anew from the leader. False: nobody else has one."""
-        self.rebuilding = self._has_judges
+        """Request a new state from the leader. Return False if there is no other voter."""
+        self.rebuilding = self._has_other_voters
         return self.rebuilding
 
     @property
-    def _has_judges(self) -> bool:
+    def _has_other_voters(self) -> bool:
         return bool(self._replica.raft.conf.all_voters() - {self._replica.member_id})
 
-    # What happens
+    # Background work
 
     async def run(self) -> None:
-        """Look after all of it."""
+        """Hash, exchange digests and act on the results, until cancelled."""
         while True:
             await asyncio.sleep(_LOOK_S if self._records is None else _PAUSE_S)
             now = self._loop.time()
             if self._records is not None:
-                self._read_on(*self._records, now)
+                self._continue_hash(*self._records, now)
             if self._replica.cluster.version < LEASES or self._replica.stopping:
                 continue
             if self._interval_s:
                 self._compare(now)
-            if now >= self._tell_at:
-                self._tell()
+            if now >= self._broadcast_at:
+                self._broadcast()
             if self.reason or self.rebuilding:
-                self._look_after_own(now)
+                self._handle_own_corruption(now)
 
     def heard(self, sender: int, frame: bytes) -> None:
-        """Another member says what it holds."""
+        """Handle another member's hash report."""
         if word := decode_word(frame[1:]):
             self._loop.call_soon(self._judge, sender, word)
 
     def _compare(self, now: float) -> None:
-        """On the leader: have everybody note the state, when it is time."""
+        """Propose a hash command if this member is the leader and one is due."""
         replica = self._replica
         if not replica.is_leader or len(replica.cluster.members) == 1:
             return
@@ -157,7 +157,7 @@ class StateCheck:
         replica.submit(CommandKind.NOTE_STATE, encode_note(self._place, records=wants_records), _Unanswered())
 
     def _note(self, noted: NotedState) -> None:
-        """The command is being executed here. What comes of it has its own turn: a defect must not stop the entry."""
+        """Handle an applied hash command in a later loop iteration, so that a bug here cannot fail the entry."""
         self._loop.call_soon(self._noted, noted)
 
     def _noted(self, noted: NotedState) -> None:
@@ -169,29 +169,29 @@ class StateCheck:
             if self._records is not None:
                 self._records[1].close()
             self._records, self._reading_since = (noted.place, noted.records), self._loop.time()
-        self._say(self._word._replace(summary_at=noted.place, summary=noted.summary))
+        self._set_report(self._report._replace(summary_at=noted.place, summary=noted.summary))
 
-    def _read_on(self, place: Place, records: StateHash, now: float) -> None:
+    def _continue_hash(self, place: Place, records: StateHash, now: float) -> None:
         try:
             if not records.step(_SLICE_KEYS):
                 return
         except StorageError as error:
             records.close()
             self._records = None
-            self._condemn(f"a record cannot be read: {error}")
+            self._mark_corrupt(f"a record cannot be read: {error}")
             return
         self._records = None
         self._records_at = max(self._records_at, now + _WORK_SHARE * (now - self._reading_since))
-        self._say(self._word._replace(records_at=place, records=records.digest()))
+        self._set_report(self._report._replace(records_at=place, records=records.digest()))
 
-    def _say(self, word: Word) -> None:
-        self._word = word
-        self._tell_at = 0.0
+    def _set_report(self, word: Word) -> None:
+        self._report = word
+        self._broadcast_at = 0.0
         self._judge(self._replica.member_id, word)
 
-    def _tell(self) -> None:
-        self._tell_at = self._loop.time() + _REPEAT_S
-        replica, frame = self._replica, frames.STATE + self._word.encode()
+    def _broadcast(self) -> None:
+        self._broadcast_at = self._loop.time() + _REPEAT_S
+        replica, frame = self._replica, frames.STATE + self._report.encode()
         for member in replica.cluster.members:
             if member.id != replica.member_id:
                 replica.transport.send(member.id, frame)
@@ -201,44 +201,44 @@ class StateCheck:
         replica, votes = self._replica, self._votes
         conf = replica.raft.conf
         if conf.joint:
-            return  # what it says it will say again
+            return  # the member will repeat its report
         corrupt, disputed = votes.corrupt, votes.disputed
         votes.heard(member, word, conf.voters)
         for other in sorted(votes.corrupt - corrupt - {replica.member_id}):
             name = replica.cluster.name_of(other)
-            log.error("a member holds other data than the majority", member=name, fix=repair_command(name))
+            log.error("a member's data differs from the majority's", member=name, fix=repair_command(name))
         if votes.disputed - disputed:
             names = ",".join(replica.cluster.name_of(other) for other in sorted(votes.disputed))
-            log.error("members hold different data, and no majority says which is right", members=names)
+            log.error("members hold different data, and no majority agrees on one version", members=names)
         if replica.member_id in votes.corrupt and not self.reason:
-            self._condemn("it differs from that of the majority")
+            self._mark_corrupt("its data differs from the majority's")
 
-    def _condemn(self, reason: str) -> None:
+    def _mark_corrupt(self, reason: str) -> None:
         name = self._replica.cluster.name_of(self._replica.member_id)
-        log.error("the data of this member is corrupt: it serves no clients", reason=reason, fix=repair_command(name))
+        log.error("this member's data is corrupt; no longer serving clients", reason=reason, fix=repair_command(name))
         self.reason = reason
-        self._say(self._word._replace(corrupt=True))
+        self._set_report(self._report._replace(corrupt=True))
         self._save(reason)
         self.on_corrupt()
 
     def _save(self, reason: str) -> None:
-        """With the state, so that a new one does not have it."""
+        """Store the corrupt mark inside the state, so that a replacement state does not inherit it."""
         saving = self._loop.run_in_executor(None, self._store.commit, (), (), {_MARK: reason.encode()})
         saving.add_done_callback(_saved)
 
-    def _look_after_own(self, now: float) -> None:
-        """A corrupt member does not lead, if somebody else can. One that shall be rebuilt asks the leader for it."""
+    def _handle_own_corruption(self, now: float) -> None:
+        """Transfer leadership away from a corrupt member, or ask the leader for a snapshot if a rebuild is pending."""
         replica = self._replica
-        if not self._has_judges:
+        if not self._has_other_voters:
             if self.reason:
                 self.reason = ""
                 self._save("")
-                self._say(self._word._replace(corrupt=False))
+                self._set_report(self._report._replace(corrupt=False))
             self.rebuilding = False
         elif now >= self._ask_at:
             self._ask_at = now + _REPEAT_S
             if replica.is_leader and (target := replica.handover_target()):
-                log.warning("handing over: the data of this member is corrupt", to=replica.cluster.name_of(target))
+                log.warning("transferring leadership: local data is corrupt", to=replica.cluster.name_of(target))
                 replica.raft.transfer_leader(target)
                 replica.wake()
             elif self.rebuilding and replica.leader_id:
@@ -247,14 +247,14 @@ class StateCheck:
 
 
 def repair_command(name: str) -> str:
-    """What an operator enters."""
+    """Return the command that rebuilds a corrupt member."""
     return f"plasma chainfire member rebuild {name}"
 
 
 def _saved(saving: "asyncio.Future[None]") -> None:
     if not saving.cancelled() and (error := saving.exception()) is not None:
-        log.warning("the next start will not know that the data is corrupt", reason=str(error))
+        log.warning("failed to save the corrupt mark; it will be lost on restart", reason=str(error))
 
 
 def _ignore() -> None:
-    """Nobody wants to know."""
+    """Do nothing; the default for `on_corrupt`."""

@@ -1,19 +1,19 @@
-"""A full disk stops writes, and nothing else: etcd's alarm NOSPACE, but that it ends by itself when there is space.
+"""Handling of full disks: etcd's NOSPACE alarm, which here stops only writes and clears automatically.
 
-The log has its next segment reserved, so a member notices a full disk while there is room for some more. It tells the
-others, again and again. As long as a majority has space, writes go on; whoever leads without space hands over to one
-that has some. Otherwise every member refuses what adds data, as etcd does, and nothing of it is executed. What is on
-its way, deletions and compactions still find room.
+The log preallocates its next segment, so a member notices a full disk while it still has some space, and repeatedly
+tells the other members. Writes continue as long as a majority has space, and a leader without space transfers
+leadership to a member with space. Otherwise every member refuses requests that add data, as etcd does, without
+executing them. In-flight writes, deletions and compactions still fit.
 
-A state that has outgrown its `quota` is the same alarm, and stops writes in the same way: when a majority has it. The
-member itself takes everything that it is sent, because its disk has room.
+A state that exceeds its `quota` raises the same alarm, and likewise stops writes when a majority has it. The member
+itself still accepts all entries, because its disk has space.
 
-The end of the open segment is kept free for votes, for the entries with which terms begin and for changes of the
-membership: so there are elections, and with them linearizable reads, on disks that are full. Of everything else a
-member takes no more when it has come to that reserve. To its leader such entries are lost on the way, and sent again.
+The end of the open segment is reserved for votes, the first entry of each term, and membership changes, so elections
+and linearizable reads work on full disks. A member that has reached the reserve drops all other entries. The leader
+treats them as lost and resends them.
 
-In clusters of version 1, whose members may run plasmacloud 0.1.0, nobody tells the others. There a member refuses its
-own clients when nothing is left but the reserve, or its quota is exceeded.
+In version 1 clusters, which may include plasmacloud 0.1.0, members do not exchange their status. A member then refuses
+its own clients' writes when only the reserve is left or its quota is exceeded.
 """
 
 import asyncio
@@ -38,45 +38,45 @@ if TYPE_CHECKING:
 
 _RESERVE_BYTES = 1 << 20
 _REPEAT_S = 0.5
-_FORGET_S = 3.0  # what was not repeated for so long is over
-_HAND_OVER_S = 5.0  # between two attempts
+_FORGET_S = 3.0  # a report expires if it is not repeated for this long
+_HAND_OVER_S = 5.0  # between attempts to transfer leadership
 
 log = get_logger("chainfire")
 
 
 class Space(IntEnum):
-    """What a member has for more data. Numbers are part of the protocol between members."""
+    """A member's free space status. The numbers are part of the peer protocol."""
 
     ENOUGH = 0
-    SHORT = 1  # no further segment of the log, or no checkpoint
-    NONE = 2  # nor anything of the open segment but the reserve
-    OVER_QUOTA = 3  # the disk has room, but the state is larger than it may be
+    SHORT = 1  # no space for another log segment, or for a checkpoint
+    NONE = 2  # in addition, only the reserve of the open segment is left
+    OVER_QUOTA = 3  # the disk has space, but the state exceeds its quota
 
 
 class DiskSpace:
-    """Belongs to one replica, which calls `look` some times a second."""
+    """A replica's view of the free space of all members. The replica calls `poll` several times a second."""
 
     def __init__(self, replica: "Replica", wal: Wal) -> None:
         self._replica = replica
         self._wal = wal
         self._loop = asyncio.get_running_loop()
         self._reserve_bytes = min(_RESERVE_BYTES, replica.config.tuning.segment_bytes // 4)
-        self._others: dict[int, tuple[Space, float]] = {}  # who has not enough, and when it said so
-        self._tell_at = 0.0
+        self._others: dict[int, tuple[Space, float]] = {}  # members short of space, and when they reported it
+        self._broadcast_at = 0.0
         self._hand_over_at = 0.0
         self.state_is_full = False
         """Whether the last checkpoint found no space."""
         self.quota = Quota(replica.config.quota_bytes)
         self.own = Space.ENOUGH
         self.lags = False
-        """Whether entries were turned away, so that the state here is of the past."""
+        """Whether entries were dropped for lack of space, so the local state is stale."""
         self.blocked = False
-        """Whether the cluster takes nothing that adds data."""
+        """Whether the cluster refuses requests that add data."""
 
-    # What finds room
+    # Space for log entries
 
     def takes(self, entries: Sequence[Entry]) -> bool:
-        """Whether these entries of a leader may be written."""
+        """Return whether there is space to append these entries from the leader."""
         if self._wal.space_problem is None:
             return True
         data = any(entry.kind is EntryKind.COMMANDS for entry in entries)
@@ -85,16 +85,16 @@ class DiskSpace:
         return found
 
     def may_propose(self, size_bytes: Callable[[], int]) -> bool:
-        """Whether a leader may make an entry of so many bytes of commands."""
+        """Return whether the leader has space for an entry of this size."""
         return self._wal.space_problem is None or self._has_room(size_bytes(), data=True)
 
     def _has_room(self, size_bytes: int, *, data: bool) -> bool:
         return self._wal.has_space_for(size_bytes + (self._reserve_bytes if data else 0))
 
-    # What clients are told
+    # Client requests and alarms
 
     def refuses(self, kind: int, body: bytes) -> bool:
-        """Whether a command is refused now, because it adds data. ``body`` is a request that was checked."""
+        """Return whether to refuse a command because it adds data. ``body`` must be a validated request."""
         if not self.blocked:
             return False
         if kind == CommandKind.TXN:
@@ -103,7 +103,7 @@ class DiskSpace:
         return kind in (CommandKind.PUT, CommandKind.LEASE_GRANT)
 
     def members(self) -> list[int]:
-        """Who is known to have not enough."""
+        """Return the IDs of the members known to be short of space or over quota."""
         own = [self._replica.member_id] if self.own is not Space.ENOUGH else []
         return sorted([*own, *self._others])
 
@@ -112,10 +112,10 @@ class DiskSpace:
         """Whether this member's disk has no space, whatever its quota."""
         return self.own in (Space.SHORT, Space.NONE)
 
-    # What members tell each other
+    # Status exchange between members
 
     def heard(self, sender: int, frame: bytes) -> None:
-        """Another member says what it has."""
+        """Handle another member's space report."""
         space = Space(frame[1])
         if space is Space.ENOUGH:
             self._others.pop(sender, None)
@@ -124,14 +124,14 @@ class DiskSpace:
         self._decide()
 
     def look(self) -> None:
-        """To be called every few ticks."""
+        """Update and broadcast this member's status. Call this every few ticks."""
         own = self._judge(self.quota.exceeded)
         if own is Space.ENOUGH and self.own is own and not self._others and not self.lags:
             return
         now = self._loop.time()
-        if own is not self.own or now >= self._tell_at:
-            self._tell_at = now + _REPEAT_S
-            self._tell(own)
+        if own is not self.own or now >= self._broadcast_at:
+            self._broadcast_at = now + _REPEAT_S
+            self._broadcast(own)
         if own is Space.ENOUGH or self._replica.is_leader:
             self.lags = False
         self.own = own
@@ -143,22 +143,22 @@ class DiskSpace:
             self._hand_over(now)
 
     def _judge(self, exceeded: bool) -> Space:
-        """``exceeded``: whether the quota was until now."""
+        """Return this member's status. ``exceeded`` is whether the quota was exceeded at the previous check."""
         quota = self.quota
         if quota.look(self._replica.machine.unsaved_bytes) and not exceeded:
             log.warning(
-                "the state has outgrown its quota: delete keys and compact, or raise --quota-backend-bytes",
+                "storage quota exceeded: delete keys and compact, or raise --quota-backend-bytes",
                 quota=format_size(quota.limit_bytes),
             )
         elif exceeded and not quota.exceeded:
-            log.info("the state keeps its quota again", quota=format_size(quota.limit_bytes))
+            log.info("storage is back within its quota", quota=format_size(quota.limit_bytes))
         if self._wal.space_problem is not None:
             return Space.SHORT if self._has_room(0, data=True) else Space.NONE
         if self.state_is_full:
             return Space.SHORT
         return Space.OVER_QUOTA if quota.exceeded else Space.ENOUGH
 
-    def _tell(self, own: Space) -> None:
+    def _broadcast(self, own: Space) -> None:
         replica = self._replica
         if replica.cluster.version < LEASES:
             return
@@ -173,12 +173,12 @@ class DiskSpace:
             return
         if self.blocked:
             names = ",".join(self._replica.cluster.name_of(member) for member in self.members())
-            log.error("writes are refused: too many members have no space, or have exceeded their quota", members=names)
+            log.error("refusing writes: too many members are out of disk space or over quota", members=names)
         else:
-            log.info("writes are taken again: a majority has space")
+            log.info("accepting writes again: a majority has space")
 
     def _is_blocked(self) -> bool:
-        """Who cannot be reached counts as one without space once somebody has come to its reserve."""
+        """Return whether to refuse writes. Once any member is at its reserve, unreachable ones count as full."""
         replica = self._replica
         if replica.cluster.version < LEASES:
             return self.own in (Space.NONE, Space.OVER_QUOTA)
@@ -200,19 +200,19 @@ class DiskSpace:
             return
         self._hand_over_at = now + _HAND_OVER_S
         if target := self.successor():
-            log.warning("handing over: this disk is full", to=replica.cluster.name_of(target))
+            log.warning("transferring leadership: the local disk is full", to=replica.cluster.name_of(target))
             replica.raft.transfer_leader(target)
             replica.wake()
 
     def successor(self) -> int:
-        """The voter with space on its disk that is best prepared to lead; 0: there is none within reach."""
+        """Return the most up-to-date reachable voter with disk space, or 0 if there is none."""
         transport = self._replica.transport
         full = {member for member, (space, _) in self._others.items() if space is not Space.OVER_QUOTA}
         return best_successor(self._replica.raft, lambda member: member not in full and transport.is_connected(member))
 
 
 def _puts(ops: Sequence[RequestOp]) -> bool:
-    """Whether a branch of a transaction puts anything."""
+    """Return whether a branch of a transaction contains a put."""
     return any(
         op.HasField("request_put")
         or (op.HasField("request_txn") and (_puts(op.request_txn.success) or _puts(op.request_txn.failure)))

@@ -1,21 +1,20 @@
-"""How long to wait for a silent leader, given what the network and the disk are like.
+"""An election timeout that adapts to network and disk latency.
 
-The configured election timeout is right for a machine room. Where a round trip or a synced write takes a good part of
-it, the next candidate's timeout passes before an election is over, and elections would follow each other without
-anybody being dead. So the timeout is raised to a multiple of what is measured, up to `MAX_FACTOR` times the configured
-and never below it. Heartbeats stay as they are: every member measures for itself, and one may know of the slowness
-before another.
+The configured timeout suits a local network. If a round trip or a synced write takes a large part of it, the next
+candidate times out before an election completes, and elections repeat although no member is down. So the timeout is
+raised to a multiple of the measured latency, between one and `MAX_FACTOR` times the configured value. The heartbeat
+interval does not change, because each member measures for itself and one may notice the slowness before another.
 
-What looks like a slow network is mostly a process that stood still. A ping that waited in front of a frozen member
-measures how long that was frozen, and who was that slow is to be replaced, not waited for. Therefore
+An apparently slow network is usually a paused process. A ping to a frozen member measures the length of the freeze, and
+such a member should be replaced, not waited for. Therefore:
 
-- every sample counts once, and only for a few seconds;
-- a sample under way while *this* process stood still (it was observed too late) does not count;
-- nor does one that was sent before a silence of the peer ended: on a slow network answers come late but evenly, from a
-  member that stood still they come after a gap;
-- what counts is the median of many samples over some seconds: a few odd ones change nothing.
+- Every sample counts once, and only for a few seconds.
+- A sample that was in flight while *this* process was paused is discarded.
+- So is one sent before a silence of the peer ended: a slow network delivers answers late but evenly, while a paused
+  member delivers them after a gap.
+- The median of many samples over several seconds is used, so outliers have no effect.
 
-Pure: measurements and the time go in, a factor comes out. All times in seconds of one monotonic clock.
+This module is pure: it maps measurements and time to a factor. All times are seconds of one monotonic clock.
 """
 
 from collections import defaultdict, deque
@@ -23,18 +22,18 @@ from collections.abc import Iterable
 from statistics import median_low
 
 ROUND_TRIPS = 10
-"""An election timeout is at least so many round trips (etcd's tuning guide)."""
+"""The minimum election timeout in round trips (from etcd's tuning guide)."""
 SYNCS = 4
-"""And so many synced writes: an election waits for two, the candidate's and then the voters'; the rest is room."""
+"""The synced writes added to the timeout. An election needs two (candidate, then voters); the rest is margin."""
 MAX_FACTOR = 10.0
 STEP = 0.5  # factors are multiples of this, so that noise changes nothing
-_DECAY_PER_S = 0.95  # while less is needed: from 10 times to 1 in three quarters of a minute
+_DECAY_PER_S = 0.95  # decay when latency improves: from 10 to 1 in about 45 seconds
 _DISK_INTERVAL_S = 1.0
 _MAX_STEP_S = 1.0
 
 
 class Window:
-    """The most recent samples of one thing. It has an opinion once there are enough of them over enough time."""
+    """A sliding window of samples. It yields a median once it has enough samples over enough time."""
 
     def __init__(self, *, size: int, least: int, span_s: float, age_s: float) -> None:
         self._samples: deque[tuple[float, float]] = deque(maxlen=size)
@@ -43,11 +42,11 @@ class Window:
         self._age_s = age_s
 
     def add(self, at: float, value: float) -> None:
-        """A sample taken at that time."""
+        """Add a sample taken at the time ``at``."""
         self._samples.append((at, value))
 
     def median(self, now: float) -> float | None:
-        """Half of the samples are no greater; None while there are too few."""
+        """Return the median, or None if there are too few samples."""
         samples = self._samples
         while samples and samples[0][0] < now - self._age_s:
             samples.popleft()
@@ -66,10 +65,10 @@ class _Peer:
 
 
 class ElectionTiming:
-    """Feed it with `round_trip`, and ask `observe` several times a second."""
+    """The estimator of the timeout factor. Feed it with `round_trip` and call `observe` several times a second."""
 
     def __init__(self, election_timeout_s: float, *, keepalive_s: float, beat_s: float) -> None:
-        """``keepalive_s``: how often each peer is asked for a sign of life. ``beat_s``: and `observe` called."""
+        """Create the estimator. ``keepalive_s`` is the ping interval and ``beat_s`` the interval of `observe`."""
         self._election_timeout_s = election_timeout_s
         self._silence_s = 2.5 * keepalive_s
         self._stall_s = 2 * beat_s + election_timeout_s / 2
@@ -84,16 +83,16 @@ class ElectionTiming:
         self.factor = 1.0
 
     def round_trip(self, member: int, received_at: float, took_s: float) -> None:
-        """A sign of life has come back. To be judged with the next `observe`, which may find that it comes too late."""
+        """Record a ping reply. The next `observe` evaluates it, and may discard it as distorted by a pause."""
         self._fresh.append((member, received_at, took_s))
 
     def observe(
         self, now: float, *, others: Iterable[int], quorum: int, leader: int, syncs: int, sync_seconds: float
     ) -> float:
-        """The factor by which to raise the timeouts now: 1.0 or more, in steps of `STEP`.
+        """Return the factor by which to raise the timeouts: 1.0 or more, in steps of `STEP`.
 
-        ``others``: the voters but for this member, of whom it needs ``quorum`` - 1; ``leader``: 0 when unknown.
-        ``syncs`` and ``sync_seconds``: the log's counters, which only grow.
+        ``others`` are the other voters, of which this member needs ``quorum`` - 1. ``leader`` is 0 if unknown.
+        ``syncs`` and ``sync_seconds`` are the log's cumulative counters.
         """
         elapsed_s = self._advance(now)
         self._take_trips()
@@ -106,7 +105,7 @@ class ElectionTiming:
         return self.factor
 
     def _advance(self, now: float) -> float:
-        """How much time has passed, but for what this process did not live through."""
+        """Return the time since the last call, excluding pauses of this process."""
         before, self._observed_at = self._observed_at, now
         if before is None:
             self._stalled_until = now
@@ -137,7 +136,7 @@ class ElectionTiming:
             self._syncs.add(now, max(0.0, sync_seconds - seconds_then) / (syncs - syncs_then))
 
     def _trip(self, now: float, others: Iterable[int], quorum: int, leader: int) -> float:
-        """The round trip that matters: to the leader, and to as many voters as an election needs."""
+        """Return the longer of the round trips to the leader and to the nearest voters that form a quorum."""
         known = {member: self._peers[member].window.median(now) for member in others if member in self._peers}
         trips = sorted(trip for trip in known.values() if trip is not None)
         nearest = trips[: max(0, quorum - 1)]

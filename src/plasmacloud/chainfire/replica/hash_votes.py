@@ -1,9 +1,8 @@
-"""Whose state is right: that of a majority of the voters. Pure.
+"""Majority voting on state digests, to identify corrupt members. This module is pure.
 
-Every member tells the others what it has noted (`state.noted_state`), and each of them judges for itself. Only what was
-noted at the same command is compared, so who was away, restarted or began anew with a snapshot is missing in one
-comparison, and never accused in it. Without a majority for one state nobody is accused either, but that there is a
-*dispute* is known.
+Every member sends its digests (`state.hash_command`) to the others, and each compares them independently. Only digests
+of the same hash command are compared, so a member that was down, restarted or installed a snapshot misses a comparison
+and is never blamed in it. If no majority agrees on a digest, no member is blamed, but a *dispute* is reported.
 """
 
 import struct
@@ -13,16 +12,16 @@ from typing import NamedTuple
 
 from plasmacloud.chainfire.state.hash_command import Place
 
-_SCHEME = 1  # how digests are made; those of another one cannot be compared
+_SCHEME = 1  # version of the digest algorithm; digests of other versions are ignored
 _WORD = struct.Struct("<BBQI16sQI16s")
 _NOWHERE = Place(0, 0)
 _KEPT = 8  # comparisons
 
-NOBODY: frozenset[int] = frozenset()
+NO_MEMBERS: frozenset[int] = frozenset()
 
 
 class Word(NamedTuple):
-    """What a member says of its state: whether it knows it to be corrupt, and its newest digests with their places."""
+    """A member's report: whether it knows its state to be corrupt, and its latest digests with their command IDs."""
 
     corrupt: bool = False
     summary_at: Place = _NOWHERE
@@ -31,12 +30,12 @@ class Word(NamedTuple):
     records: bytes = bytes(16)
 
     def encode(self) -> bytes:
-        """For the others."""
+        """Encode the report for the other members."""
         return _WORD.pack(_SCHEME, self.corrupt, *self.summary_at, self.summary, *self.records_at, self.records)
 
 
 def decode_word(data: bytes) -> Word | None:
-    """None: it comes from a program that compares something else."""
+    """Decode a hash report, or return None if it uses another digest scheme."""
     if len(data) != _WORD.size or data[0] != _SCHEME:
         return None
     _, corrupt, term, number, summary, records_term, records_number, records = _WORD.unpack(data)
@@ -44,14 +43,14 @@ def decode_word(data: bytes) -> Word | None:
 
 
 class Verdict(NamedTuple):
-    """``corrupt``: who differs from a majority. ``disputed``: who differs from each other while there is none."""
+    """The result of a comparison: members that differ from the majority, or from each other if there is none."""
 
-    corrupt: frozenset[int] = NOBODY
-    disputed: frozenset[int] = NOBODY
+    corrupt: frozenset[int] = NO_MEMBERS
+    disputed: frozenset[int] = NO_MEMBERS
 
 
 def judge(digests: Mapping[int, bytes], voters: Collection[int]) -> Verdict | None:
-    """What members have noted at one place; None: that proves nothing yet."""
+    """Compare the digests of one hash command. Return None if they prove nothing yet."""
     votes = Counter(digests[voter] for voter in voters if voter in digests)
     if not votes:
         return None
@@ -62,19 +61,19 @@ def judge(digests: Mapping[int, bytes], voters: Collection[int]) -> Verdict | No
 
 
 class StateVotes:
-    """Everything that the members have said, as far as it matters."""
+    """The recent hash reports of all members, and the resulting verdicts."""
 
     def __init__(self) -> None:
         self._digests: dict[tuple[str, Place], dict[int, bytes]] = {}
         self._places: deque[tuple[str, Place]] = deque()
-        self._verdicts: dict[str, Verdict] = {}  # of the newest comparison of each kind that proved something
-        self._confessed: set[int] = set()
+        self._verdicts: dict[str, Verdict] = {}  # the latest conclusive comparison of each kind
+        self._self_reported: set[int] = set()
 
     def heard(self, member: int, word: Word, voters: Collection[int]) -> None:
-        """A member, be it this one, says something of its state."""
+        """Record a hash report of any member, including this one."""
         if word.corrupt:
-            self._confessed.add(member)
-        elif member in self._confessed:  # its data has been replaced
+            self._self_reported.add(member)
+        elif member in self._self_reported:  # its data has been replaced
             self.forget(member)
         for kind, place, digest in (
             ("summary", word.summary_at, word.summary),
@@ -97,21 +96,21 @@ class StateVotes:
             self._verdicts[at[0]] = verdict
 
     def forget(self, member: int) -> None:
-        """What it had is gone: it has left, or begins anew with the data of the others."""
-        self._confessed.discard(member)
+        """Discard the reports of a member that has left or was rebuilt."""
+        self._self_reported.discard(member)
         for digests in self._digests.values():
             digests.pop(member, None)
         self._verdicts = {
-            kind: Verdict(verdict.corrupt - {member}, NOBODY if member in verdict.disputed else verdict.disputed)
+            kind: Verdict(verdict.corrupt - {member}, NO_MEMBERS if member in verdict.disputed else verdict.disputed)
             for kind, verdict in self._verdicts.items()
         }
 
     @property
     def corrupt(self) -> frozenset[int]:
-        """Whose state is known to be wrong."""
-        return frozenset(self._confessed).union(*(verdict.corrupt for verdict in self._verdicts.values()))
+        """The members whose state is known to be corrupt."""
+        return frozenset(self._self_reported).union(*(verdict.corrupt for verdict in self._verdicts.values()))
 
     @property
     def disputed(self) -> frozenset[int]:
-        """Who differs, while nobody knows whose state is wrong."""
-        return NOBODY.union(*(verdict.disputed for verdict in self._verdicts.values())) - self.corrupt
+        """The members whose states differ while no majority decides which is correct."""
+        return NO_MEMBERS.union(*(verdict.disputed for verdict in self._verdicts.values())) - self.corrupt

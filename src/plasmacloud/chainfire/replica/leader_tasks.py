@@ -1,9 +1,8 @@
-"""What a leader does about the other members, without being asked: the shell around `policy`.
+"""The leader's periodic maintenance: it carries out the decisions of `policy`.
 
-It ends joint phases, promotes learners that have caught up, reports who is silent, and clears away who never came. It
-compacts a history that is longer than it may be (`auto_compaction`). What it decides goes the way of any client's
-request. And how long a leader may be silent follows what is measured between the members and on the disk
-(`election_timeout`).
+The leader ends joint configurations, promotes learners that have caught up, reports silent members, removes learners
+that never connected, and compacts excess history (`auto_compaction`). These commands take the same path as client
+requests. Every member also adapts its election timeout to the measured latency (`election_timeout`).
 """
 
 import asyncio
@@ -42,7 +41,7 @@ log = get_logger("chainfire")
 
 
 class _Decided:
-    """Waits for the outcome of a decision, on nobody's behalf: a failure is logged and decided anew."""
+    """A waiter for an automatic membership change. A failure is logged, and the policy decides again."""
 
     done = False
 
@@ -55,11 +54,11 @@ class _Decided:
 
     def fail(self, code: StatusCode, message: str) -> None:
         self._policy.settled()
-        log.info("a task of the leader was refused", what=self._what, code=code.name, reason=message)
+        log.info("automatic membership change was refused", what=self._what, code=code.name, reason=message)
 
 
 class _Compacting:
-    """Waits for the outcome of a compaction that nobody has asked for."""
+    """A waiter for an automatic compaction."""
 
     done = False
 
@@ -71,33 +70,33 @@ class _Compacting:
 
     def fail(self, code: StatusCode, message: str) -> None:
         self.over = True
-        log.debug("history not compacted yet", code=code.name, reason=message)
+        log.debug("automatic compaction failed; will retry", code=code.name, reason=message)
 
 
 class LeaderHost(Protocol):
-    """What these tasks need to know of their replica, and ask of it."""
+    """The part of the replica that the leader tasks use."""
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads, as far as it knows."""
+        """Whether this member believes that it is the leader."""
 
     @property
     def stopping(self) -> bool:
-        """Whether no new request is taken any more."""
+        """Whether the member has stopped accepting requests."""
 
     @property
     def change_waits(self) -> bool:
-        """Whether a membership command of this member's clients is on its way."""
+        """Whether a membership command from this member is pending."""
 
     def submit(self, kind: int, body: bytes, waiter: Waiter) -> None:
         """Execute a command."""
 
     def snapshot_percent(self) -> Mapping[int, int]:
-        """How much of a snapshot each member has that is being sent one."""
+        """Return the progress of outgoing snapshot transfers, by member ID."""
 
 
 class LeaderTasks:
-    """Belongs to one replica; acts only while that leads."""
+    """A replica's periodic tasks. Most act only while it is the leader."""
 
     def __init__(
         self,
@@ -124,7 +123,7 @@ class LeaderTasks:
 
     @property
     def beat_s(self) -> float:
-        """How often to look after things, in seconds."""
+        """The interval between runs of the periodic tasks, in seconds."""
         return max(self._config.heartbeat_interval_s, _BEAT_S)
 
     @property
@@ -133,7 +132,7 @@ class LeaderTasks:
         return self._config.election_timeout_s * self._timing.factor
 
     def view(self) -> MembershipView:
-        """The cluster as this member sees it now."""
+        """Return this member's current view of the cluster."""
         config, raft = self._config, self._raft
         return look(
             self._machine.cluster,
@@ -147,11 +146,11 @@ class LeaderTasks:
         )
 
     def progress(self) -> Mapping[int, JoinProgress]:
-        """How far the learners are; empty on a member that does not lead."""
+        """Return the progress of each learner. The result is empty unless this member is the leader."""
         return self._policy.progress(self.view()) if self._host.is_leader else {}
 
     def look_after_timing(self, disk: WalMetrics) -> None:
-        """Let the election timeout follow network and disk. To be called every `beat_s`, on every member."""
+        """Adapt the election timeout to network and disk latency. Call this every `beat_s` on every member."""
         config, raft, timing = self._config, self._raft, self._timing
         before, voters = timing.factor, raft.conf.all_voters()
         factor = timing.observe(
@@ -173,7 +172,7 @@ class LeaderTasks:
         self._policy.set_round(self.election_timeout_s)
 
     def look_after_history(self) -> None:
-        """To be called every `beat_s`, on every member."""
+        """Compact the history if it exceeds its limit. Call this every `beat_s` on every member."""
         host, store = self._host, self._machine.store
         records = store.records
         revision = self._history.look(records.added_bytes + RECORD_BYTES * records.added_count, store.revision)
@@ -185,7 +184,7 @@ class LeaderTasks:
             host.submit(CommandKind.COMPACT, body, self._compacting)
 
     def look_after_members(self) -> None:
-        """To be called every `beat_s`, on every member."""
+        """Run the membership policy. Call this every `beat_s` on every member."""
         host = self._host
         if host.stopping:
             return
@@ -202,9 +201,9 @@ class LeaderTasks:
     def _carry_out(self, decision: Decision) -> None:
         name = self._machine.cluster.name_of(decision.member_id)
         if isinstance(decision, ReportDead):
-            log.warning("member is silent", member=name, silent_s=round(decision.silent_s))
+            log.warning("member is not responding", member=name, silent_s=round(decision.silent_s))
         elif isinstance(decision, ReportBack):
-            log.info("member is back", member=name)
+            log.info("member is responding again", member=name)
         elif isinstance(decision, Promote):
             log.info("promoting a learner that has caught up", member=name)
             body = encode_member_command(PromoteMember(decision.member_id))

@@ -1,11 +1,11 @@
-"""What a member does about leases besides executing commands: the shell around `lessor` and `questions`.
+"""Lease renewal and expiry: the I/O around `lessor` and `forwarding`.
 
-Any member takes a renewal and passes it on to the leader. The leader notes its arrival, and answers when a quorum has
-confirmed behind that that it still leads: all questions of a turn share a round with the linearizable reads of that
-turn. There is no entry in the log and no write to a disk. Why that is enough is said in `lessor`.
+Any member accepts a renewal and forwards it to the leader. The leader records its arrival and answers once a quorum has
+confirmed, after that arrival, that it is still the leader. All queries of one event loop iteration share a confirmation
+round with its linearizable reads. Renewals need no log entry and no disk write; `lessor` explains why that is safe.
 
-A lease whose time is up is ended by a command. A renewal that comes meanwhile waits for the outcome: it is refused when
-the lease is gone, and not before.
+An expired lease is deleted by a command. A renewal that arrives in the meantime waits for the outcome, and is refused
+only once the lease is gone.
 """
 
 import asyncio
@@ -37,35 +37,35 @@ log = get_logger("chainfire")
 
 
 class LeaseWaiter(Protocol):
-    """Who asked about a lease. One of the two is called, once."""
+    """The receiver of a lease query's result. Exactly one of its methods is called, once."""
 
     def answer(self, ttl_s: int, remaining_s: float) -> None:
-        """The time to live as granted, 0: there is no such lease; and what is left of it."""
+        """Deliver the granted TTL (0 if the lease does not exist) and the remaining time."""
 
     def fail(self, code: StatusCode, message: str) -> None: ...
 
 
 class LeaseTasks:
-    """Belongs to one replica."""
+    """A replica's handling of lease queries, renewals and expiry."""
 
     lessor_class = Lessor
 
     def __init__(self, replica: "Replica", *, first_number: int, tick_s: float) -> None:
-        """`look` is called about every ``tick_s``."""
+        """Create the tasks. `poll` must be called about every ``tick_s``."""
         self._replica = replica
         self._table = replica.machine.store.leases
         self._loop = asyncio.get_running_loop()
         self._questions: LeaseQuestions[LeaseWaiter] = LeaseQuestions(first_number=first_number)
         self._clock = LeaseClock(tick_s, self._loop.time())
-        self._lessor: Lessor | None = None  # of the term in which this member leads
+        self._lessor: Lessor | None = None  # only while this member is the leader
         self._lessor_term = 0
-        # Renewals of leases that are being ended, by who passed them on and their number.
+        # Renewals of leases that are being expired, by forwarding member and query number.
         self._held: dict[tuple[int, int], Question] = {}
 
     # For the services
 
     def ask(self, lease_id: int, waiter: LeaseWaiter, *, renew: bool) -> None:
-        """Ask the leader about a lease, and with ``renew`` let it live its full time again."""
+        """Query the leader for a lease's remaining time, and with ``renew`` restart its TTL."""
         replica = self._replica
         if replica.stopping or replica.leaderless:
             waiter.fail(StatusCode.UNAVAILABLE, STOPPING if replica.stopping else NO_LEADER)
@@ -79,12 +79,12 @@ class LeaseTasks:
     # For the replica
 
     def leader_changed(self) -> None:
-        """Whoever leads now has heard nothing yet; what waits for the outcome of an old judgement asks again."""
+        """Resend all pending queries to the new leader, and drop renewals held for an earlier expiry."""
         self._held.clear()
         self._questions.ask_anew()
 
     def send(self) -> None:
-        """Once in each turn of the pump, before reads are asked for: questions to the leader."""
+        """Send due queries to the leader. Call this once per run of the pump, before read rounds are started."""
         if not len(self._questions):
             return
         now = self._loop.time()
@@ -97,25 +97,25 @@ class LeaseTasks:
             self._replica.transport.send(leader, frames.LEASE_QUESTIONS + encode_questions(self._questions.due(now)))
 
     def asked(self, sender: int, frame: bytes) -> None:
-        """Another member takes this one for the leader. Raises `BadLeaseFrame`."""
+        """Handle lease queries that another member forwarded. Raises `BadLeaseFrame` if they are malformed."""
         self._take(sender, decode_questions(frame))
 
     def told(self, frame: bytes) -> None:
-        """The leader has answered. Raises `BadLeaseFrame`."""
+        """Handle the leader's answers. Raises `BadLeaseFrame` if they are malformed."""
         self._pass_on(decode_answers(frame))
 
     def settle(self) -> None:
-        """Once in each turn of the pump, behind the applied entries: has what renewals wait for been decided?"""
+        """Answer held renewals whose expiry is decided. Call this once per run of the pump, after applying."""
         if not self._held:
             return
         held, self._held = self._held, {}
         if not self._replica.is_leader or self._replica.raft.term != self._lessor_term:
-            return  # who asked asks the next leader
+            return  # the senders will ask the next leader
         for (sender, _), question in held.items():
             self._answer(sender, [question])
 
     def look(self, now: float) -> None:
-        """End what is over, and give up what nobody has answered."""
+        """Expire overdue leases, and fail queries that have timed out."""
         time = self._clock.tick(now)
         replica = self._replica
         for waiter in self._questions.abandon() if replica.leaderless else self._questions.expire(now):
@@ -123,7 +123,7 @@ class LeaseTasks:
         if not replica.is_leader:
             self._lessor = None
         elif replica.raft.takes_proposals and not replica.stopping:
-            lessor = self._judging(time)
+            lessor = self._current_lessor(time)
             for lease in lessor.expired(time):
                 log.debug("lease expired", lease=f"{lease.id:x}")
                 body = encode_expiry(self._lessor_term, lease)
@@ -133,52 +133,52 @@ class LeaseTasks:
 
     @property
     def waits(self) -> bool:
-        """Whether a question has to be sent now."""
+        """Whether a query has to be sent now."""
         return self._questions.is_due(self._loop.time())
 
     def close(self) -> None:
-        """The member stops."""
+        """Fail all pending queries because the member is stopping."""
         self._held.clear()
         for waiter in self._questions.abandon():
             waiter.fail(StatusCode.UNAVAILABLE, STOPPING)
 
     def pending(self) -> int:
-        """Questions of this member's clients that are not answered."""
+        """Return the number of unanswered lease queries of this member's clients."""
         return len(self._questions)
 
     # On the leader
 
-    def _judging(self, time: float) -> Lessor:
-        """The lessor of this term; the first time it begins with the full time for every lease."""
+    def _current_lessor(self, time: float) -> Lessor:
+        """Return this term's lessor. A new one gives every lease its full TTL."""
         term = self._replica.raft.term
         if self._lessor is None or self._lessor_term != term:
             self._lessor, self._lessor_term = self.lessor_class(self._table, time), term
-            self._held.clear()  # they wait for a judgement of an earlier term
+            self._held.clear()  # they were waiting for an expiry of an earlier term
         return self._lessor
 
     def _take(self, sender: int, questions: list[Question]) -> None:
-        """Questions have arrived. Who does not lead drops them: their senders ask again."""
+        """Accept queries on the leader. Other members drop them, and their senders retry."""
         replica = self._replica
         if not replica.is_leader:
             return
         time = self._clock.read(self._loop.time())
-        lessor = self._judging(time)
+        lessor = self._current_lessor(time)
         for question in questions:
             if question.renew:
                 lessor.renew(question.lease_id, time)
         replica.confirm(_Confirmation(self, replica.raft.term, sender, questions))
 
     def confirmed(self, term: int, sender: int, questions: list[Question]) -> None:
-        """The state has everything that was committed before the questions came, whoever leads now.
+        """Answer queries once the state includes everything that was committed before they arrived.
 
-        Only if that is still this member, in the same term, was it its leadership that a quorum has confirmed.
+        The quorum confirmed this member's leadership only if it is still the leader in the same term.
         """
         if self._replica.is_leader and self._replica.raft.term == term:
             self._answer(sender, questions)
 
     def _answer(self, sender: int, questions: list[Question]) -> None:
         time = self._clock.read(self._loop.time())
-        lessor = self._judging(time)
+        lessor = self._current_lessor(time)
         answers: list[Answer] = []
         for question in questions:
             lease = self._table.get(question.lease_id)
@@ -204,23 +204,23 @@ class LeaseTasks:
 
 
 class _Confirmation:
-    """Questions that wait until it is certain that this member led when they came."""
+    """Lease queries that wait for confirmation that this member was the leader when they arrived."""
 
-    def __init__(self, care: LeaseTasks, term: int, sender: int, questions: list[Question]) -> None:
-        self._care = care
+    def __init__(self, tasks: LeaseTasks, term: int, sender: int, questions: list[Question]) -> None:
+        self._tasks = tasks
         self._term = term
         self._sender = sender
         self._questions = questions
 
     def run(self) -> None:
-        self._care.confirmed(self._term, self._sender, self._questions)
+        self._tasks.confirmed(self._term, self._sender, self._questions)
 
     def fail(self, _code: StatusCode, _message: str) -> None:
-        """Who asked asks again, or gives up by itself."""
+        """Do nothing; the sender retries or times out."""
 
 
 class _Ending:
-    """Waits for the end of a lease, on nobody's behalf."""
+    """A waiter for a lease expiry command."""
 
     done = False
 
@@ -229,9 +229,9 @@ class _Ending:
         self._lease = lease
 
     def reply(self, _body: bytes) -> None:
-        """It is gone, as the table says."""
+        """Do nothing; the lease table shows that the lease is gone."""
 
     def fail(self, code: StatusCode, message: str) -> None:
-        log.debug("lease not ended yet", lease=f"{self._lease.id:x}", code=code.name, reason=message)
+        log.debug("lease expiry command failed", lease=f"{self._lease.id:x}", code=code.name, reason=message)
         if message in NOT_EXECUTED:
             self._lessor.not_ended(self._lease)

@@ -1,13 +1,14 @@
-"""Whom a member dials: the members of the cluster as far as it knows them, and those who call and belong there.
+"""The peer addresses that a member dials: the known members, and admitted peers that it does not know yet.
 
-What a member knows of the cluster is as old as its applied state. A member that was away while another one joined does
-not know that one, which may lead by now. If it did not answer, the leader would never learn what it lacks, and would
-send nothing from which it could learn who that leader is. So whoever was let in by the transport (`rpc.peer.admission`)
-and says where it listens is dialled too: a *guest*, until the log says that it is a member, or one no more.
+A member's knowledge of the cluster is only as new as its applied state. If it was down while another member joined, it
+does not know that member, which may now be the leader. Unless it answers, the leader never learns which entries it
+lacks, and so never sends the entry that introduces the leader. Therefore any peer that the transport admits
+(`rpc.peer.admission`) and that gives its address is dialled as a *guest*, until the log shows that it is a member or
+was removed.
 
-A member may have been started at another address than the cluster has for it. It reaches the others and cannot be
-reached, so it tells them where it listens (`frames.ADDRESS`). Whoever is called by it and finds nobody at the address
-of the cluster tries the two in turn, until `plasma chainfire member update` has told everybody.
+A member may be started at a different address than the cluster has registered. It can then reach the others but cannot
+be reached, so it sends them its real address (`frames.ADDRESS`). A member that gets its connection but no answer at the
+registered address tries both in turn, until `plasma chainfire member update` corrects the registration.
 """
 
 from plasmacloud.base.address import Address, parse_address
@@ -28,7 +29,7 @@ log = get_logger("chainfire")
 
 
 class PeerAddresses:
-    """Keeps the peers of a transport right."""
+    """The manager of a transport's peer list."""
 
     def __init__(self, config: ServerConfig, transport: Transport) -> None:
         self._own_id = config.member.id
@@ -36,14 +37,14 @@ class PeerAddresses:
         self._transport = transport
         self._guests: dict[int, Address] = {}
         self._listens = config.listen_peer
-        self._told: dict[int, Address] = {}  # by members that are not where the cluster looks for them
-        self._moved: dict[int, tuple[Address, Address]] = {}  # address in the cluster, and the one that is dialled
-        self._missed: dict[int, float] = {}  # members that call and are not reached: since when
+        self._reported: dict[int, Address] = {}  # addresses reported by members that have moved
+        self._moved: dict[int, tuple[Address, Address]] = {}  # (registered address, dialled address)
+        self._missed: dict[int, float] = {}  # members that connect to us but are unreachable, and since when
         self._looked_at = 0.0
 
     def follow(self, cluster: ClusterState) -> None:
         """Dial exactly the members of the cluster, and the guests."""
-        members = cluster.members or self._contacts  # a new member: nobody has told it yet who belongs to the cluster
+        members = cluster.members or self._contacts  # a new member has no member list yet
         others = {member.id: member.peer for member in members if member.id != self._own_id}
         for guest in list(self._guests):
             if guest in others or guest in cluster.departed:
@@ -61,20 +62,20 @@ class PeerAddresses:
                 self._transport.remove_peer(dialled.member_id)
 
     def welcome(self, member_id: int, address: str, cluster: ClusterState) -> None:
-        """Somebody whom the transport does not dial was let in, and says where it listens."""
+        """Start dialling an admitted peer that is not yet a known member, at the address it gave."""
         if len(self._guests) >= MAX_MEMBERS or member_id in cluster.departed:
             return
         try:
             peer = parse_address(address)
         except ConfigError as error:
             log.warning(
-                "a member has connected and gives no address that can be called back",
+                "a connecting member gave an invalid peer address",
                 member=format_id(member_id),
                 reason=str(error),
             )
             return
         log.info(
-            "a member has connected that is not in this member's state yet",
+            "accepted a connection from a member that is not in the local member list yet",
             member=format_id(member_id),
             address=address,
         )
@@ -82,40 +83,40 @@ class PeerAddresses:
         self._transport.set_peer(member_id, peer.host, peer.port)
 
     def introduce(self, member_id: int, cluster: ClusterState) -> None:
-        """There is a connection to that member: tell it where this one listens, if the cluster has another address."""
+        """Send this member's real address to a connected member if it differs from the registered one."""
         own = cluster.get(self._own_id)
         if own is None or self._listens in own.peers or self._listens.host in _ANYWHERE or cluster.version < LEASES:
             return
         self._transport.send(member_id, frames.ADDRESS + str(self._listens).encode())
 
     def told(self, member_id: int, address: bytes) -> None:
-        """A member says where it listens."""
+        """Record the address that a member reports for itself."""
         try:
-            self._told[member_id] = parse_address(address.decode(errors="replace"))
+            self._reported[member_id] = parse_address(address.decode(errors="replace"))
         except ConfigError as error:
             log.warning(
-                "a member says that it listens at an address that cannot be used",
+                "a member reported an invalid peer address",
                 member=format_id(member_id),
                 reason=str(error),
             )
 
     def look(self, cluster: ClusterState, now: float) -> None:
-        """To be called now and then: look for members that call and are not where the cluster says."""
-        if not self._told or now - self._looked_at < _LOOK_S:
+        """Try the other address of members that connect to us but are unreachable. Call this periodically."""
+        if not self._reported or now - self._looked_at < _LOOK_S:
             return
         self._looked_at = now
         missed = {peer.member_id for peer in self._transport.peers() if peer.incoming and not peer.connected}
-        self._missed = {member: self._missed.get(member, now) for member in missed if member in self._told}
+        self._missed = {member: self._missed.get(member, now) for member in missed if member in self._reported}
         for member_id, since in list(self._missed.items()):
             member = cluster.get(member_id)
             if member is None or now - since < _TRY_S:
                 continue
             del self._missed[member_id]
             if self._moved.pop(member_id, None) is None:
-                found = self._told[member_id]
+                found = self._reported[member_id]
                 self._moved[member_id] = (member.peer, found)
                 log.warning(
-                    "a member does not answer at its address, trying the one that it gives",
+                    "member is unreachable at its registered address; trying the address it reported",
                     member=member.name,
                     address=str(member.peer),
                     says=str(found),
@@ -125,6 +126,6 @@ class PeerAddresses:
 
 
 def own_address(config: ServerConfig, cluster: ClusterState) -> Address:
-    """Where the others dial this member: as the cluster has it, else as its own flags say."""
+    """Return this member's registered peer address, or the configured one if none is registered."""
     own = cluster.get(config.member.id)
     return own.peer if own is not None and own.peers else config.member.peer

@@ -1,16 +1,15 @@
-"""Commands on their way into the log: each is executed at most once, wherever it has to be sent again.
+"""The queue of proposed commands, each executed at most once however often it is resent.
 
-Every member numbers the commands that its own clients gave it: 1, 2, 3 … within its incarnation. It sends them in
-order to whoever leads (itself included), and sends all unanswered ones again, from the oldest, when the leader
-changes, when the connection to it was lost, or when nothing has been heard for a while. The state machine keeps the
-last number it executed for each member and ignores the ones it has seen, so sending again is always safe, and a write
-survives the death of the leader without its client noticing more than a delay.
+Every member numbers its own clients' commands 1, 2, 3 … within its incarnation, and sends them in order to the leader
+(possibly itself). It resends all unanswered ones, oldest first, after a leader change, a lost connection, or a period
+without progress. The state machine records the last number it executed for each member and ignores duplicates.
+Resending is therefore always safe, and a leader failure costs a client only a delay.
 
-A command gets its number when it is first sent. Until then it has certainly not been executed, and its client can be
-told so. Afterwards nobody but the log knows, and giving up means saying that the outcome is unknown. The command
-itself stays queued even then: its number must not become a gap, which would block the ones behind it.
+A command gets its number when it is first sent. Until then it has definitely not been executed, and its client can be
+told so. After that, a timeout means an unknown outcome. The command stays queued even then, because a gap in the
+numbers would block all later commands.
 
-Pure: the time is an argument (seconds, monotonic).
+This module is pure: time is an argument, in monotonic seconds.
 """
 
 from collections import deque
@@ -25,7 +24,7 @@ Command = tuple[int, bytes]  # (kind, body), as commands.py encodes them
 
 
 class Overloaded(PlasmaError):
-    """Too many commands wait already. The refused one was not executed."""
+    """The command queue is full. The refused command was not executed."""
 
 
 class ProposalBatch(NamedTuple):
@@ -54,7 +53,7 @@ class ProposalQueue(Generic[W]):
     """
 
     def __init__(self, *, max_commands: int, max_bytes: int, is_gone: Callable[[W], bool] = lambda _: False) -> None:
-        """``is_gone`` tells that nobody waits any more: a command that was not sent by then is dropped."""
+        """Create the queue. An unsent command is dropped if ``is_gone`` reports that its waiter has left."""
         self._is_gone = is_gone
         self.max_commands = max_commands
         self._max_bytes = max_bytes
@@ -68,12 +67,12 @@ class ProposalQueue(Generic[W]):
 
     @property
     def unsent_count(self) -> int:
-        """Commands that have not been sent to any leader."""
+        """The number of commands that have not been sent to any leader."""
         return len(self._unsent)
 
     @property
     def in_flight_count(self) -> int:
-        """Commands that were sent and are not answered."""
+        """The number of commands that were sent but not answered."""
         return len(self._in_flight)
 
     @property
@@ -83,19 +82,19 @@ class ProposalQueue(Generic[W]):
 
     @property
     def full(self) -> bool:
-        """Whether the next command would be refused for want of a place."""
+        """Whether the queue holds the maximum number of commands."""
         return len(self._unsent) + len(self._in_flight) >= self.max_commands
 
     @property
     def oldest_deadline(self) -> float:
-        """When the oldest command in flight is given up: one request timeout after it came."""
+        """The deadline of the oldest command in flight: one request timeout after its arrival."""
         return self._in_flight[0].deadline
 
     def submit(self, kind: int, body: bytes, waiter: W, deadline: float) -> None:
         """Queue a command. Raises `Overloaded` when the queue is full."""
         size = len(body)
         if len(self._unsent) + len(self._in_flight) >= self.max_commands or self._bytes + size > self._max_bytes:
-            raise Overloaded(f"{len(self)} commands of {self._bytes} bytes are waiting")
+            raise Overloaded(f"command queue is full: {len(self)} commands of {self._bytes} bytes are waiting")
         self._bytes += size
         self._unsent.append(_Held((kind, body), size, waiter, deadline))
 
@@ -118,7 +117,7 @@ class ProposalQueue(Generic[W]):
         return ProposalBatch(first_seq, commands) if commands else None
 
     def again(self, max_bytes: int) -> Iterator[ProposalBatch]:
-        """Everything in flight, oldest first, in batches of up to ``max_bytes`` (but at least one command)."""
+        """Yield all in-flight commands, oldest first, in batches of up to ``max_bytes`` but at least one command."""
         seq = self._next_seq - len(self._in_flight)
         commands: list[Command] = []
         size = 0
@@ -133,10 +132,9 @@ class ProposalQueue(Generic[W]):
             yield ProposalBatch(seq, commands)
 
     def executed(self, seq: int) -> W | None:
-        """The state machine has executed command ``seq``: who waits for its result?
+        """Remove the executed command ``seq`` and return its waiter, or None if that was already answered.
 
-        None when the waiter was answered before. Commands are executed in the order of their numbers, so ``seq`` is
-        the oldest one in flight.
+        Commands are executed in order, so ``seq`` is the oldest one in flight.
         """
         assert self._in_flight, "executed a command that was never sent"
         assert seq == self._next_seq - len(self._in_flight), "commands executed out of order"
@@ -145,7 +143,7 @@ class ProposalQueue(Generic[W]):
         return item.waiter
 
     def executed_elsewhere(self, last_seq: int) -> list[W]:
-        """State arrived that includes all commands up to ``last_seq`` but not their results: who waited for them?"""
+        """Remove the commands up to ``last_seq``, which a received state includes, and return their waiters."""
         waiters: list[W] = []
         while self._in_flight and self._next_seq - len(self._in_flight) <= last_seq:
             waiter = self.executed(self._next_seq - len(self._in_flight))
@@ -154,9 +152,9 @@ class ProposalQueue(Generic[W]):
         return waiters
 
     def expire(self, now: float) -> tuple[list[W], list[W]]:
-        """Give up on waiters whose deadline has passed: (certainly not executed, outcome unknown).
+        """Return the waiters whose deadline has passed, as (definitely not executed, outcome unknown).
 
-        Looks at the oldest only, in both queues: deadlines are given in the order of submission.
+        Only the front of each queue is checked, because deadlines are in submission order.
         """
         not_executed: list[W] = []
         while self._unsent and self._unsent[0].deadline <= now:
@@ -181,7 +179,7 @@ class ProposalQueue(Generic[W]):
         return waiters
 
     def abandon(self) -> list[W]:
-        """The member stops: the waiters of everything in flight, whose outcome stays unknown."""
+        """Detach and return the waiters of all in-flight commands, whose outcome stays unknown."""
         waiters = [item.waiter for item in self._in_flight if item.waiter is not None]
         for item in self._in_flight:
             item.waiter = None

@@ -1,12 +1,12 @@
-"""Commands on their way into the log: to the leader, or on the leader into the next entry.
+"""Forwarding of commands to the leader and, on the leader, batching them into log entries.
 
-The commands of this member's clients wait in two session queues (`session_queue`); those of the other members' clients
-arrive in frames and wait here. Writes that have gathered become one entry. A change of membership gets an entry of its
-own, and waits until the one before it is applied.
+Commands of this member's clients wait in two session queues (`session_queue`); commands forwarded by other members wait
+here. All queued writes become one entry. A membership change gets its own entry and waits until the previous one is
+applied.
 
-A member that hears nothing for a while sends everything again. What this leader has in its log already, in its present
-term, will be committed or lost with that term, so it is not proposed twice: where entries take longer than senders
-wait, every repetition would make them take longer still, for ever.
+A member that sees no progress resends everything. Commands that the leader has already logged in its current term will
+be committed or lost with that term, so they are not proposed again. Otherwise, once entries took longer than the resend
+timeout, every resend would slow them down further.
 """
 
 import asyncio
@@ -40,20 +40,20 @@ log = get_logger("chainfire")
 
 
 class ProposerHost(Protocol):
-    """What the proposer asks of its replica."""
+    """The part of the replica that the proposer uses."""
 
     def wake(self) -> None:
-        """Run the pump at the end of this turn of the loop."""
+        """Schedule the replica's pump for the end of this event loop iteration."""
 
     def handover_target(self) -> int:
-        """The voter that is best prepared to lead instead; 0: none is reachable."""
+        """Return the best voter to transfer leadership to, or 0 if none is reachable."""
 
     def membership_view(self) -> MembershipView:
-        """What this member knows about the others now."""
+        """Return this member's current view of the cluster."""
 
 
 class Proposer:
-    """Belongs to one replica, which calls `send` once in each turn of its pump."""
+    """A replica's proposer of commands. The replica calls `send` once per run of its pump."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Proposer:
         self._writes = writes
         self._changes = changes
         self._loop = asyncio.get_running_loop()
-        self._forwarders: list[int] = []  # the members that these came from
+        self._forwarders: list[int] = []  # the senders of the forwarded batches
         self._forwarded: list[bytes] = []  # batches of other members, for the next entry
         self._proposed: dict[
             int, tuple[int, int]
@@ -92,18 +92,18 @@ class Proposer:
         self._asked: deque[bytes] = deque()  # membership commands, own and others', each for an entry of its own
 
     def forwarded(self, sender: int, batch: bytes) -> None:
-        """Another member takes this one for the leader. Raises `CommandError`."""
+        """Queue a batch of writes that another member forwarded. Raises `CommandError` if it is malformed."""
         check_batch(batch)
         self._forwarded.append(batch)
         self._forwarders.append(sender)
 
     def asked(self, batch: bytes) -> None:
-        """The same with a membership command. Raises `CommandError`."""
+        """Queue a membership command that another member forwarded. Raises `CommandError` if it is malformed."""
         check_batch(batch)
         self._asked.append(batch)
 
     def applied(self, answered: int) -> None:
-        """Entries have been applied, and so many writes of this member's clients were answered with that."""
+        """Record that entries were applied, which answered ``answered`` writes of this member's clients."""
         waiting = self._writes.queue.unsent_count
         if answered:
             self._gathering.answered(answered, waiting, self._stopwatch())
@@ -111,16 +111,16 @@ class Proposer:
             self._host.wake()
 
     def close(self) -> None:
-        """The last call."""
+        """Release the batching timer."""
         self._alarm.close()
 
     def send(self) -> None:
-        """Whatever can be sent to the leader now, or be proposed by it."""
+        """Send due commands to the leader, or propose them if this member is the leader."""
         leader = self._raft.leader_id
         if leader == self._machine.member_id:
             self._propose_all()
             return
-        # For the leader that this member no longer is: their senders will send them again.
+        # This member is no longer the leader; the senders will resend these.
         self._forwarded.clear()
         self._forwarders.clear()
         self._asked.clear()
@@ -131,7 +131,7 @@ class Proposer:
                 self._transport.send(leader, kind + batch)
 
     def _due(self, session_queue: SessionQueue[Waiter]) -> list[bytes]:
-        """What of a session queue has to be sent to the leader now."""
+        """Return the batches of a session queue that must be sent or resent now."""
         now = self._loop.time()
         batches = list(session_queue.again(now)) if session_queue.is_due(now) else []
         if session_queue.has_unsent:
@@ -167,7 +167,7 @@ class Proposer:
             self._forwarders.clear()
 
     def _waits_for_more(self) -> bool:
-        """Whether the next entry has to wait, for more commands or for the answers to those before (`batching`)."""
+        """Return whether the next entry should wait for more commands or for earlier replies (`batching`)."""
         queue = self._writes.queue
         unsent = queue.unsent_count
         wait_s = 0.0
@@ -187,13 +187,13 @@ class Proposer:
         return wait_s > 0.0
 
     def _answers_are_near(self) -> bool:
-        """Whether clients of this member wait for an entry that is on its way, or is being applied."""
+        """Return whether local clients are waiting for an entry that is being replicated or applied."""
         if not self._writes.queue.in_flight_count:
             return False
         return self._raft.applied < self._raft.last_index and self._machine.is_whole
 
     def _note_proposed(self, batch: bytes) -> bool:
-        """Whether the batch has anything that is not in the log of this term, or executed, already."""
+        """Record a batch and return whether it has a command that is neither logged in this term nor executed."""
         origin, incarnation, first_seq, last_seq = batch_span(batch)
         done = 0
         known = self._proposed.get(origin)
@@ -203,7 +203,7 @@ class Proposer:
             done = session[1]
         if last_seq <= done:
             return False
-        if first_seq <= done + 1:  # what comes behind a gap is not executed, and has to come again
+        if first_seq <= done + 1:  # a batch after a gap is not executed and must be proposed again
             self._proposed[origin] = (incarnation, last_seq)
         return True
 
@@ -224,15 +224,15 @@ class Proposer:
             log.debug("proposal refused, will be sent again", error=str(error))
 
     def _propose_change(self) -> None:
-        """The next membership command, if its time has come; see `view.admit` for what is refused here."""
+        """Propose the next membership command if it is due. `view.admit` may replace it with a refusal."""
         ((origin, incarnation, seq, ((kind, body),)),) = decode(self._asked.popleft())
         if self._is_done(origin, incarnation, seq):
             self._host.wake()
             return
         leaver = removes(kind, body, self._machine.cluster.replaced_by)
         if leaver == self._machine.member_id and (target := self._host.handover_target()):
-            # Whoever leaves hands over first. The member that asked will ask the next leader.
-            log.info("handing over before leaving the cluster", to=self._machine.cluster.name_of(target))
+            # A leader transfers leadership before it is removed. The sender will retry with the next leader.
+            log.info("transferring leadership before leaving the cluster", to=self._machine.cluster.name_of(target))
             self._raft.transfer_leader(target)
             return
         kind, body = admit(kind, body, self._host.membership_view())
@@ -242,18 +242,18 @@ class Proposer:
             log.debug("membership change refused, will be sent again", error=str(error))
 
     def propose_version(self, version: int) -> bool:
-        """Let the cluster have this version; the caller has looked whether every member is ready. False: not now."""
+        """Propose a new cluster version, or return False if that must wait. The caller checks that all are ready."""
         if self._raft.membership_pending:
             return False
         command = (CommandKind.RAISE_VERSION, encode_member_command(RaiseVersion(version)))
         try:
             self._raft.propose_membership(encode_batch(VERSION_ORIGIN, version, 1, [command]))
         except (NotLeader, ProposalRefused) as error:
-            log.debug("raise of the version refused, will be tried again", error=str(error))
+            log.debug("cluster version upgrade refused; will retry", error=str(error))
             return False
         return True
 
     def _is_done(self, origin: int, incarnation: int, seq: int) -> bool:
-        """Whether a command that was sent twice has been executed already."""
+        """Return whether a resent command has already been executed."""
         session = self._machine.sessions.get(origin)
         return session is not None and (incarnation, seq) <= (session.incarnation, session.last_seq)

@@ -1,12 +1,12 @@
-"""Linearizable reads: whoever asks is answered from a state at least as new as the moment of the question.
+"""Linearizable reads: each is answered from a state at least as new as the moment it arrived.
 
-Reads that arrive together share one *round*: the leader confirms with a quorum that it still leads and names its
-commit index; when this member has applied that index, the reads of the round may be answered (Raft thesis, section
-6.4). A round without an answer, because the leader died or a message was lost, is asked again, after a while that
-doubles each time. It stays the same round: whichever question is answered at last, the quorum was asked after the reads
-had begun. To give a round up instead would never answer anybody whose way to the leader is longer than the first wait.
+Reads that arrive together share one *round*. The leader confirms its leadership with a quorum and returns its commit
+index; once this member has applied that index, the round's reads may be answered (Raft thesis, section 6.4). An
+unanswered round is retried with exponential backoff. It remains the same round, because whichever attempt is answered,
+the quorum was asked after the reads began. Abandoning rounds instead would starve members whose round trip to the
+leader exceeds the first timeout.
 
-Pure: the time is an argument (seconds, monotonic).
+This module is pure: time is an argument, in monotonic seconds.
 """
 
 from collections import deque
@@ -36,10 +36,10 @@ class _Round(Generic[W]):
 
 
 class ReadQueue(Generic[W]):
-    """Reads that wait for their read index. ``W`` is whatever the caller wants back.
+    """Reads that wait for their read index. ``W`` is the caller's waiter type.
 
-    ``first_context`` must be larger than any context of the member's earlier lives: an answer to a question of an
-    earlier life, still under way, may be older than a question of this one.
+    ``first_context`` must exceed every context of earlier incarnations, because an answer to one of those may still be
+    in flight and may be older than a read of this incarnation.
     """
 
     def __init__(self, *, first_context: int = 1) -> None:
@@ -60,7 +60,7 @@ class ReadQueue(Generic[W]):
         self._waiting.append(_Read(waiter, deadline))
 
     def start_round(self, now: float) -> int:
-        """All waiting reads form a round; returns its context, a number never used before."""
+        """Put all waiting reads into a new round and return its unique context."""
         assert self.has_waiting
         context = self._next_context
         self._next_context += 1
@@ -69,13 +69,13 @@ class ReadQueue(Generic[W]):
         return context
 
     def confirmed(self, context: int, index: int) -> None:
-        """The quorum has confirmed the round. An answer to a round that is over is ignored."""
+        """Record the confirmed read index of a round. Answers to finished rounds are ignored."""
         for round_ in self._rounds:
             if round_.context == context and round_.index is None:
                 round_.index = index
 
     def take_ready(self, applied: int) -> list[W]:
-        """The reads that may be answered by a member that has applied ``applied``."""
+        """Remove and return the reads that can be answered at the applied index ``applied``."""
         if not self._rounds:
             return []
         ready: list[W] = []
@@ -89,7 +89,7 @@ class ReadQueue(Generic[W]):
         return ready
 
     def ask_again(self, now: float, *, all_of_them: bool = False) -> list[int]:
-        """The contexts of the rounds whose question should be repeated now; of every open round for a new leader."""
+        """Return the contexts of the rounds to retry now. ``all_of_them`` retries every open round for a new leader."""
         due = [r for r in self._rounds if r.index is None and (all_of_them or r.again_at <= now)]
         for round_ in due:
             round_.wait_s = FIRST_WAIT_S if all_of_them else min(2 * round_.wait_s, LONGEST_WAIT_S)
@@ -97,7 +97,7 @@ class ReadQueue(Generic[W]):
         return [round_.context for round_ in due]
 
     def expire(self, now: float) -> list[W]:
-        """The reads whose deadline has passed. They are answered by an error, and by nothing else later."""
+        """Remove the reads whose deadline has passed and return their waiters, which the caller must fail."""
         expired: list[W] = []
 
         def keep(reads: list[_Read[W]]) -> list[_Read[W]]:
@@ -113,7 +113,7 @@ class ReadQueue(Generic[W]):
         return expired
 
     def abandon(self) -> list[W]:
-        """The member stops: all waiters."""
+        """Remove all reads and return their waiters."""
         waiters = [read.waiter for read in self._waiting]
         waiters += [read.waiter for round_ in self._rounds for read in round_.reads]
         self._waiting = []

@@ -1,17 +1,16 @@
-"""The replica: one member's share of the cluster, as effects around pure parts.
+"""The replica: the I/O layer that connects a member's pure components.
 
-Everything that decides is elsewhere: `raft` (who leads, what is committed), `ProposalQueue` and `ReadQueue` (what
-clients wait for), `StateMachine` (what commands do). This file moves bytes between them, the log, the other members
-and the clients, on one event loop; how commands reach the leader and how entries become state are files of their own
-(`proposer`, `applier`).
+All decisions are made elsewhere: in `raft` (leadership and commit), `ProposalQueue` and `ReadQueue` (pending requests),
+and `StateMachine` (commands). This module moves bytes between them, the log, the peers and the clients, on one event
+loop. Proposing and applying have their own modules (`proposer`, `applier`).
 
-The rhythm is the loop's own. Requests, frames and finished disk writes that arrive in one turn of the loop only leave
-their mark; then one *pump* serves them together: one entry in the log for all commands, one write to the disk, one
-frame to each follower, one round of reads. Load makes the batches larger, so a request costs less the busier it gets.
+Requests, frames and completed disk writes that arrive in one event loop iteration are only queued. One run of the
+*pump* then serves them together: one log entry for all commands, one disk write, one frame to each follower and one
+read round. Higher load makes the batches larger, so the cost per request falls.
 
-Order of durability: an entry or a vote is acknowledged (``Ready.after_sync``, and the leader's own share in the commit
-index through ``Raft.advance``) only when the log says that it is on disk. The applied state is written behind, in
-checkpoints; the log is shortened only behind a finished checkpoint.
+Durability order: an entry or a vote is acknowledged (``Ready.after_sync``, and the leader's own share in the commit
+index through ``Raft.advance``) only once the log reports it on disk. The applied state is written later, in
+checkpoints, and the log is truncated only after a checkpoint has finished.
 """
 
 import asyncio
@@ -63,8 +62,8 @@ from plasmacloud.rpc.peer.wire import PeerRefusal, RefusalCode
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.storage.wal import Wal
 
-_LITTLE_BYTES = 4096  # a leader waits for its own disk to write so much: another thread would cost more
-_LEADERLESS_S = 0.9  # or three election timeouts: then requests without a leader are refused
+_LITTLE_BYTES = 4096  # a leader writes up to this much inline, because a thread handoff would cost more
+_LEADERLESS_S = 0.9  # refuse requests after this long without a leader, or three election timeouts if longer
 _EXPIRE_TICKS = 5
 _AS_USER = int(CommandKind.AS_USER)
 
@@ -74,7 +73,7 @@ log = get_logger("chainfire")
 
 
 class Replica:
-    """Drives one member. `start` and `stop` belong to the server; the rest to its services."""
+    """The driver of one member. The server calls `start` and `stop`; the services use the rest."""
 
     proposer_class = Proposer
     lease_tasks_class = LeaseTasks
@@ -96,7 +95,7 @@ class Replica:
         on_leader_change: Callable[[int, int], None],
         on_fatal: Callable[[Exception], None],
     ) -> None:
-        """``on_fatal`` is called once, when the replica has stopped because it must not go on."""
+        """Create the replica. ``on_fatal`` is called once if it stops because of a fatal error."""
         self.config = config
         self.member_id = config.member.id
         self.machine = machine
@@ -153,12 +152,12 @@ class Replica:
         self.leases = self.lease_tasks_class(self, first_number=data.incarnation, tick_s=_EXPIRE_TICKS * config.tick_s)
         self._readys_in_flight = 0
         self._pump_scheduled = False
-        self._frames_matter = False  # some came that are not raft's
+        self._frames_matter = False  # frames other than Raft messages have arrived
         self._running = False
         self._stopping = False
         self._leader_seen = (0, 0)  # (leader, term)
         self._leader_known_at = self._loop.time()
-        self._leaderless = False  # for so long that it is no failover any more
+        self._leaderless = False  # no leader for longer than a failover takes
         self._ticks = 0
         self._next_tick_at = 0.0
         self._tick_handle: asyncio.TimerHandle | None = None
@@ -178,9 +177,9 @@ class Replica:
         self.wake()
 
     def submit(self, kind: int, body: bytes, waiter: Waiter, user: bytes = b"") -> None:
-        """Execute a command, once, on whichever member leads; the waiter gets the result.
+        """Execute a command exactly once through the leader, and deliver the result to the waiter.
 
-        ``user``: who sends it (`auth_commands.encode_user`); it is refused if he may not.
+        ``user`` is the sender (`auth_commands.encode_user`). The command is refused if they lack permission.
         """
         if self._cannot_serve(waiter):
             return
@@ -211,23 +210,23 @@ class Replica:
         return True
 
     def confirm(self, waiter: ReadWaiter) -> None:
-        """As `read`, for what keeps a lease alive: not refused because of load."""
+        """Queue a leadership confirmation for lease renewals. Unlike `read`, it is not refused under overload."""
         self.requests.read(waiter)
         self.wake()
 
     @property
     def stopping(self) -> bool:
-        """Whether no new request is taken any more."""
+        """Whether the member has stopped accepting requests."""
         return self._stopping
 
     @property
     def leaderless(self) -> bool:
-        """Whether there has been no leader for so long that nobody is kept waiting for one."""
+        """Whether there has been no leader for so long that requests fail immediately."""
         return self._leaderless
 
     @property
     def change_waits(self) -> bool:
-        """Whether a membership command of this member's clients is on its way."""
+        """Whether a membership command from this member is pending."""
         return len(self.requests.changes.queue) > 0
 
     @property
@@ -237,15 +236,15 @@ class Replica:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads, as far as it knows."""
+        """Whether this member believes that it is the leader."""
         return self.raft.leader_id == self.member_id
 
     @property
     def raft_term(self) -> int:
-        """The term that answers name: that of the last applied entry, as in etcd.
+        """The term reported in replies: that of the last applied entry, as in etcd.
 
-        Clients such as Patroni leave a member whose term falls from one answer to the next. Answers to writes are made
-        by the state machine, which knows no other term.
+        Clients such as Patroni abandon a member whose term decreases between replies. Replies to writes are built by
+        the state machine, which knows no other term.
         """
         return self.machine.applied_term
 
@@ -255,19 +254,19 @@ class Replica:
         return self.machine.cluster
 
     async def when_whole(self, work: Callable[[], T]) -> T:
-        """The result of ``work``, which is called when no entry is half applied (`Applier.when_whole`)."""
+        """Call ``work`` when no entry is partly applied and return its result (`Applier.when_whole`)."""
         return await self._applier.when_whole(work)
 
     def membership_view(self) -> MembershipView:
-        """What this member knows about the others now."""
+        """Return this member's current view of the cluster."""
         return self.leader_tasks.view()
 
     def snapshot_percent(self) -> Mapping[int, int]:
-        """How much of a snapshot each member has that is being sent one."""
+        """Return the progress of outgoing snapshot transfers, by member ID."""
         return {} if self.snapshots is None else self.snapshots.percent()
 
     def join_progress(self) -> Mapping[int, JoinProgress]:
-        """How far the learners are; empty on a member that does not lead."""
+        """Return the progress of each learner. The result is empty unless this member is the leader."""
         return self.leader_tasks.progress()
 
     async def hand_over(self, target: int, timeout: float) -> bool:
@@ -284,11 +283,11 @@ class Replica:
         return False
 
     def handover_target(self) -> int:
-        """The voter that is best prepared to lead instead of this member; 0: none is reachable."""
+        """Return the best voter to transfer leadership to, or 0 if none is reachable."""
         return self.space.successor() or best_successor(self.raft, self.transport.is_connected)
 
     async def stop(self) -> None:
-        """Answer everybody who still waits, and let go of the other members. The log stays open."""
+        """Fail all pending requests and close the peer connections. The log stays open."""
         self._stopping = True
         self.requests.stop()
         self.leases.close()
@@ -299,27 +298,27 @@ class Replica:
         await self.transport.close()
 
     def refuse_new(self) -> None:
-        """From now on no new request is taken; those under way are finished."""
+        """Stop accepting requests. Those in progress are finished."""
         self._stopping = True
 
     def pending(self) -> tuple[int, int]:
-        """Commands and reads of this member's clients that are not answered."""
+        """Return the numbers of unanswered commands and reads of this member's clients."""
         commands, reads = self.requests.pending()
         return commands, reads + self.leases.pending()
 
-    # Events: each leaves its mark and wakes the pump
+    # Events: each is recorded and wakes the pump
 
     def wake(self) -> None:
-        """Run the pump at the end of this turn of the loop."""
+        """Schedule the pump for the end of this event loop iteration."""
         if not self._pump_scheduled:
             self._pump_scheduled = True
             self._loop.call_soon(self._pump)
 
     def _on_frames(self) -> None:
-        """All frames of one read were handed over. What a follower makes of them need not wait for other members."""
+        """Handle the end of a batch of received frames. A follower pumps at once instead of waiting for more."""
         if self.raft.leader_id == self.member_id:
             if self._frames_matter or self.raft.has_ready() or self._leader_seen != (self.member_id, self.raft.term):
-                self.wake()  # most answers of those who are not needed for a majority change nothing
+                self.wake()  # most replies beyond the majority change nothing
         elif not self._pump_scheduled:
             self._pump()
 
@@ -328,7 +327,7 @@ class Replica:
         if kind == frames.RAFT:
             message = decode_message(frame[1:])
             if message.sender != sender or message.to != self.member_id:
-                raise PlasmaError(f"a raft message from {message.sender:x} to {message.to:x} on another's connection")
+                raise PlasmaError(f"raft message from {message.sender:x} to {message.to:x} on the wrong connection")
             if message.entries and not self.space.takes(message.entries):
                 return
             try:
@@ -360,7 +359,7 @@ class Replica:
             if self.snapshots is not None and self.is_leader:
                 self.snapshots.wanted(sender, frames.read_index(frame))
         else:
-            raise PlasmaError(f"unknown kind of frame {kind!r}")
+            raise PlasmaError(f"unknown frame type {kind!r}")
 
     def _on_peer_lost(self, member_id: int) -> None:
         if self._running:
@@ -368,7 +367,7 @@ class Replica:
             self.wake()
 
     def _on_refused(self, accuser: int, refusal: PeerRefusal) -> None:
-        """Another member knows better than this one what this one has promised, or that it is a member no more."""
+        """Stop because a peer reports that this member has lost data or was removed."""
         if self._running and refusal.code is RefusalCode.AMNESIA:
             self._data.withdraw()
         member = self.cluster.get(accuser)
@@ -411,7 +410,7 @@ class Replica:
         self._peer_addresses.look(self.cluster, now)
         if self.raft.leader_id != 0:
             self._leader_known_at = now
-        # A failover is waited for; a cluster without a quorum is not: whoever asks it is told so at once.
+        # Requests wait out a failover, but fail at once in a cluster that has lost its quorum.
         self._leaderless = now - self._leader_known_at > max(_LEADERLESS_S, 3 * self.config.election_timeout_s)
         self.requests.expire(now, leaderless=self._leaderless)
         self.leases.look(now)
@@ -429,7 +428,7 @@ class Replica:
                 self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        """A replica whose log, state or reasoning failed must not say another word: its promises may be wrong."""
+        """Stop at once. After a failure of the log, the state or Raft, any further message could be a false promise."""
         if self._running:
             self._running = False
             self._on_fatal(error)
@@ -437,7 +436,7 @@ class Replica:
     def _serve(self) -> None:
         if self._leader_seen != (self.raft.leader_id, self.raft.term):
             self._leader_changed()
-            self._proposer.send()  # what has waited for a leader travels with the entry that begins its term
+            self._proposer.send()  # commands that waited for a leader are sent with the first entry of its term
         self._drive()
         if self._leader_seen != (self.raft.leader_id, self.raft.term):
             self._leader_changed()
@@ -452,7 +451,7 @@ class Replica:
             self.wake()
 
     def _drive(self) -> None:
-        """Carry out what raft wants done."""
+        """Process Raft's pending output: messages, log writes and committed entries."""
         raft = self.raft
         while raft.has_ready():
             ready = raft.ready()
@@ -471,7 +470,7 @@ class Replica:
                 self._reads.confirmed(context, index)
 
     def _written_now(self, ready: Ready) -> bool:
-        """A follower waits for its disk alone; a leader has more to do, but not while little is under way."""
+        """Write to the log inline and return True if possible. A leader does so only for small writes."""
         leads = self.raft.leader_id == self.member_id
         if leads and sum([len(entry.record) for entry in ready.entries]) > _LITTLE_BYTES:
             return False
@@ -496,7 +495,9 @@ class Replica:
             if message.type is MessageType.SNAPSHOT:
                 assert self.snapshots is not None
                 log.debug(
-                    "needs a snapshot", member=self.cluster.name_of(message.to), log_begins=self._wal.first_index()
+                    "member needs a snapshot",
+                    member=self.cluster.name_of(message.to),
+                    log_begins=self._wal.first_index(),
                 )
                 self.snapshots.wanted(message.to)
             elif not self.transport.send(message.to, frames.RAFT + encode_message(message)):
@@ -526,31 +527,31 @@ class Replica:
             if not self._running:
                 raise Forgotten(
                     f"{self.config.member.name} has been removed from the cluster",
-                    hint="to bring this machine back as a new member: start it with an empty --data-dir and --join",
+                    hint="to bring this machine back as a new member, start it with an empty --data-dir and --join",
                 )
-            # The others may still need to hear from this member that the entry is here. When they have put the removal
-            # into force they refuse it, and then it ends (`_on_refused`).
+            # The others may still need this member to acknowledge the entry. Once they have applied the removal they
+            # refuse it, and it exits (`_on_refused`).
             log.warning("this member has been removed from the cluster")
             return
         self._peer_addresses.follow(self.cluster)
 
     def raise_version(self, version: int) -> bool:
-        """On the leader: let the cluster have the next version. False when that has to wait."""
+        """Propose the next cluster version on the leader. Return False if that must wait."""
         self.wake()
         return self._proposer.propose_version(version)
 
     def follow_version(self) -> None:
-        """The cluster's version has risen: who does not understand it is let in no more."""
-        log.info("the cluster's version has risen", version=self.cluster.version)
+        """Refuse peers that do not support the newly raised cluster version."""
+        log.info("cluster version upgraded", version=self.cluster.version)
         self.transport.require_version(peer_versions(self.cluster)[0])
 
     def _on_stranger(self, member_id: int, address: str) -> None:
         self._peer_addresses.welcome(member_id, address, self.cluster)
 
-    # The length of the log
+    # Snapshots and log truncation
 
     def send_snapshot_frame(self, member_id: int, frame: bytes) -> bool:
-        """For `SnapshotFlow`."""
+        """Send a frame of a snapshot transfer for `SnapshotFlow`."""
         self.wake()  # the pump flushes
         return self.transport.send(member_id, frames.SNAPSHOT + frame)
 

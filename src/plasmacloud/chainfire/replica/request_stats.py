@@ -1,4 +1,4 @@
-"""What a replica counts about its clients' requests, for the metrics."""
+"""A replica's request counters, exported as metrics."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from plasmacloud.base.latency import LatencyHistogram
 
 
 class RequestStats(msgspec.Struct):
-    """Counters that only grow."""
+    """Cumulative request counters."""
 
     leaders_seen: int = 0
     commands_failed: int = 0
@@ -14,8 +14,8 @@ class RequestStats(msgspec.Struct):
     overload_refusals: int = 0
     """Requests refused because of load, before anything was done."""
     command_times: LatencyHistogram = msgspec.field(default_factory=LatencyHistogram)
-    """From arrival to execution, of the oldest command in each entry."""
+    """The time from arrival to execution of the oldest command in each entry."""
 
     def executed(self, waited_s: float) -> None:
-        """An entry was executed whose oldest command had waited for so long."""
+        """Record the wait of the oldest command in an executed entry."""
         self.command_times.observe(max(0.0, waited_s))

@@ -1,10 +1,10 @@
-"""A session queue: the commands of one member that have to stay in order among themselves, on their way to the leader.
+"""A session queue: an ordered stream of one member's commands to the leader.
 
-A member has two. Writes go down the first, many in an entry; changes of membership down the second, one in an entry and
-one at a time, so that a change that has to wait holds up no write. Each session queue numbers its commands in a session
-of its own (see `state_machine`), under an origin of its own.
+A member has two. The first carries writes, many per entry. The second carries membership changes, one per entry and one
+at a time, so that a waiting change delays no write. Each queue numbers its commands in its own session (see
+`state_machine`), under its own origin.
 
-Pure: the time is an argument (seconds, monotonic).
+This module is pure: time is an argument, in monotonic seconds.
 """
 
 from collections.abc import Iterator
@@ -21,10 +21,10 @@ _NEVER = float("inf")
 
 
 class SessionQueue(Generic[W]):
-    """A `ProposalQueue` with its session, and the clock that says when to send again."""
+    """A `ProposalQueue` with its session and its resend timer."""
 
     def __init__(self, origin: int, incarnation: int, queue: ProposalQueue[W], *, batch_bytes: int) -> None:
-        """``batch_bytes``: a batch is closed beyond this size; 0 makes batches of one command."""
+        """Create the queue. A batch is closed beyond ``batch_bytes``; 0 gives batches of one command."""
         self.session = (origin, incarnation)
         self.queue = queue
         self._batch_bytes = batch_bytes
@@ -37,7 +37,7 @@ class SessionQueue(Generic[W]):
         return self.queue.unsent_count > 0
 
     def take(self, now: float) -> list[bytes]:
-        """Everything unsent, as encoded batches, to be sent to the leader now."""
+        """Return all unsent commands as encoded batches, to be sent to the leader now."""
         batches: list[bytes] = []
         while (batch := self.queue.take(self._batch_bytes)) is not None:
             batches.append(encode_batch(*self.session, batch.first_seq, batch.commands))
@@ -45,22 +45,21 @@ class SessionQueue(Generic[W]):
         return batches
 
     def send_again_soon(self) -> None:
-        """The leader changed, or the connection to it was lost: everything in flight may be lost too."""
+        """Schedule an immediate resend, after a leader change or a lost connection."""
         self._again_at = 0.0
         self._again_delay_s = RESEND_MIN_S
 
     def throttled(self, now: float) -> None:
-        """This member is busy applying entries: that nothing of this session queue was executed yet does not mean it is
-        lost."""
+        """Postpone the resend while this member is busy applying entries, since the delay does not indicate a loss."""
         if 0.0 < self._again_at < _NEVER:
             self._again_at = max(self._again_at, now + self._again_delay_s)
 
     def is_due(self, now: float) -> bool:
-        """Whether everything in flight should be sent again."""
+        """Return whether the in-flight commands should be resent."""
         return now >= self._again_at
 
     def again(self, now: float) -> Iterator[bytes]:
-        """Everything in flight, oldest first, as encoded batches. The next time comes later each time."""
+        """Yield all in-flight commands as encoded batches, oldest first, and double the resend delay."""
         self._again_delay_s = min(self._again_delay_s * 2, RESEND_MAX_S)
         self._again_at = _NEVER
         self._expect_progress(now)
@@ -68,12 +67,12 @@ class SessionQueue(Generic[W]):
             yield encode_batch(*self.session, batch.first_seq, batch.commands)
 
     def progressed(self, now: float) -> None:
-        """Commands were executed, and have left the queue."""
+        """Reset the resend timer after commands were executed."""
         self._again_at = _NEVER
         self._again_delay_s = RESEND_MIN_S
         self._expect_progress(now)
 
     def _expect_progress(self, now: float) -> None:
-        """Unless a command is executed before then, everything in flight is sent again."""
+        """Start the resend timer if commands are in flight and it is not running."""
         if self._again_at == _NEVER and self.queue.in_flight_count:
             self._again_at = now + self._again_delay_s

@@ -1,7 +1,7 @@
-"""Who waits for the outcome of a request, and what those are told who wait in vain.
+"""The interfaces for receiving a request's result, and the error messages for requests that fail.
 
-The texts are etcd's where etcd has one, because clients draw conclusions from them: `NO_LEADER` and `STOPPING` mean
-that nothing was executed, `TIMED_OUT` that nobody knows.
+The messages are etcd's where etcd has one, because clients interpret them: `NO_LEADER` and `STOPPING` mean that nothing
+was executed, and `TIMED_OUT` that the outcome is unknown.
 """
 
 from typing import Protocol
@@ -10,11 +10,11 @@ from plasmacloud.rpc.status import StatusCode
 
 
 class Waiter(Protocol):
-    """Where the answer to a request goes. Exactly one of `reply` and `fail` is called, once."""
+    """The receiver of a request's result. Exactly one of `reply` and `fail` is called, once."""
 
     @property
     def done(self) -> bool:
-        """Whether nobody waits any more."""
+        """Whether the result is no longer awaited."""
 
     def reply(self, body: bytes) -> None: ...
 
@@ -37,4 +37,4 @@ NO_SPACE = "etcdserver: mvcc: database space exceeded"
 LAGS = "chainfire: not executed: the disk of this member is full, and it lacks the newest writes"
 CORRUPT = "chainfire: not executed: the data of this member is corrupt, and it serves nobody until it is rebuilt"
 NOT_EXECUTED = frozenset({NO_LEADER, STOPPING, TOO_MANY_REQUESTS, NO_SPACE, LAGS, CORRUPT})
-"""Whoever is told one of these knows that nothing was executed, and that nothing will be."""
+"""The errors which guarantee that a request was not executed and never will be."""

@@ -235,7 +235,7 @@ class _Import:
         if self._output == "table":
             click.echo(f"{self._order.source}: {_amount(found)}, as of revision {found.revision}")
             click.echo(
-                f"missing in the cluster: {found.missing}, different: {found.changed}, only in the cluster: {found.extra}"
+                f"missing in the cluster: {found.missing}, different: {found.changed}, not in etcd: {found.extra}"
             )
         if too_large:
             errors.say(

@@ -17,7 +17,7 @@ _ADVICE = {
 
 _DISPUTE = (
     "CORRUPT: members hold different data and no majority agrees; their logs name the members. All keep serving. "
-    "Compare them (plasma kv get --serializable --endpoints …), then rebuild the wrong one: plasma "
+    "Compare them (plasma kv get KEY --consistency s --endpoints …), then rebuild the wrong one: plasma "
     "chainfire member rebuild NAME"
 )
 

@@ -213,7 +213,7 @@ def restore(
     it starts above them, so such clients get a compaction error and reread everything.
 
     FILE may also be an etcd database from `etcdctl snapshot save`. Keys keep their revisions, versions and history back
-    to the last compaction, and leases keep their IDs. Users and roles are left out.
+    to the last compaction, and leases keep their IDs. Users and roles are restored too.
     """
     from plasmacloud.base.address import parse_address
     from plasmacloud.chainfire.recovery import restore_member
