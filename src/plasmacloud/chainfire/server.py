@@ -1,6 +1,6 @@
-"""One ChainFire member as a process: its event loop, its signals, and its listener for clients.
+"""One ChainFire member as a process: event loop, signal handling and client listener.
 
-SIGTERM, SIGINT and SIGHUP make the member leave in good order (see `running_member`), and the process exit with 0. A
+SIGTERM, SIGINT and SIGHUP shut the member down gracefully (see `running_member`), and it exits with 0. A
 second signal exits at once, which is safe too (`base.signals`).
 """
 
@@ -36,8 +36,8 @@ from plasmacloud.rpc.server.reflection import ReflectionService
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 
-_DRAIN_S = 3.0  # how long requests under way may take when the member stops
-_KEPT_BYTES = 16 << 20  # of freed memory, for the next large answer
+_DRAIN_S = 3.0  # time that requests in progress get to finish at shutdown
+_KEPT_BYTES = 16 << 20  # freed memory kept for the next large reply
 
 _SERVICES = tuple(f"etcdserverpb.{name}" for name in ("KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"))
 
@@ -45,7 +45,7 @@ log = get_logger("chainfire")
 
 
 def run(config: ServerConfig) -> None:
-    """Serve until a signal says stop. Blocks. Raises `ConfigError` and `StorageError`."""
+    """Run a member until a signal stops it. Raises `ConfigError` or `StorageError` if it cannot start or continue."""
     keep_large_buffers(_KEPT_BYTES)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve(config, Environment.production(config.security)))
@@ -70,16 +70,16 @@ async def _serve(config: ServerConfig, environment: Environment) -> None:
 
 
 def _limits() -> Limits:
-    """What clients may, as far as this process may."""
+    """Return the RPC server limits, with the connection count capped by the open file limit."""
     wanted = Limits().max_connections
     connections = connections_within(raise_descriptor_limit(), wanted)
     if connections < wanted:
-        log.warning("the limit of open files leaves room for fewer connections of clients", connections=connections)
+        log.warning("the open file limit reduces the maximum number of client connections", connections=connections)
     return Limits(max_recv_bytes=MAX_MESSAGE_BYTES, max_connections=connections)
 
 
 class GrpcListener:
-    """The services of a member on its client address."""
+    """The gRPC server for a member's services on its client address."""
 
     def __init__(self, member: RunningMember) -> None:
         config, replica, store = member.config, member.replica, member.store
@@ -115,7 +115,7 @@ class GrpcListener:
         self._server = Server(table, limits=_limits(), web=web)
 
     async def open(self) -> None:
-        """Listen. Raises `ConfigError` when the address cannot be used."""
+        """Start listening. Raises `ConfigError` if the address cannot be used."""
         config = self._config
         try:
             tls = config.security.for_clients()
@@ -123,7 +123,7 @@ class GrpcListener:
         except OSError as error:
             raise ConfigError(
                 f"cannot listen for clients on {config.listen_client}: {error.strerror}",
-                hint="another process uses the port, or the address is not this machine's; see --listen-client",
+                hint="check --listen-client: the port may be in use, or the address may not belong to this machine",
             ) from error
         self._lead_if_alone()
         security = config.security
@@ -131,24 +131,24 @@ class GrpcListener:
             "listening",
             clients=config.listen_client.url_with(security.client_scheme),
             peers=config.listen_peer.url_with(security.peer_scheme),
-            client_certificates="demanded" if security.client_auth else "not asked for",
+            client_certificates="required" if security.client_auth else "not required",
         )
-        # What was loaded will stay: keep the collector from walking over it again and again. Garbage is there only of a
-        # member that was here before, and began anew with a snapshot.
+        # The loaded state is long-lived, so exclude it from garbage collection. There is garbage to collect first only
+        # after an in-process restart for a snapshot.
         if gc.get_freeze_count():
             gc.collect()
         gc.freeze()
         gc.set_threshold(50_000, 50, 100)
 
     def _lead_if_alone(self) -> None:
-        """The only voter has no leader to wait for, unless it founds the cluster: then others may know better."""
+        """Start an election at once on a sole voter. A new founder waits, because peers may yet refuse it."""
         replica, founds = self._member.replica, self._member.wal.recovery.created
         if not founds and replica.raft.conf.all_voters() == {replica.member_id}:
             replica.raft.campaign()
             replica.wake()
 
     def _on_corrupt(self) -> None:
-        """Who watches goes on elsewhere, and nobody new is let in (`Access.check`)."""
+        """End all watches so that clients move to another member. `Access.check` refuses new calls."""
         self._watches.end()
         self.set_serving(False)
 

@@ -35,6 +35,6 @@ TOO_MANY_REQUESTS = "etcdserver: too many requests"
 STOPPING = "chainfire: not executed: the member is shutting down"
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 LAGS = "chainfire: not executed: the disk of this member is full, and it lacks the newest writes"
-CORRUPT = "chainfire: not executed: the data of this member is corrupt, and it serves nobody until it is rebuilt"
+CORRUPT = "chainfire: not executed: the data of this member is corrupt, so it serves no clients until it is rebuilt"
 NOT_EXECUTED = frozenset({NO_LEADER, STOPPING, TOO_MANY_REQUESTS, NO_SPACE, LAGS, CORRUPT})
 """The errors which guarantee that a request was not executed and never will be."""

@@ -1,8 +1,7 @@
-"""``etcdserverpb.Auth``: users, roles, and their tokens.
+"""The ``etcdserverpb.Auth`` service: users, roles and tokens.
 
-Changes are commands in the log, executed if root sends them (`auth_commands`). Passwords are hashed here, before that:
-no password is in the log, and every member has the same hash. Questions are answered from the local state once that is
-new enough.
+Changes are commands in the log, executed only if root sends them (`auth_commands`). Passwords are hashed here first, so
+the log contains no password and every member stores the same hash. Queries are linearizable reads.
 """
 
 import secrets
@@ -52,7 +51,7 @@ log = get_logger("auth")
 
 
 class AuthService:
-    """Of one member."""
+    """A member's implementation of ``etcdserverpb.Auth``."""
 
     def __init__(self, replica: Replica, access: Access, *, bcrypt_cost: int = 10) -> None:
         self._replica = replica
@@ -61,7 +60,7 @@ class AuthService:
         self._passwords = Passwords(bcrypt_cost, too_many=TOO_MANY_REQUESTS)
 
     def register(self, table: ServiceTable) -> None:
-        """Serve the calls of this service."""
+        """Register the service's RPCs."""
         for method, (kind, request) in _CHANGES.items():
             table.unary(f"/etcdserverpb.Auth/{method}", partial(self._change, kind, request))
         for method, handler in {
@@ -77,7 +76,7 @@ class AuthService:
             table.unary(f"/etcdserverpb.Auth/{method}", handler)
 
     def close(self) -> None:
-        """No password is looked at any more."""
+        """Stop the password hashing thread."""
         self._passwords.close()
 
     # -- changes ---------------------------------------------------------------------------------------------------
@@ -118,7 +117,7 @@ class AuthService:
         request: rpc_pb2.AuthUserAddRequest | rpc_pb2.AuthUserChangePasswordRequest,
         call: Call,
     ) -> None:
-        """The command has the hash in place of the password."""
+        """Replace the request's password with its hash and submit the command."""
         try:
             request.hashedPassword = b64encode(await self._passwords.hash(request.password)).decode()
         except RpcError as error:
@@ -151,7 +150,7 @@ class AuthService:
         self._replica.submit(CommandKind.AUTHENTICATE, command, _LoggedIn(call, again))
 
     async def _check_password(self, name: str, password: str) -> int:
-        """Since which revision it is his. Raises `RpcRefusal` and `RpcError`."""
+        """Verify a password and return the auth revision at which it was set. Raises `RpcRefusal` or `RpcError`."""
         while True:
             if not self._users.enabled:
                 raise NOT_ENABLED()
@@ -165,18 +164,18 @@ class AuthService:
             if now is None or now.password_revision != user.password_revision:
                 continue  # changed meanwhile
             if not right:
-                log.warning("wrong password", user=name)
+                log.warning("login failed: wrong password", user=name)
                 raise WRONG_PASSWORD()
             return user.password_revision
 
-    # -- questions -------------------------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------------
 
     def _header(self) -> bytes:
         store = self._replica.machine.store
         return store.header.field(store.revision)
 
     def _answer(self, call: Call, answer: Callable[[], Message]) -> None:
-        """Once the local state is new enough. ``answer`` may raise `RpcRefusal`."""
+        """Reply with the result of ``answer`` as a linearizable read. ``answer`` may raise `RpcRefusal`."""
 
         def serve() -> None:
             call.reply(self._header() + answer().SerializeToString())
@@ -192,7 +191,7 @@ class AuthService:
         name = parse(rpc_pb2.AuthUserGetRequest, body).name
 
         def answer() -> Message:
-            self._check_himself(call, lambda who: who.name == name)
+            self._check_owner_or_root(call, lambda who: who.name == name)
             return rpc_pb2.AuthUserGetResponse(roles=self._users.user(name).roles)
 
         self._answer(call, answer)
@@ -205,7 +204,7 @@ class AuthService:
             return user is not None and name in user.roles
 
         def answer() -> Message:
-            self._check_himself(call, has)
+            self._check_owner_or_root(call, has)
             role = self._users.role(name)
             return rpc_pb2.AuthRoleGetResponse(
                 perm=[
@@ -216,10 +215,10 @@ class AuthService:
 
         self._answer(call, answer)
 
-    def _check_himself(self, call: Call, is_his: Callable[[Identity], bool]) -> None:
-        """Root may look at everything, and everybody at what is his. Raises `RpcRefusal`."""
+    def _check_owner_or_root(self, call: Call, is_owner: Callable[[Identity], bool]) -> None:
+        """Raise `RpcRefusal` unless the caller owns the record or has the root role."""
         who = self._access.identify(call)
-        if not is_his(who):
+        if not is_owner(who):
             self._users.check_root(who)
 
     def _list_users(self, call: Call, body: bytes) -> None:
@@ -232,10 +231,10 @@ class AuthService:
 
 
 class _LoggedIn:
-    """Waits for the token of who has shown his password."""
+    """A waiter for the login command of a user whose password was verified."""
 
     def __init__(self, call: Call, again: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """``again``: from the beginning, for a password that was changed meanwhile."""
+        """Create the waiter. ``again`` restarts the login if the password has changed in the meantime."""
         self._call = call
         self._again = again
 

@@ -1,12 +1,11 @@
-"""Who sends a request, and whether this call is for him: asked before every call while users are on.
+"""Authentication of callers and per-RPC authorization, checked before every call while authentication is enabled.
 
-A client says who he is with a token, or else with the common name of his certificate, where clients have to show one.
-With ``--iam`` a token of the identity service will do, too.
-What he may do with keys the services ask about themselves; for writes the state machine decides (`auth_commands`). All
-other calls have a line in `_NEEDS`, and one without a line is for root.
+A client is identified by a token or, if client certificates are required, by its certificate's common name. With
+``--iam``, tokens of the identity service are accepted too. Key permissions are checked by the services, and for writes
+by the state machine (`auth_commands`). Every other RPC is listed in `_NEEDS`; an unlisted one requires root.
 
-This member may lag behind the one that has just logged the client in, or has given him a role. So it says no only from
-a state that is as new as the request.
+This member may lag behind the one that just logged the client in or granted a role. So it refuses a call only after
+catching up to a state as new as the request.
 """
 
 import asyncio
@@ -33,13 +32,13 @@ _NOT_FROM_THE_DATA: Final = (
     "/plasmacloud.chainfire.v1.",
     "/grpc.",
 )
-"""Calls that a member answers although its data is corrupt, or that refuse it by themselves."""
+"""The RPCs that a corrupt member still serves, or that do their own corruption check."""
 
 
 class _Need(Enum):
     NOTHING = auto()
     KEYS = auto()
-    """The service asks for the keys that are touched."""
+    """The service checks the permissions on the keys involved."""
     USER = auto()
     """Any user."""
     ROOT = auto()
@@ -62,13 +61,13 @@ _NEEDS: Final = {
     "/etcdserverpb.Lease/LeaseLeases": _Need.USER,
     "/etcdserverpb.Lease/LeaseKeepAlive": _Need.USER,
     "/etcdserverpb.Maintenance/Alarm": _Need.USER,
-    # Clients look for the members, and for one that serves, before they log in.
+    # Clients discover the members and pick a healthy one before they log in.
     "/etcdserverpb.Cluster/MemberList": _Need.NOTHING,
     "/etcdserverpb.Maintenance/Status": _Need.NOTHING,
     "/plasmacloud.chainfire.v1.Admin/Members": _Need.NOTHING,
     "/plasmacloud.chainfire.v1.Formation/Exchange": _Need.NOTHING,
     "/etcdserverpb.Auth/Authenticate": _Need.NOTHING,
-    "/etcdserverpb.Auth/UserGet": _Need.USER,  # himself, and his roles
+    "/etcdserverpb.Auth/UserGet": _Need.USER,  # only the caller's own user and roles
     "/etcdserverpb.Auth/RoleGet": _Need.USER,
     "/grpc.health.v1.Health/Check": _Need.NOTHING,
     "/grpc.health.v1.Health/Watch": _Need.NOTHING,
@@ -78,10 +77,10 @@ _NEEDS: Final = {
 
 
 class Access:
-    """Of one member. ``by_certificate``: clients have to show certificates, whose common names are users."""
+    """A member's access control. With ``by_certificate``, a client certificate's common name is a user name."""
 
     def __init__(self, replica: Replica, options: AuthOptions | None = None, *, by_certificate: bool = False) -> None:
-        """Raises `ConfigError` for keys of tokens that cannot be used."""
+        """Set up token handling. Raises `ConfigError` if the JWT keys are unusable."""
         options = options or AuthOptions()
         self.users = replica.machine.users
         self._replica = replica
@@ -100,10 +99,9 @@ class Access:
         self.users.tokens = self._tokens
 
     def check(self) -> CallCheck:
-        """For the table of services: is the data sound, is there a leader, if the client wants one, and is the call
-        for him?
+        """Return the check that runs before every call: data corruption, leader presence and authorization.
 
-        A client that asks for it is told at once when there is no leader, whatever it calls: as in etcd, also what this
+        As in etcd, a client that requires a leader is refused at once if there is none, even for a call that this
         member could answer alone.
         """
         replica, users = self._replica, self.users
@@ -128,7 +126,10 @@ class Access:
         return self._refusal(call, need)
 
     async def catch_up(self) -> None:
-        """Until the local state includes everything acknowledged before this. Raises `RpcError`."""
+        """Wait until the local state includes everything acknowledged before this call.
+
+        Raises `RpcError` on failure.
+        """
         waiter = _CaughtUp()
         self._replica.read(waiter)
         await waiter.done
@@ -145,7 +146,7 @@ class Access:
         return None
 
     def identify(self, call: HasMetadata) -> Identity:
-        """Who calls. Raises `RpcRefusal` for a token that is none."""
+        """Return the caller's identity. Raises `RpcRefusal` for an invalid token."""
         if not self.users.enabled:
             return NOBODY
         token = _token_of(call)
@@ -169,19 +170,20 @@ class Access:
         return None if self._iam is None else self._iam.owner(token, self.users.users, client_name)
 
     def outlasts_token(self, call: HasMetadata) -> bool:
-        """Whether a stream still has its user when its token is over. One of the identity service's is asked for again:
-        only that tells whether its user has been disabled.
+        """Return whether a stream keeps its user after its token expires.
+
+        A token of the identity service must be verified again, because only that reveals a disabled user.
         """
         token = _token_of(call)
         return token is None or self._iam_user(call, token) is None
 
     @property
     def as_of(self) -> tuple[bool, int, bytes | None]:
-        """Another one whenever somebody may have lost something."""
+        """A value that changes whenever a user may have lost a permission."""
         return self.users.enabled, self.users.revision, None if self._iam is None else self._iam.changed
 
     def sender(self, call: HasMetadata) -> bytes:
-        """Who calls, for `Replica.submit`. Raises `RpcRefusal`."""
+        """Return the encoded caller for `Replica.submit`. Raises `RpcRefusal` for an invalid token."""
         return encode_user(self.identify(call)) if self.users.enabled else b""
 
 
@@ -192,7 +194,7 @@ def _token_of(call: HasMetadata) -> str | None:
 
 
 class _CaughtUp:
-    """A read that reads nothing."""
+    """An empty linearizable read, used to wait for the local state to catch up."""
 
     def __init__(self) -> None:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -1,4 +1,4 @@
-"""May the client of a stream have a watch, and may it still? Asked when it is made, and whenever the users change."""
+"""Permission checks for watches, made when a watch is created and whenever users or roles change."""
 
 from collections.abc import Callable
 
@@ -9,12 +9,13 @@ from plasmacloud.chainfire.mvcc.events import Selection
 
 
 class WatchRights:
-    """Of one stream."""
+    """The watch permissions of one stream."""
 
     def __init__(self, users: UserStore, identify: Callable[[], Identity], outlasts_token: Callable[[], bool]) -> None:
-        """``identify``: who has opened the stream. Raises `RpcRefusal` for a token that is none, or none any more.
+        """Create the checker for a stream.
 
-        ``outlasts_token``: he is the same one afterwards.
+        ``identify`` returns the user who opened it, or raises `RpcRefusal` for an invalid or expired token.
+        ``outlasts_token`` returns whether the stream keeps that user after the token expires.
         """
         self._users = users
         self._identify = identify
@@ -22,7 +23,7 @@ class WatchRights:
         self._name = ""
 
     def refusal(self, selection: Selection) -> str:
-        """Why a new watch is refused; empty: it is not."""
+        """Return why a new watch is refused, or an empty string if it is allowed."""
         if not self._users.enabled:
             return ""
         try:
@@ -34,7 +35,7 @@ class WatchRights:
         return self.loss(selection)
 
     def loss(self, selection: Selection) -> str:
-        """Why a watch has to end; empty: it may go on. The token that it began with may be over by now."""
+        """Return why a running watch must end, or an empty string if it may continue. Its token may have expired."""
         users = self._users
         if not users.enabled:
             return ""
@@ -48,6 +49,6 @@ class WatchRights:
 
 
 def reason(refused: RpcRefusal) -> str:
-    """In the words of Go's gRPC, as etcd has it in a watch's ``cancel_reason``."""
+    """Format an error like Go's gRPC, as etcd does in a watch's ``cancel_reason``."""
     code = refused.code.name.title().replace("_", "")
     return f"rpc error: code = {code} desc = {refused.message}"

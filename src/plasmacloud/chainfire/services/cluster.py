@@ -1,8 +1,8 @@
-"""The services about members: etcd's ``Cluster``, and our own ``Admin``.
+"""The membership services: etcd's ``Cluster`` and ChainFire's own ``Admin``.
 
-Every member takes changes. They go the way of all commands, through the log, and carry the same promise: executed at
-most once, whoever leads. What only the leader can judge it judges when the command reaches it
-(`view.admit`), so a member that is asked need not know who leads.
+Any member accepts changes. Like all commands they go through the log and are executed at most once, even across a
+leader change. The checks that only the leader can make happen when the command reaches it (`view.admit`), so the
+receiving member need not know the leader.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -41,7 +41,7 @@ log = get_logger("chainfire")
 
 
 class MembershipHost(Protocol):
-    """What these services need of the replica."""
+    """The part of the replica that these services use."""
 
     @property
     def member_id(self) -> int: ...
@@ -54,31 +54,31 @@ class MembershipHost(Protocol):
     def raft_term(self) -> int: ...
 
     def submit(self, kind: int, body: bytes, waiter: Waiter) -> None:
-        """Execute a command, once, on whichever member leads."""
+        """Execute a command exactly once through the leader."""
 
     def read(self, waiter: LinearizableRead) -> None:
         """Run the waiter when the local state includes everything acknowledged before this call."""
 
     def membership_view(self) -> MembershipView:
-        """What this member knows about the others now (`view.look`)."""
+        """Return this member's current view of the cluster (`view.build_view`)."""
 
     @property
     def state_check(self) -> StateCheck: ...
 
     def join_progress(self) -> Mapping[int, JoinProgress]:
-        """`MembershipPolicy.progress`; empty on a member that does not lead."""
+        """Return `MembershipPolicy.progress`, which is empty unless this member is the leader."""
 
 
 class ClusterService:
-    """``etcdserverpb.Cluster`` and ``plasmacloud.chainfire.v1.Admin``."""
+    """A member's implementation of ``etcdserverpb.Cluster`` and ``plasmacloud.chainfire.v1.Admin``."""
 
     def __init__(self, host: MembershipHost, *, peer_scheme: str = "http") -> None:
-        """``peer_scheme``: ``https`` where members talk to each other over TLS."""
+        """Create the services. ``peer_scheme`` is ``https`` if the peers use TLS."""
         self._host = host
         self._peer_scheme = peer_scheme
 
     def register(self, table: ServiceTable) -> None:
-        """Serve the calls of these services."""
+        """Register the services' RPCs."""
         table.unary("/etcdserverpb.Cluster/MemberList", self._member_list)
         table.unary("/etcdserverpb.Cluster/MemberAdd", self._member_add)
         table.unary("/etcdserverpb.Cluster/MemberRemove", self._member_remove)
@@ -107,7 +107,7 @@ class ClusterService:
             serve()
 
     def _member_add(self, call: Call, body: bytes) -> None:
-        """Returns as soon as the learner is a member. etcd's "add a voter" is "promote it when it has caught up"."""
+        """Add a member as a learner and reply at once. A request for a voter promotes it once it has caught up."""
         request = parse(rpc_pb2.MemberAddRequest, body)
         peers = _peers(sorted(url.strip() for url in request.peerURLs))
         self._submit(CommandKind.MEMBER_ADD, AddMember(peers, promote=not request.isLearner), call)
@@ -142,7 +142,7 @@ class ClusterService:
         if named and named[0].id != request.replaces:
             raise RpcError(
                 StatusCode.FAILED_PRECONDITION,
-                f"chainfire: member {format_id(named[0].id)} is called {request.name} already",
+                f"chainfire: member {format_id(named[0].id)} is already named {request.name}",
             )
         command = AddMember(peers, request.name, promote=not request.learner, replaces=request.replaces)
         self._submit(CommandKind.MEMBER_ADD, command, _Translated(call, self._added))
@@ -150,12 +150,12 @@ class ClusterService:
     def _rebuild(self, call: Call, body: bytes) -> None:
         parse(admin_pb2.RebuildRequest, body)
         if not self._host.state_check.rebuild():
-            raise RpcError(StatusCode.FAILED_PRECONDITION, "chainfire: no other member has the data")
-        log.warning("the data of this member is replaced by that of the others, as an operator asked")
+            raise RpcError(StatusCode.FAILED_PRECONDITION, "chainfire: cannot rebuild: no other member has the data")
+        log.warning("rebuild requested; replacing this member's data with a snapshot from the leader")
         call.reply(admin_pb2.RebuildResponse().SerializeToString())
 
     def _added(self, body: bytes) -> bytes:
-        """etcd's reply to an addition as ours."""
+        """Convert etcd's MemberAdd reply into the Admin service's."""
         added = rpc_pb2.MemberAddResponse.FromString(body).member.ID
         members = self._members_message()
         member = next((member for member in members.members if member.id == added), None)
@@ -185,7 +185,7 @@ class ClusterService:
 
 
 class _Translated:
-    """Answers a call with something else than the reply of its command."""
+    """A waiter that converts a command's reply before it answers the call."""
 
     def __init__(self, call: Call, translate: Callable[[bytes], bytes]) -> None:
         self._call = call
@@ -251,7 +251,7 @@ def _peers(urls: Iterable[str]) -> tuple[Address, ...]:
 
 
 def parse(kind: type[M], body: bytes) -> M:
-    """The request. Raises `RpcError` when it is none."""
+    """Parse a request. Raises `RpcError` if it is malformed."""
     try:
         return kind.FromString(body)
     except DecodeError:

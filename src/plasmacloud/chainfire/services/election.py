@@ -1,8 +1,8 @@
-"""``v3electionpb.Election``: etcd's elections for clients without a library that has them. See `key_queue`.
+"""The ``v3electionpb.Election`` service, for clients whose library has no elections. See `key_queue`.
 
-Meaning, codes and texts are etcd's 3.5 (``server/etcdserver/api/v3election``), but for two of its defects: there a
-candidate whose lease has ended is told at its turn that it leads, and a Proclaim that names no lease puts the key of
-the leader under a new one, which nobody renews.
+Semantics, codes and texts follow etcd 3.5 (``server/etcdserver/api/v3election``), except for two of its bugs. In etcd,
+a candidate whose lease has ended is still told that it won, and a Proclaim without a lease attaches the leader's key to
+a new lease that is never renewed.
 """
 
 from collections.abc import AsyncIterator
@@ -35,13 +35,13 @@ MISSING_LEADER_KEY = '"leader" field must be provided'
 
 
 class ElectionService:
-    """Elections for clients of this member."""
+    """A member's implementation of ``v3electionpb.Election``."""
 
     def __init__(self, queues: KeyQueues) -> None:
         self._queues = queues
 
     def register(self, table: ServiceTable) -> None:
-        """Serve the calls of this service."""
+        """Register the service's RPCs."""
         for name, handler in {
             "Campaign": self._campaign,
             "Proclaim": self._proclaim,
@@ -73,7 +73,7 @@ class ElectionService:
         return ProclaimResponse(header=done.header).SerializeToString()
 
     async def _resign(self, call: Call, body: bytes) -> bytes:
-        """Also well when that leadership is over."""
+        """Give up leadership. This also succeeds if the leadership has already ended."""
         request = parse(ResignRequest, body)
         done = await self._as_leader(call, request, delete(request.leader.key))
         return ResignResponse(header=done.header).SerializeToString()
@@ -89,7 +89,7 @@ class ElectionService:
         return LeaderResponse(header=header, kv=leader).SerializeToString()
 
     async def _observe(self, call: StreamCall) -> None:
-        """Everything that leaders proclaim, in order; of the past, and after a compaction, only the latest."""
+        """Stream every proclamation in order. At the start and after a compaction, only the latest is sent."""
         async for body in call:
             request = parse(LeaderRequest, body)
             break
@@ -102,7 +102,7 @@ class ElectionService:
             raise in_etcds_code(error) from None
 
     async def _as_leader(self, call: Call, request: ProclaimRequest | ResignRequest, change: RequestOp) -> TxnResponse:
-        """Do this if the leadership still lasts that the request names."""
+        """Apply ``change`` if the leadership named in the request still holds."""
         if not request.HasField("leader"):
             raise RpcError(StatusCode.UNKNOWN, MISSING_LEADER_KEY)
         still = created_in(request.leader.key, request.leader.rev)
@@ -112,7 +112,7 @@ class ElectionService:
             raise in_etcds_code(error) from None
 
     async def _proclamations(self, caller: Caller, prefix: bytes) -> AsyncIterator[LeaderResponse]:
-        """One event after the other, and after a leadership that which followed in that very revision."""
+        """Yield each proclamation. When a leadership ends, look up the successor at that same revision."""
         anybody = Selection(prefix, range_end(prefix_end(prefix)), deletes=False)
         header, leader = await caller.first(prefix)
         told = 0

@@ -1,6 +1,6 @@
-"""What clients call, by method and outcome, under the names that dashboards and alerts for etcd know.
+"""gRPC call counts by method and status, under the names that etcd dashboards and alerts use.
 
-They are those of go-grpc-prometheus: https://github.com/grpc-ecosystem/go-grpc-prometheus
+The names are those of go-grpc-prometheus: https://github.com/grpc-ecosystem/go-grpc-prometheus
 """
 
 from __future__ import annotations
@@ -20,22 +20,24 @@ if TYPE_CHECKING:
 
 _ONE_REQUEST: Final = frozenset({"/etcdserverpb.Maintenance/Snapshot", "/grpc.health.v1.Health/Watch"})
 _LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
-_CANCELED: Final = "Canceled"  # with one l: the only code that is not its own name
+_CANCELED: Final = "Canceled"  # Go's spelling; the only code whose name differs
 
 
 class GrpcMetrics:
-    """Of one server; ``server`` finds it."""
+    """A Prometheus collector for the calls of one gRPC server, which ``server`` returns."""
 
     def __init__(self, table: ServiceTable, server: Callable[[], Server | None]) -> None:
         self._table = table
         self._server = server
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
+        """Yield all metric families."""
         from prometheus_client.core import CounterMetricFamily  # see `plasmacloud.base.metrics`
 
-        started = CounterMetricFamily("grpc_server_started", "Calls that have begun", labels=_LABELS)
-        handled = CounterMetricFamily("grpc_server_handled", "Calls that have ended", labels=(*_LABELS, "grpc_code"))
+        started = CounterMetricFamily("grpc_server_started", "RPCs started on the server", labels=_LABELS)
+        handled = CounterMetricFamily(
+            "grpc_server_handled", "RPCs completed on the server", labels=(*_LABELS, "grpc_code")
+        )
         under_way = self._under_way()
         for route in self._table.routes.values():
             service, _, method = route.path.strip("/").partition("/")
@@ -63,7 +65,7 @@ class GrpcMetrics:
 def _version(name: str, label: str, version: str) -> Metric:
     from prometheus_client.core import GaugeMetricFamily
 
-    family = GaugeMetricFamily(name, "The release of etcd whose API this is", labels=[label])
+    family = GaugeMetricFamily(name, "The etcd release whose API the server implements", labels=[label])
     family.add_metric([version], 1)
     return family
 
@@ -75,7 +77,7 @@ def _kind(route: Route) -> str:
 
 
 def _code(code: StatusCode) -> str:
-    """As Go writes it."""
+    """Return the name of a status code as Go spells it."""
     if code is StatusCode.CANCELLED:
         return _CANCELED
     return code.name if code is StatusCode.OK else code.name.title().replace("_", "")

@@ -1,8 +1,7 @@
-"""Tokens of the identity service (`plasmacloud.common.authorization`) in place of a password, for a member with
-``--iam``.
+"""Authentication with tokens of the identity service (`plasmacloud.common.authorization`), enabled by ``--iam``.
 
-What they are checked by lies in the member's own data. So a member needs no other process to start and to serve, and
-passwords and certificates are good as ever: identity servers themselves need one to reach the data that they write.
+The records needed to verify a token are in the member's own data, so a member depends on no other process to start or
+serve. Passwords and certificates still work; the identity servers themselves need one to write those records.
 """
 
 from collections.abc import Container, Iterable, Mapping
@@ -22,22 +21,22 @@ _SERVED = records.SERVED.encode()
 
 
 def store_user(name: str, groups: Iterable[str], users: Container[str]) -> str:
-    """Which user of this store somebody is: the one of his name, or else of his first group.
+    """Map an IAM user to a store user: the one with the same name, or else that of their first group.
 
-    Where there is none he is ``iam:NAME``, whom every permission is denied, as to any user who does not exist.
+    If there is neither, the result is ``iam:NAME``, which has no permissions, like any unknown user.
 
-    Administrators of identities can make a user of any name, and would be ``root`` here by that alone. Whoever shall be
-    root gets the role.
+    The result is never ``root``: an IAM administrator can create a user with any name and must not become root that
+    way. Grant the root role instead.
     """
     mine = (name, *(GROUP + group for group in sorted(groups)))
     return next((user for user in mine if user in users and user != ROOT), f"iam:{name}")
 
 
 class OwnRecords:
-    """The public records as `common.authorization.verifier.Copy`, read anew when they have changed."""
+    """The public IAM records in the local store, as a `common.authorization.verifier.Copy` that reloads on change."""
 
     age_s = 0.0
-    """They are as new as all that this member answers from."""
+    """Always 0, because the records are as fresh as everything else that this member serves."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
@@ -47,18 +46,18 @@ class OwnRecords:
 
     @property
     def changed(self) -> bytes | None:
-        """Another one after each change of users, groups, roles and keys."""
+        """A value that changes whenever IAM users, groups, roles or keys change."""
         return self._store.index.newest(_CHANGES)
 
     @property
     def view(self) -> Mapping[str, KeyValue]:
-        """As of now; inside of a transaction, as before it."""
+        """The current records. During a transaction, they are those from before it."""
         store = self._store
         if store.tip == store.revision:
             changed, served = self.changed, store.index.newest(_SERVED)
             if changed != self._changed:
                 self._view = self._read(*key_range(records.PUBLIC, prefix=True))
-            elif served != self._served:  # every few seconds, and nothing else is new
+            elif served != self._served:  # changes every few seconds, while nothing else does
                 self._view = {**self._view, **self._read(_SERVED, b"")}
             self._changed, self._served = changed, served
         return self._view
@@ -70,7 +69,7 @@ class OwnRecords:
 
 
 class IamTokens:
-    """Of one member."""
+    """A member's verifier of IAM tokens."""
 
     def __init__(self, store: MvccStore) -> None:
         self._records = OwnRecords(store)
@@ -78,14 +77,14 @@ class IamTokens:
 
     @property
     def changed(self) -> bytes | None:
-        """Another one whenever somebody may have lost something."""
+        """A value that changes whenever a user may have lost a permission."""
         return self._records.changed
 
     def owner(self, token: str, users: Container[str], client_name: str | None) -> str | None:
-        """Which of the store's users shows this token; None: it is none of the identity service, or no good.
+        """Return the store user for a token, or None if it is not a valid IAM token.
 
-        ``client_name``: of the certificate on its connection; None: clients need none. A token that was made for a
-        certificate is good with one of the same name only.
+        ``client_name`` is the name in the connection's certificate, or None if clients need no certificate. A token
+        issued for a certificate is valid only with a certificate of the same name.
         """
         try:
             caller = self._verifier.identify(token)

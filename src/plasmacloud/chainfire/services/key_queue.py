@@ -1,12 +1,11 @@
-"""Queues of keys: what etcd makes locks and elections of.
+"""Key queues, from which etcd builds locks and elections.
 
-Whoever wants a lock puts the key ``NAME/LEASE`` (the lease's id in hexadecimal) under its lease. The key that was
-created first has it; each of the others waits until the key before its own is deleted, or its own is. This is the
-recipe of etcd's client libraries (``client/v3/concurrency``), so those who follow it and those who ask the services
-stand in one queue.
+A client that wants a lock puts the key ``NAME/LEASE`` (the lease ID in hexadecimal) with its lease. The oldest key
+holds the lock; every other client waits until the key before its own is deleted, or its own is. This is the recipe of
+etcd's client libraries (``client/v3/concurrency``), so their users share a queue with callers of these services.
 
-Only entering the queue takes the leader. Waiting is a matter of the member that was asked: the deletions come to every
-member, in the same order, so the wait outlives any change of the leader.
+Only entering the queue needs the leader. Waiting is local to the member that was called: every member sees the
+deletions in the same order, so a wait survives leader changes.
 """
 
 import asyncio
@@ -39,23 +38,23 @@ from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 GRANTED_TTL_S = 60
-"""Of the lease that a caller gets who brings none. Nobody renews it."""
+"""The TTL of the lease granted to a caller that supplies none. That lease is never renewed."""
 
 _KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/Lease"
-_SAYS_WHAT_TO_DO = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED, StatusCode.DEADLINE_EXCEEDED})
+_RETRYABLE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED, StatusCode.DEADLINE_EXCEEDED})
 
 M = TypeVar("M", bound=Message)
 
 
 def in_etcds_code(error: RpcError) -> RpcError:
-    """etcd answers whatever these services refuse with the code UNKNOWN. What may be repeated keeps its own."""
-    if error.code in _SAYS_WHAT_TO_DO:
+    """Convert an error to the code UNKNOWN, as etcd does in these services. Retryable errors keep their code."""
+    if error.code in _RETRYABLE:
         return error
     return RpcError(StatusCode.UNKNOWN, error.message)
 
 
 class Place(msgspec.Struct):
-    """Somebody's key in a queue."""
+    """A caller's key in a queue."""
 
     prefix: bytes
     key: bytes
@@ -64,15 +63,15 @@ class Place(msgspec.Struct):
     created: int
     """The revision that created the key."""
     written: int
-    """The revision in which this caller has put it last; 0: it was there before."""
+    """The revision at which this caller last put the key, or 0 if it already existed."""
     header: ResponseHeader
-    """Of the answer to its entering."""
+    """The header of the reply to entering the queue."""
     first_since: int = 0
-    """The revision that made it the first, if it had to wait for that."""
+    """The revision at which the key became first, if it had to wait."""
 
 
 class Caller:
-    """Asks this member's own services in the name of a client: with the same rights."""
+    """A proxy that calls this member's own services with a client's credentials."""
 
     def __init__(self, table: ServiceTable, call: HasMetadata) -> None:
         self._table = table
@@ -80,7 +79,7 @@ class Caller:
         self._client_name = call.client_name
 
     async def ask(self, path: str, request: Message, reply: type[M], *, local: bool = False) -> M:
-        """One call. ``local``: it is about what this member has applied, whether or not there is a leader."""
+        """Make one call. With ``local``, it reads this member's applied state even if there is no leader."""
         metadata = [(name, value) for name, value in self._metadata if not (local and name == "hasleader")]
         body = await call_locally(
             self._table,
@@ -100,23 +99,23 @@ class Caller:
         when: Sequence[Compare] = (),
         local: bool = False,
     ) -> TxnResponse:
-        """One transaction."""
+        """Run one transaction."""
         request = TxnRequest(compare=when, success=success, failure=failure)
         return await self.ask(f"{_KV}Txn", request, TxnResponse, local=local)
 
     async def grant(self) -> int:
-        """A new lease."""
+        """Grant a lease and return its ID."""
         request = rpc_pb2.LeaseGrantRequest(TTL=GRANTED_TTL_S)
         return (await self.ask(f"{_LEASE}Grant", request, rpc_pb2.LeaseGrantResponse)).ID
 
     async def revoke(self, lease: int) -> None:
-        """The end of a lease and of its keys."""
+        """Revoke a lease, deleting its keys."""
         await self.ask(f"{_LEASE}Revoke", rpc_pb2.LeaseRevokeRequest(ID=lease), rpc_pb2.LeaseRevokeResponse)
 
     async def first(
         self, prefix: bytes, *, revision: int = 0, local: bool = False
     ) -> tuple[ResponseHeader, KeyValue | None]:
-        """The key of a queue that was created first."""
+        """Return the oldest key of a queue."""
         request = RangeRequest(
             key=prefix,
             range_end=prefix_end(prefix),
@@ -129,7 +128,7 @@ class Caller:
         return found.header, found.kvs[0] if found.kvs else None
 
     async def first_then(self, prefix: bytes, revision: int) -> tuple[ResponseHeader, KeyValue | None]:
-        """The same as of a revision that this member has applied; as of now if that is compacted away."""
+        """Return the oldest key at a locally applied revision, or at the current one if that is compacted."""
         try:
             header, found = await self.first(prefix, revision=revision, local=True)
         except RpcError as error:
@@ -140,16 +139,16 @@ class Caller:
         return header, found
 
     async def check_may_read(self, key: bytes) -> None:
-        """Raises `RpcError` when the caller may not read this key, or not any more."""
+        """Raise `RpcError` unless the caller may currently read the key."""
         request = RangeRequest(key=key, count_only=True, serializable=True)
         await self.ask(f"{_KV}Range", request, rpc_pb2.RangeResponse, local=True)
 
 
 class KeyQueues:
-    """All queues, as one member serves them."""
+    """The lock and election queues that one member serves."""
 
     def __init__(self, table: ServiceTable, store: MvccStore, watches: LocalWatches) -> None:
-        """``table``: the member's services."""
+        """Create the queues. ``table`` holds the member's services."""
         self.watches = watches
         self._store = store
         self._turns: dict[bytes, QueueTurns] = {}  # by the prefix of the queue
@@ -157,15 +156,15 @@ class KeyQueues:
         self._leaving: set[asyncio.Task[None]] = set()
 
     def caller(self, call: HasMetadata) -> Caller:
-        """For this call."""
+        """Return a proxy with the credentials of this call."""
         return Caller(self._table, call)
 
     async def wait_for_turn(self, caller: Caller, name: bytes, lease: int, value: bytes | None) -> Place | None:
-        """Stand in the queue until no key is before ours. None: our key was deleted, or its lease has ended.
+        """Enter the queue and wait until the caller's key is first. Return None if the key or its lease is gone.
 
-        A key that this lease has there already keeps its place; ``value`` None leaves it as it is. A caller that waits
-        no longer is out of the queue at once. One that loses this member keeps its place as long as its lease lives,
-        and can go on waiting at another member.
+        An existing key of this lease keeps its position, and a ``value`` of None keeps its value. A caller that cancels
+        leaves the queue at once. A caller that loses this member keeps its position for as long as its lease lives, and
+        can continue waiting at another member.
         """
         entering = asyncio.get_running_loop().create_task(self._enter(caller, name, lease, value))
         try:
@@ -185,7 +184,7 @@ class KeyQueues:
             lease = granted = await caller.grant()
         key = prefix + f"{lease:x}".encode()
         put = RequestOp(request_put=PutRequest(key=key, value=value or b"", lease=lease))
-        # As in etcd, who may not read the queue may not stand in it either.
+        # As in etcd, entering the queue requires read permission on it.
         look = RequestOp(request_range=RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1, keys_only=True))
         try:
             entered = await caller.txn([put, look], [read(key), look], when=[created_in(key, 0)])
@@ -205,8 +204,10 @@ class KeyQueues:
         return place
 
     async def _write(self, caller: Caller, place: Place) -> None:
-        """Put the key again. Whoever did so last takes it away when it gives up: not a call before it, whose client has
-        lost its connection and come back."""
+        """Put the key again, so that this call owns it.
+
+        Only the last call to put a key removes it on giving up, not an earlier call whose client has since reconnected.
+        """
         put = RequestOp(request_put=PutRequest(key=place.key, value=place.value, lease=place.lease))
         written = await caller.txn([put], when=[created_in(place.key, place.created)])
         place.written = written.header.revision if written.succeeded else 0
@@ -228,7 +229,7 @@ class KeyQueues:
         return since is not None
 
     async def _leave(self, caller: Caller, entering: "asyncio.Task[Place]", *, granted: bool) -> None:
-        """Take the key away that was put by a call which nobody waits for any more."""
+        """Remove the key that an abandoned call has put."""
         with suppress(RpcError):  # then the key ends with its lease
             place = await entering
             if granted:
@@ -244,15 +245,15 @@ class KeyQueues:
 
 
 def created_in(key: bytes, revision: int) -> Compare:
-    """The key has been there since this revision; 0: there is none."""
+    """Return a comparison that the key was created at this revision; 0 means that it does not exist."""
     return Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=revision)
 
 
 def read(key: bytes) -> RequestOp:
-    """Read one key."""
+    """Return an operation that reads one key."""
     return RequestOp(request_range=RangeRequest(key=key))
 
 
 def delete(key: bytes) -> RequestOp:
-    """Delete one key."""
+    """Return an operation that deletes one key."""
     return RequestOp(request_delete_range=DeleteRangeRequest(key=key))

@@ -1,6 +1,6 @@
-"""The etcd v3 services of a member: requests in, answers out; everything of substance happens behind them.
+"""The etcd v3 ``KV`` and ``Maintenance`` services: thin handlers in front of the replica and the store.
 
-What this version does not do is answered with UNIMPLEMENTED by name, never with an empty success.
+Unsupported features are answered with UNIMPLEMENTED and named, never with an empty success.
 """
 
 import asyncio
@@ -47,14 +47,15 @@ from plasmacloud.rpc.status import NOTHING_CHANGED, RpcError, StatusCode
 from plasmacloud.storage.wal_errors import DiskFull, write_error
 
 API_VERSION = "3.5.13"
-"""The etcd release whose API this is. Clients choose features by it, and many read numbers and dots only.
+"""The etcd release whose API is implemented. Clients choose features by it, and many parse only digits and dots.
 
-The first one whose watches tell their progress as ours do: in order with the events, and also where there are none.
-Kubernetes asks for no less."""
+It is the first release whose watch progress notifications behave like ours: ordered with the events, and sent even
+without events. Kubernetes requires at least this version.
+"""
 
 _BLOB_BYTES = 64 * 1024
 _SNAPSHOT_S = 300.0
-"""Longer nobody waits for a snapshot to be made: its moment is not held for longer either (`StateStore.pin`)."""
+"""The timeout for creating a snapshot. The state is not pinned for longer either (`StateStore.pin`)."""
 _COMPACTION_POLL_S = 0.02
 
 NOT_LEADER = RefusalKind(StatusCode.FAILED_PRECONDITION, "etcdserver: not leader")
@@ -66,7 +67,7 @@ log = get_logger("chainfire")
 
 
 class KvService:
-    """``etcdserverpb.KV``."""
+    """A member's implementation of ``etcdserverpb.KV``."""
 
     def __init__(self, replica: Replica, access: Access | None = None) -> None:
         self._replica = replica
@@ -77,12 +78,12 @@ class KvService:
         self._long_reads = LongReads(self._loop)
 
     def register(self, table: ServiceTable) -> None:
-        """Serve the calls of this service."""
+        """Register the service's RPCs."""
         writes = Shedding(self._replica.requests.sheds_command, TOO_MANY_REQUESTS)
         table.unary(
             "/etcdserverpb.KV/Range", self._range, Shedding(self._replica.requests.sheds_read, TOO_MANY_REQUESTS)
         )
-        table.unary("/etcdserverpb.KV/Txn", self._txn, writes)  # whether it only reads is known too late
+        table.unary("/etcdserverpb.KV/Txn", self._txn, writes)  # shed as a write: it is not parsed yet
         for path, kind in (
             ("Put", CommandKind.PUT),
             ("DeleteRange", CommandKind.DELETE_RANGE),
@@ -101,7 +102,7 @@ class KvService:
             self._replica.submit(kind, body, waiter or call, sender)
 
     def _compact(self, call: Call, body: bytes) -> None:
-        """Answered when the past is out of reach; with ``physical``, when this member has also removed it."""
+        """Compact the history. With ``physical``, reply only once this member has removed the records."""
         request = parse(rpc_pb2.CompactionRequest, body)
         waiter = _Removed(call, self._store, self._loop, request.revision) if request.physical else None
         self._command(CommandKind.COMPACT, call, body, waiter)
@@ -119,7 +120,7 @@ class KvService:
 
     def _txn(self, call: Call, body: bytes) -> None:
         try:
-            if plain_txn(body) is not None:  # there is nothing to refuse
+            if plain_txn(body) is not None:  # always valid
                 self._write_txn(call, body)
                 return
             request = validate_txn(body)
@@ -135,7 +136,7 @@ class KvService:
         self._replica.read(LinearizableRead(call, partial(self._serve_txn, call, request)))
 
     def _write_txn(self, call: Call, body: bytes) -> None:
-        """Raises `RpcRefusal`."""
+        """Submit a transaction that writes. Raises `RpcRefusal` for an invalid token."""
         sender = self._access.sender(call) if self._users.enabled else b""
         if not refused_for_space(self._replica, CommandKind.TXN, body, call):
             self._replica.submit(CommandKind.TXN, body, call, sender)
@@ -172,7 +173,7 @@ class KvService:
 
 
 def refused_for_space(replica: Replica, kind: CommandKind, body: bytes, call: Call) -> bool:
-    """Tell a client that there is no space, and that nothing was executed: etcd's words alone leave that open."""
+    """Fail the call and return True if there is no space, adding that nothing was executed, which etcd omits."""
     if not replica.space.refuses(kind, body):
         return False
     call.fail(StatusCode.RESOURCE_EXHAUSTED, NO_SPACE, NOTHING_CHANGED)
@@ -180,7 +181,7 @@ def refused_for_space(replica: Replica, kind: CommandKind, body: bytes, call: Ca
 
 
 class _Removed:
-    """Answers a compaction once what it removes is gone from this member's state."""
+    """A waiter that answers a physical compaction once this member has removed the records."""
 
     def __init__(self, call: Call, store: MvccStore, loop: asyncio.AbstractEventLoop, revision: int) -> None:
         self._call = call
@@ -193,9 +194,9 @@ class _Removed:
         return self._call.done
 
     def reply(self, body: bytes) -> None:
-        if self._call.done:  # the client waits no longer
+        if self._call.done:  # the client has gone
             return
-        if self._store.has_removed(self._revision):  # later compactions may follow it for ever
+        if self._store.has_removed(self._revision):  # do not wait for later compactions
             self._call.reply(body)
         else:
             self._loop.call_later(_COMPACTION_POLL_S, self.reply, body)
@@ -205,7 +206,7 @@ class _Removed:
 
 
 class MaintenanceHost(Protocol):
-    """What `MaintenanceService` needs of the replica."""
+    """The part of the replica that `MaintenanceService` uses."""
 
     @property
     def member_id(self) -> int: ...
@@ -230,7 +231,7 @@ class MaintenanceHost(Protocol):
 
 
 class MaintenanceService:
-    """``etcdserverpb.Maintenance``."""
+    """A member's implementation of ``etcdserverpb.Maintenance``."""
 
     def __init__(
         self,
@@ -241,22 +242,23 @@ class MaintenanceService:
         make_snapshot: Callable[[Path], Awaitable[object]],
         directory: Path,
     ) -> None:
-        """``size_bytes`` tells the bytes allocated for the applied state, and those in use.
+        """Create the service.
 
-        ``make_snapshot`` writes a snapshot of the state as it is now to a file; ``directory`` is for such files.
+        ``size_bytes`` returns the allocated and used bytes of the applied state. ``make_snapshot`` writes a snapshot of
+        the current state to a file, and ``directory`` is the place for such files.
         """
         self._host = host
         self._size_bytes = size_bytes
         self._make_snapshot = make_snapshot
         self._directory = directory
         self._hand_over_timeout_s = hand_over_timeout_s
-        # One at a time: a snapshot keeps a worker thread busy, which checkpoints need as well, and a hash has its slice
-        # of every turn of the loop.
+        # One at a time: a snapshot occupies a worker thread that checkpoints need too, and a hash takes a slice of
+        # every event loop iteration.
         self._making_snapshot = asyncio.Lock()
         self._hashing = asyncio.Lock()
 
     def register(self, table: ServiceTable) -> None:
-        """Serve the calls of this service."""
+        """Register the service's RPCs."""
         table.unary("/etcdserverpb.Maintenance/Status", self._status)
         table.unary("/etcdserverpb.Maintenance/Alarm", self._alarm)
         table.unary_async("/etcdserverpb.Maintenance/Hash", self._hash)
@@ -275,7 +277,7 @@ class MaintenanceService:
         )
 
     async def _snapshot(self, call: StreamCall) -> None:
-        """The file, piece by piece, as fast as the client takes it."""
+        """Stream a snapshot file in chunks, as fast as the client reads them."""
         async for body in call:
             parse(rpc_pb2.SnapshotRequest, body)
         loop = asyncio.get_running_loop()
@@ -284,12 +286,12 @@ class MaintenanceService:
                 file = await self._one_snapshot()
         except TimeoutError:
             raise RpcError(
-                StatusCode.UNAVAILABLE, f"chainfire: the disk did not take a snapshot within {_SNAPSHOT_S:g} s"
+                StatusCode.UNAVAILABLE, f"chainfire: writing the snapshot timed out after {_SNAPSHOT_S:g} s"
             ) from None
         except DiskFull as error:
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"chainfire: no space for a snapshot: {error}") from error
         except (StorageError, OSError) as error:
-            raise RpcError(StatusCode.UNAVAILABLE, f"chainfire: no snapshot could be made: {error}") from error
+            raise RpcError(StatusCode.UNAVAILABLE, f"chainfire: cannot create a snapshot: {error}") from error
         with file:
             remaining = os.fstat(file.fileno()).st_size
             while remaining:
@@ -299,7 +301,7 @@ class MaintenanceService:
                 await call.send(reply.SerializeToString())
 
     async def _one_snapshot(self) -> BinaryIO:
-        """The next one begins when this one is done, also when nobody waits for it any more: its thread goes on."""
+        """Create one snapshot at a time. An abandoned one still blocks the next, because its thread keeps running."""
         await self._making_snapshot.acquire()
         making = asyncio.get_running_loop().create_task(self._snapshot_file())
         making.add_done_callback(lambda _: self._making_snapshot.release())
@@ -310,7 +312,7 @@ class MaintenanceService:
             raise
 
     async def _snapshot_file(self) -> BinaryIO:
-        """A snapshot of the state as it is now. It loses its name at once, so that nothing is left behind."""
+        """Create a snapshot of the current state and unlink the open file, so that nothing is left behind."""
         with tempfile.TemporaryDirectory(dir=self._directory, prefix=CLIENT_PREFIX) as directory:
             path = Path(directory) / "snapshot"
             try:
@@ -347,13 +349,13 @@ class MaintenanceService:
         call.reply(reply.SerializeToString())
 
     def _alarm(self, call: Call, body: bytes) -> None:
-        """Who has no space, and whose data is corrupt. Nothing is raised or cleared by hand: it ends by itself.
+        """List the NOSPACE and CORRUPT alarms. They clear automatically and cannot be raised or cleared by hand.
 
-        Member 0 is corrupt when the data of some differs and nobody knows whose is wrong, as in etcd.
+        As in etcd, member 0 is reported as corrupt if the members' data differs and the faulty one is unknown.
         """
         request = parse(rpc_pb2.AlarmRequest, body)
         if request.action == rpc_pb2.AlarmRequest.ACTIVATE:
-            _unimplemented("raising alarms", call, body)
+            _unimplemented("manually raised alarms", call, body)
             return
         alarms = [
             rpc_pb2.AlarmMember(memberID=member, alarm=kind)
@@ -367,25 +369,26 @@ class MaintenanceService:
         call.reply(rpc_pb2.AlarmResponse(header=self._header(), alarms=alarms).SerializeToString())
 
     def _defragment(self, call: Call, body: bytes) -> None:
-        """Success, and nothing is done. In etcd this rewrites the file, and stops the member meanwhile, to give free
-        pages back to the file system. Here they stay in the file, which is as large as it ever was, and are used again
-        by what is written next. `Status` tells both sizes; a member that joins anew gets a file without free pages."""
+        """Succeed without doing anything.
+
+        etcd rewrites its file here, blocking the member, to return free pages to the file system. ChainFire keeps free
+        pages in the file, which never shrinks, and reuses them for later writes. `Status` reports both sizes; a newly
+        joined member gets a file without free pages.
+        """
         parse(rpc_pb2.DefragmentRequest, body)
         allocated, in_use = self._size_bytes()
-        log.info(
-            "nothing to defragment: free pages are used again", file_bytes=allocated, free_bytes=allocated - in_use
-        )
+        log.info("nothing to defragment: free pages are reused", file_bytes=allocated, free_bytes=allocated - in_use)
         call.reply(rpc_pb2.DefragmentResponse(header=self._header()).SerializeToString())
 
     async def _hash(self, call: Call, body: bytes) -> bytes:
-        """In etcd a hash of the database file. Here, where files differ between members, one of what they agree on."""
+        """Return a hash of the logical state. etcd hashes its database file, but ours differ between members."""
         parse(rpc_pb2.HashRequest, body)
         header = self._header()
         whole = await self._compute_hash(0)
         return rpc_pb2.HashResponse(header=header, hash=_uint32(whole)).SerializeToString()
 
     async def _hash_kv(self, call: Call, body: bytes) -> bytes:
-        """Equal on all members at the same revision; not etcd's number."""
+        """Return a hash that is equal on all members at the same revision. It differs from etcd's value."""
         revision = parse(rpc_pb2.HashKVRequest, body).revision
         header = self._header()
         if 0 < revision <= self._host.machine.store.compact_revision:
@@ -395,7 +398,7 @@ class MaintenanceService:
         return reply.SerializeToString()
 
     async def _compute_hash(self, revision: int) -> StateHash:
-        """In slices, between which everything else goes on."""
+        """Compute a state hash in slices, so that other work continues."""
         async with self._hashing:
             return await self._hash_now(revision)
 

@@ -1,7 +1,7 @@
-"""``etcdserverpb.Lease``: requests in, answers out.
+"""The ``etcdserverpb.Lease`` service.
 
-Texts and codes are etcd's 3.5. Grants and revokes are commands in the log; when a lease is over the leader judges
-(`lessor`), and any member passes renewals on to it (`lease_tasks`).
+Texts and codes are those of etcd 3.5. Grants and revocations are commands in the log. The leader decides when a lease
+expires (`lessor`), and any member forwards renewals to it (`lease_tasks`).
 """
 
 import asyncio
@@ -27,17 +27,17 @@ from plasmacloud.rpc.server.routes import Call, Shedding
 from plasmacloud.rpc.server.service import ServiceTable, StreamCall
 from plasmacloud.rpc.status import RpcError, StatusCode
 
-_MAX_RENEWALS = 1000  # of one stream on their way at once
+_MAX_RENEWALS = 1000  # in flight per stream
 _ID_BITS = 63
 
 
 def least_ttl_s(election_timeout_s: float) -> int:
-    """No lease is granted for less, as in etcd: a change of the leader must not end the leases of the living."""
+    """Return the minimum TTL. As in etcd, it keeps a leader change from expiring the leases of live clients."""
     return math.ceil(1.5 * election_timeout_s)
 
 
 class LeaseService:
-    """Leases for clients of this member."""
+    """A member's implementation of ``etcdserverpb.Lease``."""
 
     def __init__(self, replica: Replica, access: Access | None = None) -> None:
         self._replica = replica
@@ -47,7 +47,7 @@ class LeaseService:
         self._least_ttl_s = least_ttl_s(replica.config.election_timeout_s)
 
     def register(self, table: ServiceTable) -> None:
-        """Serve the calls of this service."""
+        """Register the service's RPCs."""
         writes = Shedding(self._replica.requests.sheds_command, TOO_MANY_REQUESTS)
         table.unary("/etcdserverpb.Lease/LeaseGrant", self._grant, writes)
         table.unary("/etcdserverpb.Lease/LeaseRevoke", self._revoke, writes)
@@ -77,7 +77,7 @@ class LeaseService:
         if request.TTL > MAX_TTL_S:
             call.fail(*LEASE_TTL_TOO_LARGE)
             return
-        # What is drawn or limited here is part of the command: every member has to grant the same lease.
+        # The random ID and the adjusted TTL go into the command, so that every member grants the same lease.
         command = rpc_pb2.LeaseGrantRequest(
             ID=request.ID or secrets.randbits(_ID_BITS) or 1, TTL=max(request.TTL, self._least_ttl_s)
         )
@@ -97,7 +97,7 @@ class LeaseService:
         self._replica.submit(CommandKind.LEASE_REVOKE, body, call, sender)
 
     def _leases(self, call: Call, body: bytes) -> None:
-        """All that exist, in the order in which they were granted."""
+        """List all leases in the order they were granted."""
         parse(rpc_pb2.LeaseLeasesRequest, body)
 
         def reply() -> None:
@@ -114,7 +114,7 @@ class LeaseService:
             reply()
 
         def serve() -> None:
-            """He has to be allowed to read the keys of all leases."""
+            """Reply if the caller may read the keys of all leases."""
             who = self._access.identify(call)
             rights = self._users.current_rights(who) if self._users.enabled else None
             if rights is None or rights.is_root:
@@ -126,13 +126,15 @@ class LeaseService:
             self._replica.read(LinearizableRead(call, serve))
 
     def _time_to_live(self, call: Call, body: bytes) -> None:
-        """The leader knows what is left; the keys are in the state of every member."""
+        """Report a lease's remaining time, which comes from the leader, and its keys from the local state."""
         request = parse(rpc_pb2.LeaseTimeToLiveRequest, body)
         if not self._is_refused(call):
             self._replica.leases.ask(request.ID, _TimeToLive(self, call, request), renew=False)
 
-    def tell(self, call: Call, request: rpc_pb2.LeaseTimeToLiveRequest, ttl_s: int, remaining_s: float) -> None:
-        """The leader has answered: with what is left of a lease, or that there is none."""
+    def reply_time_to_live(
+        self, call: Call, request: rpc_pb2.LeaseTimeToLiveRequest, ttl_s: int, remaining_s: float
+    ) -> None:
+        """Reply to a LeaseTimeToLive call with the leader's answer."""
         reply = rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         if ttl_s:
             reply = rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=int(remaining_s), grantedTTL=ttl_s)
@@ -152,7 +154,7 @@ class LeaseService:
             call.reply(reply.SerializeToString())
 
     async def _keep_alive(self, call: StreamCall) -> None:
-        """Every request is answered, in their order; many may be on their way at once."""
+        """Answer renewals in request order. Many may be in flight at once."""
         if self._replica.cluster.version < LEASES:
             raise RpcError(*NO_LEASES_YET)
         under_way: asyncio.Queue[asyncio.Future[bytes | RpcError] | RpcError | None] = asyncio.Queue(_MAX_RENEWALS)
@@ -171,7 +173,7 @@ class LeaseService:
     async def _read_renewals(
         self, call: StreamCall, under_way: "asyncio.Queue[asyncio.Future[bytes | RpcError] | RpcError | None]"
     ) -> None:
-        """Behind the last one comes why there are no more: an error, or None for a good end."""
+        """Queue a future for each renewal, followed by an error, or by None if the stream ends normally."""
         end: RpcError | None = None
         try:
             async for body in call:
@@ -181,8 +183,11 @@ class LeaseService:
         await under_way.put(end)
 
     def _renew(self, call: StreamCall, lease_id: int) -> "asyncio.Future[bytes | RpcError]":
-        """Ask the leader to renew a lease. The header is of before: a revision behind the end of the lease would say
-        that it was renewed after it."""
+        """Ask the leader to renew a lease.
+
+        The header is built first: a revision after the end of the lease would suggest that it was renewed after it
+        ended.
+        """
         renewal = _Renewal(rpc_pb2.LeaseKeepAliveResponse(header=self._header(), ID=lease_id))
         if self._users.enabled:
             try:
@@ -195,7 +200,7 @@ class LeaseService:
 
 
 class _TimeToLive:
-    """Waits for what the leader knows."""
+    """A waiter for the leader's answer to a LeaseTimeToLive call."""
 
     def __init__(self, service: LeaseService, call: Call, request: rpc_pb2.LeaseTimeToLiveRequest) -> None:
         self._service = service
@@ -203,14 +208,14 @@ class _TimeToLive:
         self._request = request
 
     def answer(self, ttl_s: int, remaining_s: float) -> None:
-        self._service.tell(self._call, self._request, ttl_s, remaining_s)
+        self._service.reply_time_to_live(self._call, self._request, ttl_s, remaining_s)
 
     def fail(self, code: StatusCode, message: str) -> None:
         self._call.fail(code, message)
 
 
 class _Renewal:
-    """Waits for the leader's answer to a renewal."""
+    """A waiter for the leader's answer to a renewal."""
 
     def __init__(self, reply: rpc_pb2.LeaseKeepAliveResponse) -> None:
         self._reply = reply

@@ -1,4 +1,4 @@
-"""A call that is answered from the local state once that is known to be new enough."""
+"""The waiter for a linearizable read, which answers a call once the local state is new enough."""
 
 from collections.abc import Callable
 
@@ -17,7 +17,7 @@ class LinearizableRead:
         self._serve = serve
 
     def run(self) -> None:
-        """The local state is new enough."""
+        """Answer the call from the local state."""
         if self._call.done:
             return
         try:
@@ -28,5 +28,5 @@ class LinearizableRead:
             self._call.fail_with(error)
 
     def fail(self, code: StatusCode, message: str) -> None:
-        """No quorum confirmed the read in time."""
+        """Fail the call, for example because no quorum confirmed the read in time."""
         self._call.fail(code, message)

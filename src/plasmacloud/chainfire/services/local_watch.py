@@ -1,7 +1,7 @@
-"""Watches of the member's own services, for those of its clients that wait for a key.
+"""In-process watches, used by the lock and election services to wait for a key.
 
-A call that waits for a lock costs a place in the hub (`mvcc.watch_hub`) and nothing else: no stream, no timer, no
-question to the leader.
+A call that waits for a lock costs only an entry in the hub (`mvcc.watch_hub`): no stream, no timer, and no request to
+the leader.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from plasmacloud.rpc.status import RpcError
 
 
 class LocalWatch(Watch):
-    """Is told once: ``heard`` may be that of several."""
+    """A one-shot watch that completes the future ``heard``, which several watches may share."""
 
     __slots__ = ("heard",)
 
@@ -25,7 +25,7 @@ class LocalWatch(Watch):
 
 
 class LocalWatches:
-    """Those of one member. `WatchService` gives them their turns."""
+    """A member's in-process watches, scheduled by `WatchService`."""
 
     def __init__(self, hub: WatchHub, wake: Callable[[], None]) -> None:
         self._hub = hub
@@ -34,10 +34,10 @@ class LocalWatches:
         self._ended: RpcError | None = None
 
     async def next_events(self, selections: Iterable[Selection], after: int) -> list[Event]:
-        """The next events of any of these behind a revision: all of one revision, or of several.
+        """Return the next events of any selection after revision ``after``, in whole revisions.
 
-        None: that past is compacted away, so the caller has to look at the keys again. Raises `RpcError` when this
-        member tells nothing any more.
+        An empty list means that the history was compacted, so the caller must reread the keys. Raises `RpcError` if
+        this member has stopped serving watches.
         """
         if self._ended is not None:
             raise self._ended
@@ -55,13 +55,13 @@ class LocalWatches:
                 self._hub.close(watch)
 
     def serve(self, watch: LocalWatch) -> None:
-        """It is its turn."""
+        """Deliver the next batch to a ready watch."""
         batch = self._hub.read(watch)
         if batch is not None and not watch.heard.done():
             watch.heard.set_result(list(rpc_pb2.WatchResponse.FromString(b"".join(batch.parts)).events))
 
     def fail(self, error: RpcError, *, for_good: bool) -> None:
-        """Tell everybody who waits, and all who come later if it is ``for_good``."""
+        """Fail all current waiters and, with ``for_good``, all future ones."""
         if for_good:
             self._ended = error
         for heard in self._waiting:

@@ -1,7 +1,7 @@
-"""``v3lockpb.Lock``: etcd's locks for clients without a library that has them. See `key_queue`.
+"""The ``v3lockpb.Lock`` service, for clients whose library has no locks. See `key_queue`.
 
-Meaning, codes and texts are etcd's 3.5 (``server/etcdserver/api/v3lock``). One thing is quicker here: a caller whose
-lease ends hears of it at once, in etcd when its turn would have come.
+Semantics, codes and texts follow etcd 3.5 (``server/etcdserver/api/v3lock``), except that a caller whose lease ends is
+told at once. etcd tells it only when its turn would have come.
 """
 
 from plasmacloud.chainfire.services.cluster import parse
@@ -15,13 +15,13 @@ SESSION_EXPIRED = "mutex: session is expired"
 
 
 class LockService:
-    """Locks for clients of this member."""
+    """A member's implementation of ``v3lockpb.Lock``."""
 
     def __init__(self, queues: KeyQueues) -> None:
         self._queues = queues
 
     def register(self, table: ServiceTable) -> None:
-        """Serve the calls of this service."""
+        """Register the service's RPCs."""
         table.unary_async("/v3lockpb.Lock/Lock", self._lock)
         table.unary_async("/v3lockpb.Lock/Unlock", self._unlock)
 
@@ -38,7 +38,7 @@ class LockService:
         return reply.SerializeToString()
 
     async def _unlock(self, call: Call, body: bytes) -> bytes:
-        """Delete the key of whoever holds the lock, or waits for it."""
+        """Delete the key of a lock holder or waiter."""
         request = rpc_pb2.DeleteRangeRequest(key=parse(lock_pb2.UnlockRequest, body).key)
         path = "/etcdserverpb.KV/DeleteRange"
         try:

@@ -1,8 +1,8 @@
-"""Reads that take longer than a slice: all of them together get a few milliseconds in each turn of the loop.
+"""A scheduler for reads longer than one slice. Together they get a few milliseconds per event loop iteration.
 
-Each for itself in a callback of its own would be fair, too, but then a hundred clients that list everything, as happens
-when they all come back after an outage, make turns of a hundred slices, and heartbeats come too late. Only the oldest
-few advance at a time: what a read has found so far is held in memory, and it pins its revision.
+One callback per read would be fair too, but a hundred clients listing everything, as they do after an outage, would
+make each iteration a hundred slices long and delay heartbeats. Only the oldest few advance at a time, because a read
+holds its partial result in memory and pins its revision.
 """
 
 import asyncio
@@ -18,21 +18,21 @@ from plasmacloud.rpc.status import StatusCode
 
 BUDGET_S = 0.005
 PATIENCE_S = 5.0
-"""How long a read waits until its client has read the large answers before it: it holds its revision meanwhile."""
-_LOOK_S = 0.01
+"""How long a read may wait for its client to consume earlier large replies. It pins its revision meanwhile."""
+_POLL_S = 0.01
 ADVANCING = 8
 MAX_WAITING = 1024
 
 LongRead = Work[bytes] | Work[list[bytes]]
-"""Its result is the body of the answer, or its pieces where that may be large."""
+"""Sliced work that returns the reply body, or its pieces if it may be large."""
 
 log = get_logger("chainfire")
 
 
 def query_work(query: RangeQuery) -> Work[list[bytes]]:
-    """A query that was begun, as work in slices. Closing the work closes the query. The result is in pieces."""
+    """Wrap a started query as sliced work that returns the reply in pieces. Closing the work closes the query."""
     work = _steps(query)
-    next(work)  # a generator that has not started closes without a word
+    next(work)  # an unstarted generator would skip its `finally` when closed
     return work
 
 
@@ -47,24 +47,25 @@ def _steps(query: RangeQuery) -> Work[list[bytes]]:
 
 
 class LongReads:
-    """Belongs to one member."""
+    """A member's queue of long reads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._reads: deque[tuple[Call, LongRead]] = deque()  # the oldest first
         self._scheduled = False
-        self._parked: list[tuple[float, Call, LongRead]] = []  # until when; their clients have large answers to read
+        # with deadlines; their clients are still reading large replies
+        self._parked: list[tuple[float, Call, LongRead]] = []
 
     def __len__(self) -> int:
         return len(self._reads) + len(self._parked)
 
     def add(self, call: Call, work: LongRead) -> None:
-        """Do the work, which has started, a slice at a time, and answer the call with its result."""
+        """Continue started work one slice at a time, and answer the call with its result."""
         if len(self) >= MAX_WAITING:
             work.close()
             call.fail(StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
             return
-        call.on_cancel = work.close  # at once: nobody else should have to wait for what it holds
+        call.on_cancel = work.close  # release its memory and its pinned revision at once
         self._reads.append((call, work))
         self._schedule()
 
@@ -74,7 +75,7 @@ class LongReads:
             self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
-        """A slice for each of the oldest, as far as time allows; who had one comes last among them."""
+        """Give each of the oldest reads one slice, round-robin, until the time budget is spent."""
         self._scheduled = False
         reads = self._reads
         until = self._loop.time() + BUDGET_S
@@ -94,11 +95,11 @@ class LongReads:
 
     def _park(self, call: Call, work: LongRead) -> None:
         if not self._parked:
-            self._loop.call_later(_LOOK_S, self._look)
+            self._loop.call_later(_POLL_S, self._poll_parked)
         self._parked.append((self._loop.time() + PATIENCE_S, call, work))
 
-    def _look(self) -> None:
-        """Which of the parked reads can go on, and which have waited for too long."""
+    def _poll_parked(self) -> None:
+        """Resume the parked reads that can continue, and fail those that have timed out."""
         now, parked = self._loop.time(), self._parked
         self._parked = []
         for until, call, work in parked:
@@ -113,12 +114,12 @@ class LongReads:
                 call.on_cancel = None
                 call.fail(StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
         if self._parked:
-            self._loop.call_later(_LOOK_S, self._look)
+            self._loop.call_later(_POLL_S, self._poll_parked)
         if self._reads:
             self._schedule()
 
     def _advance(self, call: Call, work: LongRead) -> bool:
-        """Whether the read is over."""
+        """Run one slice of a read and return whether it has finished."""
         if call.done:
             work.close()
             return True

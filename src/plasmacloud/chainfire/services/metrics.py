@@ -1,4 +1,4 @@
-"""What a member tells Prometheus. Names are etcd's where etcd measures the same, so that its dashboards show it."""
+"""A member's Prometheus metrics. They use etcd's names where etcd has the same metric, so its dashboards work."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class MemberMetrics:
-    """Reads one member at the moment of the scrape."""
+    """A Prometheus collector that reads a member's state at scrape time."""
 
     def __init__(
         self,
@@ -28,8 +28,10 @@ class MemberMetrics:
         size_bytes: Callable[[], tuple[int, int]],
         totals: Callable[[], tuple[Counters, int]],
     ) -> None:
-        """``size_bytes``: bytes allocated for the state, and in use. ``totals``: what the client port has done so far,
-        and how many connections it has now.
+        """Create the collector.
+
+        ``size_bytes`` returns the allocated and used bytes of the state. ``totals`` returns the counters of the client
+        port and its current number of connections.
         """
         self._replica = replica
         self._wal = wal
@@ -37,7 +39,7 @@ class MemberMetrics:
         self._totals = totals
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
+        """Yield all metric families."""
         yield from self._raft()
         yield from self._requests()
         yield from self._disk()
@@ -48,29 +50,29 @@ class MemberMetrics:
         replica, raft = self._replica, self._replica.raft
         member = replica.cluster.get(replica.member_id)
         yield _gauge("etcd_server_has_leader", "1 while a leader is known", raft.leader_id != 0)
-        yield _gauge("etcd_server_is_leader", "1 while this member leads", replica.is_leader)
-        yield _gauge("etcd_server_is_learner", "1 while this member has no vote", member is None or member.is_learner)
+        yield _gauge("etcd_server_is_leader", "1 while this member is the leader", replica.is_leader)
+        yield _gauge(
+            "etcd_server_is_learner", "1 while this member is not a voter", member is None or member.is_learner
+        )
         yield _count(
-            "etcd_server_leader_changes_seen", "Leaders that this member saw come", replica.request_stats.leaders_seen
+            "etcd_server_leader_changes_seen", "Leader changes seen by this member", replica.request_stats.leaders_seen
         )
         yield _count("etcd_server_proposals_committed", "Index of the last committed entry", raft.commit)
         yield _count("etcd_server_proposals_applied", "Index of the last applied entry", replica.machine.applied_index)
-        yield _gauge("plasma_chainfire_raft_term", "The current term", raft.term)
-        identity = _gauges("etcd_server_id", "This member", "server_id")
+        yield _gauge("plasma_chainfire_raft_term", "The current Raft term", raft.term)
+        identity = _gauges("etcd_server_id", "The ID of this member", "server_id")
         identity.add_metric([format_id(replica.member_id)], 1)
         yield identity
-        version = _gauges("plasma_chainfire_version", "What runs here", "version")
+        version = _gauges("plasma_chainfire_version", "The plasmacloud release of this member", "version")
         version.add_metric([__version__], 1)
         yield version
-        yield _gauge(
-            "plasma_chainfire_cluster_version", "What the log and the state may have in them", replica.cluster.version
-        )
+        yield _gauge("plasma_chainfire_cluster_version", "The cluster version", replica.cluster.version)
 
     def _requests(self) -> Iterator[Metric]:
         replica = self._replica
         commands, reads = replica.pending()
-        yield _gauge("etcd_server_proposals_pending", "Commands of this member's clients on the way", commands)
-        yield _gauge("plasma_chainfire_reads_pending", "Reads that wait for their index", reads)
+        yield _gauge("etcd_server_proposals_pending", "Pending commands of this member's clients", commands)
+        yield _gauge("plasma_chainfire_reads_pending", "Linearizable reads waiting for a read index", reads)
         yield _count(
             "etcd_server_proposals_failed", "Commands answered with an error", replica.request_stats.commands_failed
         )
@@ -80,11 +82,11 @@ class MemberMetrics:
             replica.request_stats.overload_refusals,
         )
         yield _gauge(
-            "plasma_chainfire_commands_limit", "Commands above it are refused", replica.requests.commands_limit
+            "plasma_chainfire_commands_limit", "Current limit on pending commands", replica.requests.commands_limit
         )
         yield latency_family(
             "plasma_chainfire_command_duration_seconds",
-            "From the arrival of a command to its execution: the oldest command of each entry",
+            "Time from arrival to execution of the oldest command of each entry",
             replica.request_stats.command_times,
         )
 
@@ -94,7 +96,7 @@ class MemberMetrics:
         yield _gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the state in use", in_use)
         alarms = _gauges(
             "etcd_debugging_server_alarms",
-            "1 for each alarm of a member",
+            "1 for each active alarm of a member",
             "server_id",
             "alarm_type",
         )
@@ -104,44 +106,54 @@ class MemberMetrics:
             alarms.add_metric([format_id(member), "CORRUPT"], 1)
         yield alarms
         space = self._replica.space
-        yield _gauge("plasma_chainfire_disk_full", "1 while this disk has no space", space.disk_is_full)
-        yield _gauge("etcd_server_quota_backend_bytes", "What the state may take; 0: any", space.quota.limit_bytes)
+        yield _gauge("plasma_chainfire_disk_full", "1 while this member's disk is full", space.disk_is_full)
         yield _gauge(
-            "plasma_chainfire_writes_refused", "1 while disks are full and writes refused", self._replica.space.blocked
+            "etcd_server_quota_backend_bytes", "Storage quota in bytes; 0 means no limit", space.quota.limit_bytes
+        )
+        yield _gauge(
+            "plasma_chainfire_writes_refused",
+            "1 while writes are refused for lack of space",
+            self._replica.space.blocked,
         )
         yield latency_family(
-            "etcd_disk_wal_fsync_duration_seconds", "Writing and syncing one group", self._wal.sync_times
+            "etcd_disk_wal_fsync_duration_seconds", "Time to write and sync one batch of the log", self._wal.sync_times
         )
         yield _count("etcd_disk_wal_write_bytes", "Bytes written to the log", self._wal.group_bytes)
 
     def _versions(self) -> Iterator[Metric]:
-        """What grows with the writes until a compaction: the past versions of the keys."""
+        """Yield the MVCC metrics: revisions, keys, leases and uncompacted history."""
         store = self._replica.machine.store
         keys, dead = len(store.index.live), len(store.index.tombstones)
-        yield _gauge("etcd_debugging_mvcc_current_revision", "The revision", store.revision)
-        yield _gauge("etcd_debugging_mvcc_compact_revision", "What was before it is forgotten", store.compact_revision)
-        yield _gauge("etcd_debugging_mvcc_keys_total", "Living keys", keys)
-        yield _gauge("plasma_chainfire_leases", "Leases that were granted and have not ended", len(store.leases))
+        yield _gauge("etcd_debugging_mvcc_current_revision", "The current revision", store.revision)
+        yield _gauge(
+            "etcd_debugging_mvcc_compact_revision", "The revision of the last compaction", store.compact_revision
+        )
+        yield _gauge("etcd_debugging_mvcc_keys_total", "Number of keys", keys)
+        yield _gauge("plasma_chainfire_leases", "Number of active leases", len(store.leases))
         past = store.records.kept_count - keys - dead
         yield _gauge("plasma_chainfire_past_versions", "Older versions of keys, kept until a compaction", past)
         yield _gauge(
-            "plasma_chainfire_compacting", "1 while forgotten versions are removed", store.compaction is not None
+            "plasma_chainfire_compacting", "1 while compacted versions are being removed", store.compaction is not None
         )
 
     def _network(self) -> Iterator[Metric]:
         totals, open_now = self._totals()
-        yield _count("etcd_network_client_grpc_received_bytes", "From clients", totals.bytes_received)
-        yield _count("etcd_network_client_grpc_sent_bytes", "To clients", totals.bytes_sent)
-        yield _count("plasma_rpc_requests", "Requests that clients began", totals.requests)
+        yield _count("etcd_network_client_grpc_received_bytes", "Bytes received from clients", totals.bytes_received)
+        yield _count("etcd_network_client_grpc_sent_bytes", "Bytes sent to clients", totals.bytes_sent)
+        yield _count("plasma_rpc_requests", "Requests started by clients", totals.requests)
         yield _count("plasma_rpc_refused", "Calls refused before they began", totals.refused)
-        yield _count("plasma_rpc_shed", "Calls refused because of load, their bodies unseen", totals.shed)
-        yield _count("plasma_rpc_put_off", "Times that a connection had to wait for its turn", totals.throttled)
+        yield _count("plasma_rpc_shed", "Calls refused because of overload, without being parsed", totals.shed)
+        yield _count("plasma_rpc_put_off", "Times that a client connection was throttled", totals.throttled)
         yield _count(
-            "plasma_rpc_relieved", "Connections closed because all together held too much", totals.closed_for_memory
+            "plasma_rpc_relieved",
+            "Connections closed because the total memory limit was reached",
+            totals.closed_for_memory,
         )
-        yield _count("plasma_rpc_connections_accepted", "Connections of clients so far", totals.connections)
-        yield _count("plasma_rpc_connections_refused", "Connections above the limit", totals.connections_refused)
-        yield _gauge("plasma_rpc_connections", "Connections of clients now", open_now)
+        yield _count("plasma_rpc_connections_accepted", "Client connections accepted", totals.connections)
+        yield _count(
+            "plasma_rpc_connections_refused", "Client connections refused at the limit", totals.connections_refused
+        )
+        yield _gauge("plasma_rpc_connections", "Open client connections", open_now)
 
 
 def _gauge(name: str, documentation: str, value: float) -> Metric:

@@ -1,7 +1,7 @@
-"""Whose turn it is in a queue of keys: who was created first, of those that are left.
+"""Tracking of the first key in a lock or election queue: the oldest one that still exists.
 
-Keys that are put later come behind the others. So one look at the oldest keys will do for a thousand turns, and of all
-that happens only deletions count: a queue of ten thousand costs nobody more than one of two.
+New keys always queue behind existing ones. So one read of the oldest keys covers a thousand handovers, and only
+deletions have to be watched. A queue of ten thousand costs each waiter no more than a queue of two.
 """
 
 import asyncio
@@ -19,19 +19,19 @@ from plasmacloud.rpc.server.service import status_of
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 OLDEST = 1000
-"""So many are known of a queue."""
-AGAIN = "chainfire: the history was compacted meanwhile; ask again, the place in the queue is kept"
+"""The number of oldest keys that are cached per queue."""
+AGAIN = "chainfire: the history was compacted meanwhile; retry, the position in the queue is kept"
 
 
 class QueuedCaller(NamedTuple):
-    """Waits for the turn of one life of a key: that which began with this revision."""
+    """A caller that waits for the key created at revision ``created`` to become first."""
 
     created: int
     turn: "asyncio.Future[int | None]"
 
 
 class QueueTurns:
-    """Of one queue, while somebody waits at this member."""
+    """The order of one queue, tracked while it has waiters on this member."""
 
     def __init__(self, store: MvccStore, watches: LocalWatches, prefix: bytes) -> None:
         self._store = store
@@ -39,21 +39,21 @@ class QueueTurns:
         self._prefix = prefix
         self._deletions = Selection(prefix, range_end(prefix_end(prefix)), puts=False)
         self._waiting: dict[bytes, list[QueuedCaller]] = {}  # by their keys
-        self._oldest: dict[bytes, int] = {}  # key -> the revision that created it, the first at the head
-        self._seen = 0  # all deletions up to here
+        self._oldest: dict[bytes, int] = {}  # key -> create revision, oldest first
+        self._seen = 0  # deletions are processed up to this revision
         self._first_since = 0
         self._following: asyncio.Task[None] | None = None
 
     @property
     def is_idle(self) -> bool:
-        """Whether nobody waits."""
+        """Whether the queue has no waiters."""
         return not self._waiting
 
     async def wait(self, key: bytes, created: int) -> int | None:
-        """Wait until this key, which was created in that revision, is the first.
+        """Wait until the key, created at revision ``created``, is first in the queue.
 
-        Returns the revision that made it that, or an older one if it was at once; None when it is deleted, or was.
-        Raises `RpcError` when this member cannot tell any more.
+        Returns the revision at which it became first (an older one if it already was), or None if the key is deleted.
+        Raises `RpcError` if this member can no longer follow the queue.
         """
         record = self._store.newest_record(key)
         if record is None or KeyValue.FromString(record).create_revision != created:
@@ -65,7 +65,7 @@ class QueueTurns:
             self._oldest, self._seen = {}, self._store.revision
             self._following = loop.create_task(self._follow())
         else:
-            self._tell_first()
+            self._wake_first()
         try:
             return await waiter.turn
         finally:
@@ -78,19 +78,19 @@ class QueueTurns:
         try:
             while True:
                 if not self._oldest:
-                    self._oldest = await self._look()
-                self._tell_first()
+                    self._oldest = await self._read_oldest()
+                self._wake_first()
                 events = await self._watches.next_events([self._deletions], self._seen)
                 if not events:
                     raise RpcError(StatusCode.UNAVAILABLE, AGAIN)
                 for event in events:
                     self._deleted(event.kv.key, event.kv.mod_revision)
-        except Exception as error:  # noqa: BLE001 - whoever waits has to hear of it
+        except Exception as error:  # noqa: BLE001 - every waiter must get the error
             self._following = None
             self._fail(status_of(error, f"the queue {self._prefix!r}"))
 
-    async def _look(self) -> dict[bytes, int]:
-        """The oldest keys, in slices where there are many in all."""
+    async def _read_oldest(self) -> dict[bytes, int]:
+        """Read the oldest keys, in slices if the queue is long."""
         request = RangeRequest(
             key=self._prefix,
             range_end=prefix_end(self._prefix),
@@ -101,7 +101,7 @@ class QueueTurns:
         )
         query = RangeQuery(self._store, request, self._store.revision)
         try:
-            while not query.step():  # noqa: ASYNC110 - it waits for nobody, others have their turns
+            while not query.step():  # noqa: ASYNC110 - this only yields to other tasks
                 await asyncio.sleep(0)
             return {kv.key: kv.create_revision for kv in RangeResponse.FromString(query.body()).kvs}
         finally:
@@ -109,18 +109,18 @@ class QueueTurns:
 
     def _deleted(self, key: bytes, revision: int) -> None:
         self._seen = revision
-        if self._oldest.get(key, revision) < revision:  # else it was put again before the last look
+        if self._oldest.get(key, revision) < revision:  # else it was re-created before the last read
             del self._oldest[key]
             self._first_since = revision
         for waiter in self._waiting.get(key, ()):
             if waiter.created < revision:
-                _tell(waiter, None)
+                _wake(waiter, None)
 
-    def _tell_first(self) -> None:
+    def _wake_first(self) -> None:
         for key, created in islice(self._oldest.items(), 1):
             for waiter in self._waiting.get(key, ()):
                 if waiter.created == created:
-                    _tell(waiter, self._first_since)
+                    _wake(waiter, self._first_since)
 
     def _fail(self, error: RpcError) -> None:
         for waiter in chain.from_iterable(self._waiting.values()):
@@ -133,6 +133,6 @@ class QueueTurns:
             del self._waiting[key]
 
 
-def _tell(waiter: QueuedCaller, since: int | None) -> None:
+def _wake(waiter: QueuedCaller, since: int | None) -> None:
     if not waiter.turn.done():
         waiter.turn.set_result(since)

@@ -1,8 +1,8 @@
-"""What a member checks before it proposes a request: bytes in, a parsed message out, or etcd's own refusal.
+"""Request validation before proposing: each function returns the parsed message or raises etcd's error.
 
 The checks need nothing but the request. What depends on the state (missing keys, compacted revisions, leases) is
 decided when the request is applied. A request that was not checked here is safe to apply, but etcd would not have
-accepted it: whoever puts commands into the log has to validate them.
+accepted it: any code that proposes commands must validate them.
 """
 
 from collections.abc import Iterable
@@ -40,7 +40,7 @@ MAX_REQUEST_BYTES = 1536 * 1024
 MAX_MESSAGE_BYTES = MAX_REQUEST_BYTES + 512 * 1024
 """Above this the gRPC layer itself refuses to receive a message."""
 
-_LAST_ORDER = int(RangeRequest.DESCEND)  # asking the message class each time is slow
+_LAST_ORDER = int(RangeRequest.DESCEND)  # cached: lookups on the message class are slow
 _LAST_TARGET = int(RangeRequest.VALUE)
 
 # etcd limits the size of what it proposes: the request with a tag and its length, in an envelope with a request id.
@@ -138,16 +138,16 @@ def validate_write(kind: CommandKind, body: bytes) -> Request:
 
 
 def check_write(kind: CommandKind, body: bytes) -> None:
-    """As `validate_write` for those who do not need the request: a `plain_put`, which is small, need not be parsed."""
+    """Validate a write without returning it. A `plain_put` is small and valid, so it is not parsed."""
     if kind is not CommandKind.PUT or not plain_put(body):
         validate_write(kind, body)
 
 
 def validate_peer_urls(urls: Iterable[str]) -> tuple[Address, ...]:
-    """The addresses of a member, each once. Raises `RpcRefusal`.
+    """Parse a member's peer URLs into distinct addresses. Raises `RpcRefusal` if one is invalid.
 
-    As in etcd a URL has a scheme, a host, a port and nothing behind it. ``http`` and ``https`` are the same here:
-    whether members talk to each other over TLS their flags say, for all of them alike. etcd also takes ``unix``.
+    As in etcd, a URL has a scheme, a host and a port, and nothing else. ``http`` and ``https`` are equivalent here,
+    because flags decide for all members whether they use TLS. Unlike etcd, ``unix`` is not accepted.
     """
     addresses: list[Address] = []
     for url in urls:
@@ -172,12 +172,12 @@ def check_size(body: bytes) -> None:
 
 
 def is_read_only(request: TxnRequest) -> bool:
-    """Whether the transaction can be answered without a log entry. As in etcd, a nested transaction counts as write."""
+    """Return whether a transaction needs no log entry. As in etcd, a nested transaction counts as a write."""
     return all(op.HasField("request_range") for branch in (request.success, request.failure) for op in branch)
 
 
 def is_serializable(request: TxnRequest) -> bool:
-    """Whether a read-only transaction may be answered from this member's state without asking a quorum."""
+    """Return whether a read-only transaction may be answered from the local state without a quorum."""
     return all(op.request_range.serializable for branch in (request.success, request.failure) for op in branch)
 
 
@@ -198,9 +198,9 @@ def _check_put(request: PutRequest) -> None:
 
 
 def _check_txn(request: TxnRequest, max_ops: int) -> bool:
-    """``max_ops`` shrinks by the size of each transaction around this one.
+    """Check a transaction and return whether two operations of a branch might write the same key.
 
-    Returns whether two operations of a branch, nested ones included, may write the same key: `_check_overlaps` knows.
+    ``max_ops`` shrinks by the size of each enclosing transaction. `_check_overlaps` does the exact overlap check.
     """
     compare, success, failure = request.compare, request.success, request.failure
     ops = max(len(compare), len(success), len(failure))
@@ -227,7 +227,7 @@ def _check_txn(request: TxnRequest, max_ops: int) -> bool:
                 _check_txn(op.request_txn, max_ops - ops)
                 may_overlap = True
             else:
-                raise KEY_NOT_FOUND()  # etcd's answer to an operation that is none
+                raise KEY_NOT_FOUND()  # etcd's error for an empty operation
         may_overlap = may_overlap or writes > 1
     return may_overlap
 

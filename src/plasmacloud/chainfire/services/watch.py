@@ -1,8 +1,8 @@
-"""``etcdserverpb.Watch``: what changed, told to whoever asks.
+"""The ``etcdserverpb.Watch`` service.
 
-Any member serves it, from its own applied state. The hub (`mvcc.watch_hub`) knows what each watch gets next, a stream
-(`watch_stream`) how much its client takes. Here they get their turns: a few milliseconds in each of the loop, whatever
-there is to tell, so that neither writes nor heartbeats wait for watchers.
+Any member serves watches from its own applied state. The hub (`mvcc.watch_hub`) knows each watch's next events, and a
+stream (`watch_stream`) knows how much its client can take. This module schedules them for at most a few milliseconds
+per event loop iteration, so that writes and heartbeats never wait for watchers.
 """
 
 import asyncio
@@ -22,18 +22,18 @@ from plasmacloud.rpc.server.service import ServiceTable, StreamCall, status_of
 from plasmacloud.rpc.status import RpcError, StatusCode
 
 PROGRESS_S = 600.0
-"""How long a watch with ``progress_notify`` hears nothing."""
-LEAVING = "chainfire: the member is shutting down or starts anew; go on at another one"
-UNREADABLE = "chainfire: this member cannot read its history; go on at another one"
+"""The idle time after which a watch with ``progress_notify`` gets a notification."""
+LEAVING = "chainfire: the member is shutting down or restarting; continue at another member"
+UNREADABLE = "chainfire: this member cannot read its history; continue at another member"
 _BUDGET_S = 0.002
-_LOOK_S = 0.1
+_POLL_S = 0.1
 _LEADERLESS_TIMEOUTS = 3
 
 log = get_logger("chainfire")
 
 
 class WatchService:
-    """Watches of this member's clients."""
+    """A member's implementation of ``etcdserverpb.Watch``."""
 
     def __init__(
         self,
@@ -53,17 +53,17 @@ class WatchService:
         self._loop = asyncio.get_running_loop()
         self.local = LocalWatches(self._hub, self._wake)
         self._allowance = Allowance(limits or WatchLimits())
-        self._progress_s = progress_s * random.uniform(1.0, 1.1)  # not on all members at once
+        self._progress_s = progress_s * random.uniform(1.0, 1.1)  # jitter between members
         self._progress_at = 0.0
         self._streams: dict[WatchStream, None] = {}
-        self._asking: dict[WatchStream, None] = {}  # for their progress
+        self._asking: dict[WatchStream, None] = {}  # streams with a pending progress request
         self._scheduled = False
-        self._looking = False
+        self._polling = False
         self._led_at = 0.0
         self._leaving = False
 
     def register(self, table: ServiceTable) -> None:
-        """Serve the calls of this service."""
+        """Register the service's RPCs."""
         table.stream("/etcdserverpb.Watch/Watch", self._watch)
 
     async def _watch(self, call: StreamCall) -> None:
@@ -77,7 +77,7 @@ class WatchService:
         )
         stream = WatchStream(call, self._store, self._allowance, rights, self._wake, needs_leader=needs_leader)
         self._streams[stream] = None
-        self._look_soon()
+        self._start_polling()
         try:
             call.send_headers()
             async for body in call:
@@ -86,7 +86,7 @@ class WatchService:
                     self._asking[stream] = None
                 await stream.outlet.room()
             if stream.watches or stream.asks_progress:
-                await stream.ended  # a client that asks for no more watches still has those that it has
+                await stream.ended  # a client that half-closes the stream keeps its watches
             await stream.outlet.room()
         finally:
             del self._streams[stream]
@@ -94,7 +94,7 @@ class WatchService:
             stream.close()
 
     def end(self) -> None:
-        """The member leaves, or installs a snapshot: clients go on elsewhere, from the last revision they saw."""
+        """End all watches at shutdown or for a snapshot. Clients resume elsewhere from the last revision they saw."""
         self._leaving = True
         self.local.fail(RpcError(StatusCode.UNAVAILABLE, LEAVING), for_good=True)
         for stream in list(self._streams):
@@ -110,15 +110,15 @@ class WatchService:
     def _turn(self) -> None:
         self._scheduled = False
         try:
-            self._tell()
-        except Exception:  # without an end, all watches would be silent for ever
-            log.error("the history cannot be read, all watches end", exc_info=True)
+            self._dispatch()
+        except Exception:  # end the watches, or they would hang forever
+            log.error("cannot read the history; ending all watches", exc_info=True)
             self.local.fail(RpcError(StatusCode.UNAVAILABLE, UNREADABLE), for_good=False)
             for stream in list(self._streams):
                 stream.end(RpcError(StatusCode.UNAVAILABLE, UNREADABLE))
 
-    def _tell(self) -> None:
-        """What was applied goes to whom it concerns, for a few milliseconds; the rest has its turn later."""
+    def _dispatch(self) -> None:
+        """Deliver applied changes to their watches for a few milliseconds, and reschedule the rest."""
         hub = self._hub
         if self._rights_as_of != (as_of := self._access.as_of):
             self._rights_as_of = as_of
@@ -158,19 +158,19 @@ class WatchService:
 
     # -- time ------------------------------------------------------------------------------------------------------
 
-    def _look_soon(self) -> None:
-        if not self._looking:
-            self._looking = True
+    def _start_polling(self) -> None:
+        if not self._polling:
+            self._polling = True
             self._led_at = self._loop.time()
             self._progress_at = self._led_at + self._progress_s
-            self._loop.call_later(_LOOK_S, self._look)
+            self._loop.call_later(_POLL_S, self._poll)
 
-    def _look(self) -> None:
-        """While there are streams: is there a leader, and is it time for word on progress?"""
+    def _poll(self) -> None:
+        """End streams that require a leader if there is none, and send due progress notifications."""
         if not self._streams:
-            self._looking = False
+            self._polling = False
             return
-        self._loop.call_later(_LOOK_S, self._look)
+        self._loop.call_later(_POLL_S, self._poll)
         now = self._loop.time()
         if self._replica.leader_id:
             self._led_at = now

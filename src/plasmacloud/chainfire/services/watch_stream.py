@@ -1,7 +1,7 @@
-"""One stream of watches: requests in, answers out, at the pace of its client.
+"""One gRPC stream of watches, with flow control at the pace of its client.
 
-As etcd has it (``api/v3rpc/watch.go``): ids are unique on a stream, a watch is confirmed before its first event, and a
-watch that ends says why. https://etcd.io/docs/v3.5/learning/api/#watch-api
+As in etcd (``api/v3rpc/watch.go``), IDs are unique within a stream, a watch is confirmed before its first event, and a
+cancelled watch gives a reason. https://etcd.io/docs/v3.5/learning/api/#watch-api
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from plasmacloud.rpc.status import RpcError
 _FRAGMENT = b"\x38\x01"  # WatchResponse.fragment
 
 NO_WATCH = -1
-"""The id in answers that are about no watch, or about all of a stream."""
+"""The watch ID in responses that concern no watch, or all watches of a stream."""
 EMPTY_RANGE = "mvcc: watcher range is empty"
 ID_IN_USE = "mvcc: duplicate watch ID provided on the WatchStream"
 
@@ -37,18 +37,18 @@ log = get_logger("chainfire")
 
 
 class WatchLimits(msgspec.Struct, frozen=True):
-    """What clients may."""
+    """The limits on clients' watches."""
 
     per_connection: int = 10_000
-    """Watches on all streams of a connection."""
+    """The maximum number of watches across all streams of a connection."""
     per_member: int = 200_000
-    """Of all clients: some 200 MB."""
+    """The maximum number of watches of all clients: about 200 MB."""
     stall_s: float = 600.0
-    """How long a client may read nothing while there is something for it."""
+    """How long a client may stop reading while it has pending events."""
 
 
 class Allowance:
-    """How many watches there are, by connection."""
+    """The watch counts per connection and per member, checked against `WatchLimits`."""
 
     def __init__(self, limits: WatchLimits) -> None:
         self.limits = limits
@@ -56,7 +56,7 @@ class Allowance:
         self._by_connection: dict[object, int] = {}
 
     def refusal(self, connection: object) -> str:
-        """Why this connection may have no more; empty: it may."""
+        """Return why this connection may open no more watches, or an empty string if it may."""
         if self._by_connection.get(connection, 0) >= self.limits.per_connection:
             return f"chainfire: too many watches on this connection, {self.limits.per_connection} are allowed"
         if self.total >= self.limits.per_member:
@@ -64,7 +64,7 @@ class Allowance:
         return ""
 
     def count(self, connection: object, change: int) -> None:
-        """There are more, or less."""
+        """Add ``change``, which may be negative, to a connection's watch count."""
         self.total += change
         left = self._by_connection.get(connection, 0) + change
         if left:
@@ -74,7 +74,7 @@ class Allowance:
 
 
 class ClientWatch(Watch):
-    """A watch of a client."""
+    """A watch that a client created on a stream."""
 
     __slots__ = ("fragment", "id", "progress_notify", "start_revision", "stream", "told")
 
@@ -85,17 +85,17 @@ class ClientWatch(Watch):
         self.start_revision = request.start_revision
         self.fragment = request.fragment
         self.progress_notify = request.progress_notify
-        self.told = False  # of an event, since the last progress notification was due
+        self.told = False  # got an event since the last progress notification was due
 
 
 def frame(pieces: Iterable[bytes]) -> bytes:
-    """A message in pieces as it travels."""
+    """Join the pieces of a message and add the gRPC length prefix."""
     body = b"".join(pieces)
     return PREFIX.pack(0, len(body)) + body
 
 
 class Outlet:
-    """Messages to one client, in order. While it takes no more they wait, and ``on_room`` is called when it does."""
+    """An ordered send queue to one client. Under backpressure messages wait, and ``on_room`` is called after."""
 
     def __init__(self, call: StreamCall, stall_s: float, on_room: Callable[[], None]) -> None:
         self._call = call
@@ -106,11 +106,11 @@ class Outlet:
 
     @property
     def is_full(self) -> bool:
-        """Whether it is better to send nothing more for now."""
+        """Whether the client is applying backpressure."""
         return self._task is not None
 
     def send(self, framed: bytes) -> None:
-        """Send a message that is framed."""
+        """Send a message that already has its gRPC length prefix."""
         call = self._call
         if self._must_wait():
             self._waiting.append(framed[PREFIX_BYTES:])
@@ -119,7 +119,7 @@ class Outlet:
             call.connection.send_data(call, framed if as_it_is else call.pack(framed[PREFIX_BYTES:]))
 
     def send_large(self, pieces: list[bytes]) -> None:
-        """Send a message that is not put together: that would take as long as it is large."""
+        """Send a message in pieces, because joining a large one would block the event loop."""
         call = self._call
         if self._must_wait():
             self._waiting.append(b"".join(pieces))
@@ -133,7 +133,7 @@ class Outlet:
         return self._task is not None
 
     async def room(self) -> None:
-        """Wait until the client has taken what waits."""
+        """Wait until all queued messages have been sent."""
         while self._task is not None:
             await asyncio.wait([self._task])
 
@@ -144,7 +144,9 @@ class Outlet:
                 async with asyncio.timeout(self._stall_s):
                     await call.send(self._waiting.popleft())
         except TimeoutError:
-            log.warning("watches ended: the client does not read", peer=call.peer, seconds=self._stall_s)
+            log.warning(
+                "closing a watch stream because its client stopped reading", peer=call.peer, seconds=self._stall_s
+            )
             call.connection.send_reset(call, ErrorCode.ENHANCE_YOUR_CALM)
             call.on_reset(ErrorCode.ENHANCE_YOUR_CALM)
         except RpcError:
@@ -154,14 +156,14 @@ class Outlet:
         self._on_room()
 
     def close(self) -> None:
-        """Nothing more is sent."""
+        """Stop sending and drop the queued messages."""
         if self._task is not None:
             self._task.cancel()
         self._waiting.clear()
 
 
 class WatchStream:
-    """The watches of one call. ``held``: those that are ready and wait for room."""
+    """The watches of one call. ``held`` are ready watches that wait for the backpressure to end."""
 
     def __init__(
         self,
@@ -184,13 +186,13 @@ class WatchStream:
         self._rights = rights
         self._wake = wake
         self._next_id = 0
-        self._asked: deque[int] = deque()  # revisions as of which progress was asked for
+        self._asked: deque[int] = deque()  # the revision at each pending progress request
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     # -- requests --------------------------------------------------------------------------------------------------
 
     def handle(self, request: rpc_pb2.WatchRequest) -> None:
-        """One request of the client; what is none of them is ignored, as etcd does."""
+        """Handle one client request. As in etcd, unknown request types are ignored."""
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
             self._create(request.create_request)
@@ -232,7 +234,7 @@ class WatchStream:
         return ID_IN_USE if request.watch_id in self.watches and request.watch_id else ""
 
     def end_forbidden(self) -> None:
-        """The users have changed: end the watches of keys that the client may not read any more."""
+        """Cancel the watches on keys that the client may no longer read after a change of users or roles."""
         for watch in list(self.watches.values()):
             if reason := self._rights.loss(watch.selection):
                 self._remove(watch)
@@ -256,7 +258,7 @@ class WatchStream:
         self.outlet.send(frame((header, response.SerializeToString())))
 
     def deliver(self, watch: ClientWatch, batch: EventBatch) -> None:
-        """Tell the client what its watch has got."""
+        """Send a batch of events to the client, or cancel the watch if its revision is compacted."""
         if batch.compacted:
             self._remove(watch)
             self._answer(WatchResponse(watch_id=watch.id, canceled=True, compact_revision=batch.compacted), revision=0)
@@ -264,7 +266,7 @@ class WatchStream:
         watch.told = True
         parts = batch.parts
         if len(parts) == 1:
-            if batch.message is None or batch.message[0] != watch.id:  # most have the same: the first of their stream
+            if batch.message is None or batch.message[0] != watch.id:  # most share an ID: their stream's first
                 batch.message = watch.id, frame((self._front(watch, batch), *parts))
             self.outlet.send(batch.message[1])
         elif watch.fragment:
@@ -280,11 +282,11 @@ class WatchStream:
 
     @property
     def asks_progress(self) -> bool:
-        """Whether the client waits for word on how far its watches are."""
+        """Whether a progress request is pending."""
         return bool(self._asked)
 
     def answer_progress(self) -> None:
-        """Tell how far all watches are, if somebody asked and they are as far as the store was then."""
+        """Answer each progress request once all watches have reached the revision at which it arrived."""
         while self._asked:
             asked = self._asked[0]
             watches = self.watches.values()
@@ -295,7 +297,7 @@ class WatchStream:
             self._answer(WatchResponse(watch_id=NO_WATCH), revision=reached)
 
     def notify_progress(self) -> None:
-        """Tell those watches how far they are that wanted to know, and have heard nothing for a while."""
+        """Send a progress notification to each idle watch that has ``progress_notify``."""
         for watch in self.watches.values():
             if watch.progress_notify and not watch.told and not self.outlet.is_full:
                 reached = self._hub.progress(watch)
@@ -303,7 +305,7 @@ class WatchStream:
                     self._answer(WatchResponse(watch_id=watch.id), revision=reached)
             watch.told = False
 
-    # -- its end ---------------------------------------------------------------------------------------------------
+    # -- shutdown --------------------------------------------------------------------------------------------------
 
     def _on_room(self) -> None:
         held, self.held = self.held, []
@@ -312,14 +314,14 @@ class WatchStream:
         self._wake()
 
     def end(self, error: RpcError) -> None:
-        """End the call with this status, for a reason that is not its client's."""
+        """End the call from the server side with this status."""
         self.call.finish(error.code, error.message)
         self.call.end_with(error)
         if not self.ended.done():
             self.ended.set_result(None)
 
     def close(self) -> None:
-        """The call has ended."""
+        """Release the stream's watches after the call has ended."""
         self.outlet.close()
         for watch in list(self.watches.values()):
             self._remove(watch)

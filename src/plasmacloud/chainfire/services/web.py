@@ -1,6 +1,6 @@
-"""What a member answers to plain HTTP on its client port: health, version, metrics, and etcd's JSON gateway.
+"""The HTTP endpoints on a member's client port: health, version, metrics and etcd's JSON gateway.
 
-Paths and forms are etcd's 3.5; ``/livez`` and ``/readyz`` those of its later patch releases.
+Paths and formats are those of etcd 3.5; ``/livez`` and ``/readyz`` come from its later patch releases.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from plasmacloud.storage.wal import Wal
 
 _READ_TIMEOUT_S = 5.0
 _RANGE: Final = "/etcdserverpb.KV/Range"
-_ASKED_WHO: Final = (USER_EMPTY.message, PERMISSION_DENIED.message)
+_AUTH_ERRORS: Final = (USER_EMPTY.message, PERMISSION_DENIED.message)
 
 KV_PATHS: Final[Mapping[str, str]] = {
     "/v3/kv/range": _RANGE,
@@ -92,7 +92,7 @@ STREAM_PATHS: Final[Mapping[str, str]] = {
 
 
 def _concurrency_paths(service: str, *methods: str) -> dict[str, str]:
-    """Of etcd's services for locks and elections."""
+    """Return the gateway paths for methods of etcd's Lock or Election service."""
     name = service.lower()
     return {f"/v3/{name}/{method.lower()}": f"/v3{name}pb.{service}/{method}" for method in methods}
 
@@ -100,13 +100,15 @@ def _concurrency_paths(service: str, *methods: str) -> dict[str, str]:
 LOCK_PATHS: Final = _concurrency_paths("Lock", "Lock", "Unlock")
 ELECTION_PATHS: Final = _concurrency_paths("Election", "Campaign", "Proclaim", "Leader", "Resign")
 OBSERVE_PATHS: Final = _concurrency_paths("Election", "Observe")
-_PATIENT: Final = frozenset(_concurrency_paths("Lock", "Lock") | _concurrency_paths("Election", "Campaign", "Observe"))
-"""They answer when it is the caller's turn."""
+_BLOCKING_PATHS: Final = frozenset(
+    _concurrency_paths("Lock", "Lock") | _concurrency_paths("Election", "Campaign", "Observe")
+)
+"""The paths that block until it is the caller's turn."""
 
 MISSING_PATHS: Final[Mapping[str, str]] = {
     "/v3/maintenance/downgrade": "/etcdserverpb.Maintenance/Downgrade",
 }
-"""Methods that etcd has and this version does not: the gateway says so by name, as gRPC does."""
+"""The etcd methods that this version lacks. The gateway reports them by name as unimplemented, as gRPC does."""
 
 Check = Callable[[], Awaitable[None]]
 
@@ -114,7 +116,7 @@ Check = Callable[[], Awaitable[None]]
 def member_web(
     table: ServiceTable, replica: Replica, store: RecordStore, wal: Wal, server: Callable[[], Server | None]
 ) -> WebTable:
-    """The pages of a member; ``server`` finds the server that will serve them."""
+    """Build a member's HTTP routes. ``server`` returns the server that will serve them."""
 
     def totals() -> tuple[Counters, int]:
         serving = server()
@@ -128,19 +130,19 @@ def member_web(
 
 
 class MemberWeb:
-    """The pages of one member."""
+    """A member's HTTP handlers."""
 
     def __init__(
         self, table: ServiceTable, replica: Replica, metrics: MemberMetrics, server: Callable[[], Server | None]
     ) -> None:
-        """``table``: the member's gRPC services, which the gateway and the health checks call."""
+        """Create the handlers. ``table`` holds the gRPC services that the gateway and the health checks call."""
         self._server = server
         self._table = table
         self._replica = replica
         self._metrics = Metrics(metrics.collect, GrpcMetrics(table, server).collect)
 
     def pages(self) -> WebTable:
-        """Everything that is served."""
+        """Return the table of all HTTP routes."""
         web = WebTable()
         web.get("/health", self._health)
         web.get("/livez", self._checks({"serializable_read": lambda: self._read(serializable=True)}))
@@ -160,7 +162,7 @@ class MemberWeb:
         gateway.bind_streams(STREAM_PATHS, rpc_pb2.DESCRIPTOR, self._server)
         gateway.bind(LOCK_PATHS, lock_pb2.DESCRIPTOR)
         gateway.bind(ELECTION_PATHS, election_pb2.DESCRIPTOR)
-        web.patient = set(_PATIENT)
+        web.patient = set(_BLOCKING_PATHS)
         gateway.bind_streams(OBSERVE_PATHS, election_pb2.DESCRIPTOR, self._server)
         gateway.bind_missing(MISSING_PATHS)
         return web
@@ -168,7 +170,7 @@ class MemberWeb:
     async def _health(self, request: HttpRequest) -> HttpResponse:
         serializable = request.parameters().get("serializable") == ["true"]
         reason, space = "", self._replica.space
-        # As etcd's alarm; but while writes go on, only where the disk is full.
+        # Like etcd's alarm, but while the cluster accepts writes, only a member that is short of space reports it.
         alarm = space.blocked or space.own is not Space.ENOUGH
         if alarm and "NOSPACE" not in request.parameters().get("exclude", []):
             reason = "ALARM NOSPACE"
@@ -209,13 +211,13 @@ class MemberWeb:
             async with asyncio.timeout(_READ_TIMEOUT_S):
                 await call_locally(self._table, _RANGE, body, metadata=metadata, shed=False)
         except RpcError as error:
-            if error.message not in _ASKED_WHO:  # users are on: that it asks shows that it serves
+            if error.message not in _AUTH_ERRORS:  # an authentication error shows that the member is serving
                 raise
         except TimeoutError:
-            raise RpcError(StatusCode.DEADLINE_EXCEEDED, "the read took too long") from None
+            raise RpcError(StatusCode.DEADLINE_EXCEEDED, "the health check read timed out") from None
 
     async def _version(self, _: HttpRequest) -> HttpResponse:
-        """Clients read etcd's two as numbers and dots. A cluster of etcd has no patch level."""
+        """Report the versions. Clients parse etcd's two as digits and dots; a cluster version has patch level 0."""
         cluster = f"{API_VERSION.rpartition('.')[0]}.0"
         return json_response({"etcdserver": API_VERSION, "etcdcluster": cluster, "plasmacloud": __version__})
 

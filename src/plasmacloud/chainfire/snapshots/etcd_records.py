@@ -1,8 +1,8 @@
-"""A database of etcd as records of ChainFire, for a new cluster that goes on with its revisions.
+"""Conversion of an etcd database into a ChainFire snapshot, for a new cluster that continues its revisions.
 
-Both keep a record for each change, under its revision, and both are etcd's ``KeyValue``. So keys keep their revisions
-and versions, the past back to the last compaction can be read and watched, and leases have their keys. Users come along
-with their passwords, roles with what they permit.
+Both store one ``KeyValue`` record per change, under its revision. So keys keep their revisions and versions, the
+history back to the last compaction can be read and watched, and leases keep their keys. Users keep their passwords, and
+roles their permissions.
 """
 
 from collections.abc import Iterator, Mapping
@@ -24,12 +24,12 @@ from plasmacloud.storage.record_store import DEFAULT_PIN_S, Sealed
 from plasmacloud.storage.snapshot import write_snapshot
 
 _INDEX: Final = 1
-"""Of the entry that all of it comes from, as it were."""
+"""The nominal log index of all converted data."""
 _NO_CLUSTER: Final = 0
 
 
 def convert_etcd(source: Path, snapshot: Path) -> None:
-    """Write a snapshot that begins a new cluster with the data of an etcd. Raises `NotEtcd` and `StorageError`."""
+    """Convert an etcd database into a snapshot file. Raises `NotEtcd` or `StorageError`."""
     with EtcdFile(source) as file:
         write_snapshot(_Records(file), snapshot, cluster_id=_NO_CLUSTER, describe=mark_of_state)
 
@@ -42,7 +42,7 @@ def _users(file: EtcdFile) -> bytes:
 
 
 class _Records:
-    """What a snapshot is written from."""
+    """An adapter that presents an etcd database as the source of a snapshot."""
 
     age_s = 0.0
 
@@ -53,7 +53,7 @@ class _Records:
 
     @contextmanager
     def pin(self, *, max_age_s: float = DEFAULT_PIN_S) -> Iterator[Self]:
-        """Nobody changes the file."""
+        """Yield the records. The file does not change, so there is nothing to pin."""
         yield self
 
     def meta(self) -> Mapping[str, bytes]:
@@ -88,7 +88,7 @@ class _Records:
             yield chunk
 
     def _kept(self) -> Iterator[EtcdRecord]:
-        """Without deletions of what is compacted away: etcd keeps one at the very revision of the compaction."""
+        """Yield the records, skipping tombstones of compacted keys, which etcd keeps at the compaction revision."""
         known: set[bytes] = set()
         for record in self._file.records():
             if not record.is_deletion:

@@ -1,13 +1,13 @@
-"""Snapshots between members: when raft says that a member needs one, make it, send it; or receive one, and install it.
+"""Snapshot transfers between members: creating and sending a snapshot, or receiving and installing one.
 
-The transfer itself is in `transfer` (pure); this shell gives it files, frames and time. One snapshot file
-serves every member that needs one at the time, and is made anew when the log no longer continues behind it. Making,
-checking and preparing a snapshot happen on worker threads. No file outlives its use: that of a sender goes when nobody
-has needed it for a while, that of a receiver with the start that has installed it.
+The protocol is in `transfer`, which is pure; this module provides its files, frames and time. One snapshot file serves
+all members that need one, and is re-created when the log no longer continues from it. Snapshots are created, verified
+and prepared on worker threads. A sender deletes its file after it has been unused for a while, and a receiver during
+the start that installs it.
 
-The receiving member installs by starting anew: everything is closed, the snapshot takes the place of the state, and
-the member opens again, as after a crash. So there is one way in which a state comes into being, the start, and a member
-that was too far behind to be useful is the only one that pauses.
+A member installs a snapshot by restarting in-process: it closes everything, replaces the state with the snapshot, and
+opens again as after a crash. So state is only ever loaded at startup, and the only member that pauses is one that was
+too far behind to be useful.
 """
 
 import asyncio
@@ -35,23 +35,23 @@ _OUTGOING = "outgoing.snapshot"
 _RETRY_S = 2.0
 _MAX_RETRY_S = 10.0
 CLIENT_PREFIX = "client-"
-"""Directories of snapshots that are on their way to clients begin so."""
+"""The name prefix of directories for snapshots that are being sent to clients."""
 
-_OF_AN_EARLIER_LIFE = (CLIENT_PREFIX, _OUTGOING, COMPLETE)
-"""Files that nobody needs any more begin so: sent, installed, or on their way to a client when the process ended."""
+_LEFTOVER_PREFIXES = (CLIENT_PREFIX, _OUTGOING, COMPLETE)
+"""The name prefixes of files left over from an earlier run: sent, installed, or being streamed to a client."""
 
 log = get_logger("snapshot")
 
 
 class Received(msgspec.Struct, frozen=True):
-    """A snapshot that is complete, checked, and prepared beside the present state: the member has to start anew."""
+    """A verified snapshot, prepared beside the current state. The member must restart to install it."""
 
     path: Path
     info: SnapshotInfo
 
 
 class SnapshotFlow:
-    """All transfers of one member. Call `tick` often (every few milliseconds), on the event loop."""
+    """A member's snapshot transfers. Call `tick` on the event loop every few milliseconds."""
 
     def __init__(
         self,
@@ -72,19 +72,19 @@ class SnapshotFlow:
         stores: RecordStores,
         config: TransferConfig | None = None,
     ) -> None:
-        """``directory`` is for the files of transfers. ``make(path)`` writes a snapshot of the state as it is now.
+        """Set up the transfers, with their files in ``directory``.
 
-        ``applied()``: the index that the state has reached. ``continues(index)``: the log goes on behind that index.
-        ``send(member, frame)`` is False when the frame cannot leave now. ``report(member, success)`` tells raft.
-        ``has_space()``: whether this member can take a snapshot at all.
-        ``on_fatal(error)`` is told of a defect: without it nothing would ever be sent or received again.
+        ``make(path)`` writes a snapshot of the current state. ``applied()`` returns the applied index.
+        ``continues(index)`` returns whether the log continues after that index. ``send(member, frame)`` returns False
+        if the frame cannot be sent now. ``report(member, success)`` informs Raft. ``has_space()`` returns whether this
+        member can accept a snapshot. ``on_fatal(error)`` reports an internal error, after which no transfer would work.
         """
         self._directory = directory
         self._disk = disk
         self._stores = stores
         self._incoming = IncomingFile.open(self._directory, disk=disk)
         for name in disk.list_directory(self._directory):
-            if name.startswith(_OF_AN_EARLIER_LIFE):
+            if name.startswith(_LEFTOVER_PREFIXES):
                 with contextlib.suppress(OSError):
                     disk.remove_tree(self._directory / name)
         self._data_dir = data_dir
@@ -105,8 +105,8 @@ class SnapshotFlow:
         self._making: asyncio.Task[None] | None = None
         self._outgoing: SnapshotInfo | None = None
         self._file: DiskFile | None = None
-        self._kept_until = 0.0  # somebody received the outgoing snapshot a moment ago
-        self._failures: dict[int, int] = {}  # by member: how many in a row were not delivered
+        self._kept_until = 0.0  # keep the log until then for a member that just received the snapshot
+        self._failures: dict[int, int] = {}  # consecutive failed deliveries, by member
         self._used_at = 0.0  # when it was last made, offered or sent
         self._receiver = Receiver(self._incoming, self._config)
         self._finishing: asyncio.Task[None] | None = None
@@ -116,22 +116,22 @@ class SnapshotFlow:
 
     @property
     def floor(self) -> int | None:
-        """The log must go on behind this index while members receive a snapshot of it; None: no such wish.
+        """The index after which the log must be kept for members that receive a snapshot, or None.
 
-        And for a while longer: who has received one installs it and starts anew, and would need the next one if the log
-        began behind it by then.
+        The log is kept a while longer after delivery, because the receiver first installs the snapshot and restarts,
+        and would need another one if the log had been truncated by then.
         """
         wanted = self._senders or self._loop.time() < self._kept_until
         return self._outgoing.index if self._outgoing is not None and wanted else None
 
     def percent(self) -> Mapping[int, int]:
-        """How much of its snapshot each receiving member has."""
+        """Return the progress of each outgoing transfer, by member ID."""
         return {member: sender.percent for member, sender in self._senders.items()}
 
     def wanted(self, member: int, least_index: int = 0) -> None:
-        """Raft has found that the log no longer reaches back to what this member needs; or it has asked for it.
+        """Send a snapshot to a member that the log cannot catch up, or that asked for one.
 
-        ``least_index``: older ones are no use.
+        The snapshot's index must be at least ``least_index``.
         """
         if member in self._senders or member in self._wanting:
             return
@@ -145,13 +145,13 @@ class SnapshotFlow:
 
     async def _make_one(self) -> None:
         try:
-            # The log does not reach back to the old one any more, so it is no use to those who are receiving it either.
+            # The log no longer continues from the old snapshot, so its current receivers need the new one too.
             self._wanting.update(self._senders)
             self._close_outgoing("a newer snapshot is needed")
             started = self._loop.time()
             info = await self._make(self._directory / _OUTGOING)
             log.info(
-                "snapshot made",
+                "snapshot created",
                 index=info.index,
                 records=info.records,
                 size=format_size(info.size_bytes),
@@ -162,8 +162,8 @@ class SnapshotFlow:
             for member in sorted(self._wanting):
                 self._offer(member)
         except (StorageError, OSError) as error:
-            log.warning("no snapshot could be made", error=str(error))
-            await asyncio.sleep(_RETRY_S)  # as soon as raft hears of it, it wants the next one
+            log.warning("cannot create a snapshot", error=str(error))
+            await asyncio.sleep(_RETRY_S)  # Raft asks again as soon as the failure is reported
             for member in sorted(self._wanting):
                 self._report(member, False)
         finally:
@@ -171,12 +171,12 @@ class SnapshotFlow:
             self._making = None
 
     async def _remove_outgoing(self) -> None:
-        """Nobody has needed it for a while. Who wants one meanwhile gets the next."""
-        self._close_outgoing("it is removed")
+        """Delete the unused outgoing snapshot. A member that needs one meanwhile gets a new one."""
+        self._close_outgoing("the snapshot is being deleted")
         try:
             await self._loop.run_in_executor(None, self._disk.remove, self._directory / _OUTGOING)
         except OSError as error:
-            log.warning("a snapshot that is not needed any more stays", reason=str(error))
+            log.warning("cannot delete an unused snapshot", reason=str(error))
         finally:
             self._making = None
         if self._wanting:
@@ -212,11 +212,11 @@ class SnapshotFlow:
             return
         log.warning("snapshot not delivered", to=self._name_of(member), reason=sender.reason)
         failures = self._failures[member] = self._failures.get(member, 0) + 1
-        # As soon as raft hears of it, it wants the next one: a member whose disk is full would be sent one for ever.
+        # Back off: Raft asks again as soon as the failure is reported, even if the receiver's disk stays full.
         self._loop.call_later(min(_RETRY_S * 2 ** (failures - 1), _MAX_RETRY_S), self._report, member, False)
 
     def stop_sending(self, why: str) -> None:
-        """This member leads no more: the next leader will offer a snapshot of its own."""
+        """Abort all outgoing transfers, for example after losing leadership; the next leader offers its own."""
         for member, sender in self._senders.items():
             self._send(member, encode_frame(sender.abort(why)))
         self._senders.clear()
@@ -228,7 +228,7 @@ class SnapshotFlow:
             self._file.close()
             self._file = None
 
-    # Both
+    # Sending and receiving
 
     def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
@@ -240,7 +240,7 @@ class SnapshotFlow:
             self._on_fatal(error)
 
     def on_frame(self, member: int, data: bytes) -> None:
-        """A frame of a transfer. Raises `BadFrame`, which ends the connection."""
+        """Handle a transfer frame. Raises `BadFrame`, which closes the connection."""
         frame = decode_frame(data)
         now = self._loop.time()
         if member in self._senders:
@@ -252,7 +252,7 @@ class SnapshotFlow:
             self._send(member, encode_frame(Abort(frame.transfer, "the disk of the receiver is full")))
             return
         if isinstance(frame, Offer) and frame.index <= self._applied():
-            # It is here: installed by an earlier life, whose word of it may not have arrived, or overtaken by the log.
+            # Already here: an earlier run installed it and its DONE may be lost, or the log has overtaken it.
             self._send(member, encode_frame(Done(frame.transfer)))
             return
         try:
@@ -263,13 +263,13 @@ class SnapshotFlow:
         self._answer(answers)
 
     def connected(self, member: int) -> None:
-        """There is a new connection to the member."""
+        """Resume a transfer after a new connection to the member."""
         if member in self._senders:
             self._senders[member].connected(self._loop.time())
             self._poll(member)
 
     def tick(self) -> None:
-        """Time has passed."""
+        """Handle timeouts, rate limits and the removal of an unused snapshot."""
         now = self._loop.time()
         if self._senders or self._making is not None:
             self._used_at = now
@@ -282,12 +282,12 @@ class SnapshotFlow:
             self._answer(self._receiver.poll(now))
 
     async def close(self) -> None:
-        """Stop everything; what has arrived stays for the next start."""
+        """Stop all transfers. Received data is kept for the next start."""
         for task in (self._making, self._finishing):
             if task is not None:
                 task.cancel()
                 await asyncio.gather(task, return_exceptions=True)
-        self._close_outgoing("the member stops")
+        self._close_outgoing("the member is stopping")
         self._incoming.close()
 
     # Receiving
@@ -299,7 +299,7 @@ class SnapshotFlow:
             self._finishing = self._begin(self._finish())
 
     async def _finish(self) -> None:
-        """Everything has arrived: check it and build the state from it, beside the present one."""
+        """Verify the received snapshot and build a new state from it beside the current one."""
         try:
             if self._arrived is None:
                 self._arrived = await self._loop.run_in_executor(None, self._incoming.finish)
@@ -309,14 +309,14 @@ class SnapshotFlow:
             )
             await self._loop.run_in_executor(None, prepare)
         except DamagedSnapshot as error:
-            log.warning("the snapshot did not arrive intact", error=str(error))
+            log.warning("the received snapshot is damaged", error=str(error))
             self._finishing = self._arrived = None
             self._answer(self._receiver.verified(str(error), self._loop.time()))
             return
         except PlasmaError as error:
-            log.error("cannot prepare the snapshot, will be tried again", error=str(error))
+            log.error("cannot prepare the received snapshot; will retry", error=str(error))
             self._finishing = None
             return
-        log.info("snapshot received, starting anew with it", index=info.index, size=format_size(info.size_bytes))
+        log.info("snapshot received, restarting to install it", index=info.index, size=format_size(info.size_bytes))
         self._answer(self._receiver.verified("", self._loop.time()))
         self._on_received(Received(path, info))

@@ -1,4 +1,4 @@
-"""What two members say to each other while one sends the other a snapshot: frames as bytes.
+"""The wire format of snapshot transfers between members.
 
 A frame is its kind (u8), the CRC-32 of kind and rest (u32), and the rest; integers are little endian::
 
@@ -8,7 +8,7 @@ A frame is its kind (u8), the CRC-32 of kind and rest (u32), and the rest; integ
     DONE     u64 transfer
     ABORT    u64 transfer  reason (UTF-8)
 
-The transfer's number is the beginning of the snapshot's SHA-256, so that both sides recognise an earlier one.
+The transfer ID is the first 8 bytes of the snapshot's SHA-256, so both sides can recognise an earlier transfer.
 """
 
 import struct
@@ -29,11 +29,11 @@ _TRANSFER = struct.Struct("<Q")
 
 
 class BadFrame(PlasmaError):
-    """The bytes are no frame of a transfer."""
+    """A snapshot transfer frame is malformed."""
 
 
 class FrameKind(IntEnum):
-    """The first byte."""
+    """The type of a frame, which is its first byte."""
 
     OFFER = 1
     REQUEST = 2
@@ -43,7 +43,7 @@ class FrameKind(IntEnum):
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """There is this snapshot. Repeated until it is answered."""
+    """The announcement of a snapshot, repeated until it is answered."""
 
     size_bytes: int
     sha256: bytes
@@ -52,12 +52,12 @@ class Offer(msgspec.Struct, frozen=True):
 
     @property
     def transfer(self) -> int:
-        """The number that the other frames carry."""
+        """The transfer ID that the other frames carry."""
         return int.from_bytes(self.sha256[:8], "little")
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True):
-    """Everything before ``offset`` is here; send up to ``window`` bytes from there. ``again``: begin at it anew."""
+    """A request for up to ``window_bytes`` from ``offset``, acknowledging everything before. ``again`` rewinds."""
 
     transfer: int
     offset: int
@@ -66,7 +66,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True):
 
 
 class Chunk(msgspec.Struct, frozen=True):
-    """A piece of the file."""
+    """A piece of the snapshot file."""
 
     transfer: int
     offset: int
@@ -74,13 +74,13 @@ class Chunk(msgspec.Struct, frozen=True):
 
 
 class Done(msgspec.Struct, frozen=True):
-    """The file is complete and verified."""
+    """The receiver's confirmation that the file is complete and verified."""
 
     transfer: int
 
 
 class Abort(msgspec.Struct, frozen=True):
-    """There will be no more frames of this transfer from this side."""
+    """A notice that the sending side has given up the transfer."""
 
     transfer: int
     reason: str
@@ -90,7 +90,6 @@ Frame = Offer | SnapshotRequest | Chunk | Done | Abort
 
 
 def encode_frame(frame: Frame) -> bytes:
-    """The frame as bytes."""
     if isinstance(frame, Chunk):
         return _frame(FrameKind.CHUNK, _CHUNK.pack(frame.transfer, frame.offset) + frame.data)
     if isinstance(frame, SnapshotRequest):
@@ -106,15 +105,15 @@ def encode_frame(frame: Frame) -> bytes:
 
 
 def decode_frame(data: bytes) -> Frame:
-    """Raises `BadFrame` for anything that `encode_frame` does not make, altered frames included."""
+    """Decode a frame. Raises `BadFrame` if it is malformed or fails its checksum."""
     try:
         kind, crc = _HEAD.unpack_from(data)
         body = data[_HEAD.size :]
         if crc32(body, kind) != crc:
-            raise BadFrame(f"a frame of a snapshot transfer of {len(data)} bytes is damaged")
+            raise BadFrame(f"snapshot transfer frame of {len(data)} bytes is damaged")
         return _decode(FrameKind(kind), body)
     except (struct.error, ValueError) as error:
-        raise BadFrame(f"no frame of a snapshot transfer: {error}") from None
+        raise BadFrame(f"invalid snapshot transfer frame: {error}") from None
 
 
 def _frame(kind: FrameKind, body: bytes) -> bytes:
@@ -126,7 +125,7 @@ def _decode(kind: FrameKind, body: bytes) -> Frame:
         transfer, offset = _CHUNK.unpack_from(body)
         data = body[_CHUNK.size :]
         if not 0 < len(data) <= MAX_CHUNK_BYTES:
-            raise BadFrame(f"a piece of a snapshot has {len(data)} bytes")
+            raise BadFrame(f"snapshot chunk has an invalid size of {len(data)} bytes")
         return Chunk(transfer, offset, data)
     if kind is FrameKind.REQUEST:
         transfer, offset, window_bytes, again = _REQUEST.unpack(body)
@@ -135,7 +134,7 @@ def _decode(kind: FrameKind, body: bytes) -> Frame:
         transfer, size_bytes, sha256, index, term = _OFFER.unpack(body)
         offer = Offer(size_bytes, sha256, index, term)
         if offer.transfer != transfer:
-            raise BadFrame("an offer contradicts itself")
+            raise BadFrame("the transfer ID of a snapshot offer does not match its hash")
         return offer
     (transfer,) = _TRANSFER.unpack_from(body)
     if kind is FrameKind.DONE:

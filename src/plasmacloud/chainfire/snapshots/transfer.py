@@ -1,19 +1,18 @@
-"""Sending a snapshot to a member that is too far behind for the log: both sides as state machines.
+"""The sender and receiver state machines for a snapshot transfer to a member that the log cannot catch up.
 
-Nothing here reads a clock, a socket or a disk by itself: time is an argument (seconds of any monotonic clock), frames
-go in and come out, the sender reads pieces of the file through a function, the receiver writes into an `Incoming`.
+This module does no I/O. Time is an argument (monotonic seconds), frames go in and out, the sender reads the file
+through a function, and the receiver writes into an `Incoming`.
 
-**The sender** offers the snapshot until it is asked for pieces, and then sends what was asked for and no more: the
-receiver's window bounds what is under way, a token bucket bounds the rate, and at most one piece at a time is in
-memory. It gives up when the receiver was silent for too long.
+**The sender** offers the snapshot until the receiver requests chunks, and then sends only what was requested. The
+receiver's window bounds the data in flight, a token bucket bounds the rate, and at most one chunk is in memory. The
+sender gives up if the receiver is silent for too long.
 
-**The receiver** decides where to go on: from the byte up to which it has everything, whatever the connection, this
-process or the sender has been through in between. It asks for more as it takes pieces in, and again from its position
-when pieces went missing. When it has all, somebody else verifies the file (that takes a while, on a worker thread) and
-tells it the result; a file that arrived but is not what was offered is fetched once more from the beginning.
+**The receiver** decides where to resume: at the first byte it lacks, even after a reconnect or a restart of either
+side. It requests more as chunks arrive, and rewinds the sender if chunks are missing. When the file is complete, the
+caller verifies it on a worker thread and reports the result. A file that does not match the offer is fetched once more
+from the start.
 
-Losing a frame, a connection or either process costs time, never the transfer; and every transfer ends: with DONE, or
-with a reason.
+A lost frame, connection or process costs time but not the transfer, and every transfer ends with DONE or with a reason.
 """
 
 from collections.abc import Callable
@@ -36,19 +35,19 @@ from plasmacloud.chainfire.snapshots.frames import (
 
 
 class TransferConfig(msgspec.Struct, frozen=True):
-    """Sizes in bytes, times in seconds. ``rate_bytes_s`` 0: as fast as it goes."""
+    """Transfer settings, with sizes in bytes and times in seconds. A ``rate_bytes_s`` of 0 means no limit."""
 
     chunk_bytes: int = 64 * 1024
     window_bytes: int = 1024 * 1024
     rate_bytes_s: float = 0.0
     burst_bytes: int = 1024 * 1024
     repeat_s: float = 1.0  # unanswered offers and requests are repeated
-    silence_s: float = 30.0  # then the other side is given up
-    attempts: int = 2  # how often a complete file may turn out not to be what was offered
+    silence_s: float = 30.0  # give up after this long without a frame
+    attempts: int = 2  # downloads of a file that fails verification
 
 
 class TransferState(Enum):
-    """Where either side is."""
+    """The state of the sender or the receiver."""
 
     IDLE = "idle"  # receiver: nothing offered yet, or the last one is over
     OFFERING = "offering"
@@ -59,7 +58,7 @@ class TransferState(Enum):
 
 
 class TokenBucket:
-    """So many bytes a second on average, and at most a burst at once. Debt is allowed: a piece goes whole."""
+    """A rate limiter with an average rate and a burst size. It allows debt, so that chunks are sent whole."""
 
     def __init__(self, rate_bytes_s: float, burst_bytes: int, now: float) -> None:
         self._rate = rate_bytes_s
@@ -68,7 +67,7 @@ class TokenBucket:
         self._at = now
 
     def wait_s(self, now: float) -> float:
-        """Seconds until something may be taken; 0: now."""
+        """Return the seconds until data may be sent, or 0 if it may be sent now."""
         if not self._rate:
             return 0.0
         self._level = min(self._burst, self._level + max(now - self._at, 0.0) * self._rate)
@@ -76,22 +75,22 @@ class TokenBucket:
         return 0.0 if self._level > 0 else -self._level / self._rate + 1e-6
 
     def take(self, size_bytes: int) -> None:
-        """Something was sent."""
+        """Account for bytes that were sent."""
         if self._rate:
             self._level -= size_bytes
 
 
 class Sender:
-    """One transfer to one member. `poll` whenever something came in, or `wake_at` has come."""
+    """The sending side of one transfer. Call `poll` after each incoming frame and at `wake_at`."""
 
     def __init__(
         self, offer: Offer, read: Callable[[int, int], bytes], now: float, config: TransferConfig | None = None
     ) -> None:
-        """``read(offset, size)`` returns that many bytes of the file; it may raise `StorageError`."""
+        """Start offering. ``read(offset, size)`` returns that part of the file and may raise `StorageError`."""
         self.offer = offer
         self.state = TransferState.OFFERING
         self.reason = ""
-        self.acknowledged = 0  # the receiver has everything before
+        self.acknowledged = 0  # the receiver has everything before this offset
         self.config = config or TransferConfig()
         assert 0 < self.config.chunk_bytes <= MAX_CHUNK_BYTES
         self._read = read
@@ -103,16 +102,16 @@ class Sender:
 
     @property
     def over(self) -> bool:
-        """Whether nothing more will happen."""
+        """Whether the transfer has finished or was aborted."""
         return self.state in (TransferState.DONE, TransferState.ABORTED)
 
     @property
     def percent(self) -> int:
-        """How much has been sent."""
+        """The percentage of the file that has been sent."""
         return 100 * self._next // max(self.offer.size_bytes, 1)
 
     def on_frame(self, frame: Frame, now: float) -> None:
-        """The receiver says something. Frames of other transfers are ignored."""
+        """Handle a frame from the receiver. Frames of other transfers are ignored."""
         if self.over or isinstance(frame, Offer | Chunk) or frame.transfer != self.offer.transfer:
             return
         self._heard_at = now
@@ -126,7 +125,7 @@ class Sender:
             self._requested(frame)
 
     def connected(self, now: float) -> None:
-        """There is a new connection: what was under way is lost. The receiver is asked where to go on."""
+        """Offer the snapshot again after a reconnect, so that the receiver says where to resume."""
         if not self.over:
             self.state = TransferState.OFFERING
             self._limit = self._next
@@ -140,8 +139,8 @@ class Sender:
             self._end(f"the receiver was silent for {format_duration(self.config.silence_s)}")
             send(Abort(self.offer.transfer, self.reason))
             return
-        if self.state is TransferState.MOVING and now - self._heard_at >= self._patience_s:
-            self.connected(now)  # perhaps the receiver was started anew and knows of nothing
+        if self.state is TransferState.MOVING and now - self._heard_at >= self._reoffer_after_s:
+            self.connected(now)  # the receiver may have restarted and lost the offer
         if self.state is TransferState.MOVING:
             self._send_pieces(now, send)
         elif now >= self._offer_at:
@@ -149,29 +148,29 @@ class Sender:
             send(self.offer)
 
     def wake_at(self, now: float) -> float:
-        """When `poll` has something to do although nothing came in; infinity: never."""
+        """Return the time of the next timeout or paced chunk, or infinity if there is none."""
         if self.over:
             return float("inf")
         deadline = self._heard_at + self.config.silence_s
         if self.state is TransferState.OFFERING:
             return min(deadline, self._offer_at)
-        deadline = min(deadline, self._heard_at + self._patience_s)
+        deadline = min(deadline, self._heard_at + self._reoffer_after_s)
         return min(deadline, now + self._bucket.wait_s(now)) if self._next < self._limit else deadline
 
     def abort(self, reason: str) -> Abort:
-        """Stop; the frame tells the receiver."""
+        """Abort the transfer and return the frame that informs the receiver."""
         self._end(reason)
         return Abort(self.offer.transfer, self.reason)
 
     @property
-    def _patience_s(self) -> float:
+    def _reoffer_after_s(self) -> float:
         return self.config.silence_s / 4
 
     def _requested(self, frame: SnapshotRequest) -> None:
         if self.state is TransferState.OFFERING or frame.again:
             self._next = frame.offset
         elif frame.offset > self._next:
-            return  # from before a repetition
+            return  # predates a rewind
         self.state = TransferState.MOVING
         self.acknowledged = frame.offset
         window_bytes = min(frame.window_bytes, self.config.window_bytes)
@@ -198,7 +197,7 @@ class Sender:
 
 
 class Incoming(Protocol):
-    """Where the pieces go: `storage.incoming_snapshot.IncomingFile`."""
+    """The destination of received chunks; see `storage.incoming_snapshot.IncomingFile`."""
 
     position: int
 
@@ -208,7 +207,7 @@ class Incoming(Protocol):
 
 
 class Receiver:
-    """All transfers to this member, one at a time. Frames to send come back from each call."""
+    """The receiving side of all transfers to this member, one at a time. Its methods return the frames to send."""
 
     def __init__(self, incoming: Incoming, config: TransferConfig | None = None) -> None:
         self.state = TransferState.IDLE
@@ -221,22 +220,22 @@ class Receiver:
         self._repeat_at = 0.0
         self._repeat_s = self.config.repeat_s  # grows on a link that is slower than that
         self._requested = 0  # the end of the window asked for
-        self._gap = False  # asked again already for what is missing
+        self._gap = False  # the missing chunk was already requested again
         self._attempts = 0
 
     @property
     def received_bytes(self) -> int:
-        """How much of the offer is here."""
+        """The number of bytes received of the current offer."""
         return self._incoming.position if self.offer is not None else 0
 
     def on_frame(self, sender: int, frame: Frame, now: float) -> list[Frame]:
-        """A member says something; the answers go to that member."""
+        """Handle a frame and return the replies for its sender."""
         if isinstance(frame, Offer):
             return self._offered(sender, frame, now)
         if self.offer is None or sender != self.sender or frame.transfer != self.offer.transfer:
-            return []  # from before a restart, or of a sender that will hear from us no more and give up
+            return []  # from before a restart, or from a former sender, which will time out
         if isinstance(frame, Abort):
-            if self.state is TransferState.MOVING:  # behind that everything is here, whoever leads now
+            if self.state is TransferState.MOVING:  # later, the file is complete and the sender is not needed
                 self._end(f"the sender gave up: {frame.reason}")
         elif isinstance(frame, Chunk) and self.state is TransferState.MOVING:
             self._heard_at = now
@@ -244,7 +243,7 @@ class Receiver:
         return []
 
     def poll(self, now: float) -> list[Frame]:
-        """Time has passed: repeat a request, or give up. The frames go to `sender`."""
+        """Repeat a request or give up after a timeout, and return the frames for `sender`."""
         if self.state not in (TransferState.MOVING, TransferState.VERIFYING):
             return []
         assert self.offer is not None
@@ -259,15 +258,15 @@ class Receiver:
         return [self._ask(now, again=True)]
 
     def wake_at(self) -> float:
-        """When `poll` has something to do; infinity: never."""
+        """Return the time of the next timeout, or infinity if there is none."""
         if self.state is TransferState.MOVING:
             return min(self._repeat_at, self._heard_at + self.config.silence_s)
         return self._repeat_at if self.state is TransferState.VERIFYING else float("inf")
 
     def verified(self, problem: str, now: float) -> list[Frame]:
-        """The complete file was checked; ``problem`` is empty when it is what was offered.
+        """Handle the result of verifying the complete file. ``problem`` is empty if it matches the offer.
 
-        With a problem the incoming file has been discarded, and is fetched again while attempts are left.
+        Otherwise the file has been discarded, and is fetched again if attempts remain.
         """
         assert self.state is TransferState.VERIFYING
         assert self.offer is not None
@@ -276,7 +275,7 @@ class Receiver:
             return [Done(self.offer.transfer)]
         self._attempts += 1
         if self._attempts >= self.config.attempts:
-            return self._refuse(f"what arrived is not what was offered: {problem}")
+            return self._refuse(f"the received file does not match the offer: {problem}")
         return self._begin(now)
 
     def _offered(self, sender: int, offer: Offer, now: float) -> list[Frame]:
@@ -301,7 +300,7 @@ class Receiver:
         return self.offer.term, self.offer.index
 
     def _begin(self, now: float) -> list[Frame]:
-        """Go on with the offer from wherever the incoming file is."""
+        """Start or resume the download at the current end of the incoming file."""
         assert self.offer is not None
         self._heard_at = now
         self._repeat_s = self.config.repeat_s
@@ -311,7 +310,7 @@ class Receiver:
         except StorageError as error:
             return self._refuse(str(error))
         if self._incoming.position > self.offer.size_bytes:
-            return self._refuse("more is here than was offered")
+            return self._refuse("the partial file is larger than the offered snapshot")
         self.state, self.reason = TransferState.MOVING, ""
         return self._complete_or_ask(now, again=True)
 
@@ -342,7 +341,7 @@ class Receiver:
         return [self._ask(now, again=again)]
 
     def _ask(self, now: float, *, again: bool) -> SnapshotRequest:
-        """In the verifying phase this says nothing but "still here"."""
+        """Build the next request. During verification it serves only as a keepalive."""
         assert self.offer is not None
         self._repeat_at = now + self._repeat_s
         at = self.received_bytes if self.state is TransferState.MOVING else self.offer.size_bytes
@@ -356,5 +355,5 @@ class Receiver:
         return [Abort(transfer, reason)]
 
     def _end(self, reason: str) -> None:
-        """The transfer is over. What has arrived stays, for the next offer of the same snapshot."""
+        """Abort the transfer. The received data is kept for the next offer of the same snapshot."""
         self.state, self.reason, self.offer = TransferState.ABORTED, reason, None

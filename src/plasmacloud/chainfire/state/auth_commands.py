@@ -1,10 +1,11 @@
-"""Commands with the user who sends them, and those that change the users.
+"""Commands that carry their sender's identity, and commands that change users and roles.
 
-While users are on, a member looks up who sends a request, and puts that before the command. Whether he may do it is
-decided where the command is executed, by the state as of that entry: a right that was taken away in the entry before
-does not count any more, whichever member took the request, and whoever leads now. The body of an AS_USER command::
+While authentication is enabled, a member identifies the sender of a request and prefixes the command with that
+identity. Permission is checked when the command is executed, against the state at that entry. So a permission revoked
+by the previous entry no longer applies, whichever member took the request and whichever is the leader. The body of an
+AS_USER command is::
 
-    u64 revision   since which he has had his password, as the member knew him
+    u64 revision   auth revision of the user's password, as known to the receiving member
     u16 length, name
     u8 kind, body  the command itself
 """
@@ -36,7 +37,7 @@ PASSWORD_CHANGED = RefusalKind(StatusCode.ABORTED, "chainfire: not executed: the
 
 
 class LogIn(msgspec.Struct, frozen=True):
-    """The body of AUTHENTICATE: who, by which password (`User.password_revision`), and the beginning of his token."""
+    """The body of an AUTHENTICATE command: the user, their `User.password_revision`, and the token's prefix."""
 
     name: str
     password_revision: int
@@ -45,42 +46,42 @@ class LogIn(msgspec.Struct, frozen=True):
 
 @lru_cache(maxsize=1024)
 def encode_user(who: Identity) -> bytes:
-    """What goes before a command's kind and body."""
+    """Encode the identity that precedes the kind and body in an AS_USER command."""
     name = who.name.encode()
     return _WHO.pack(who.revision, len(name)) + name
 
 
 def _decode_user(body: bytes) -> tuple[Identity, int, bytes]:
-    """(who, kind, body) of an AS_USER command. Raises `RpcRefusal`."""
+    """Decode an AS_USER command into (identity, kind, body). Raises `RpcRefusal` if it is malformed."""
     try:
         revision, size = _WHO.unpack_from(body)
         at = _WHO.size + size
         return Identity(body[_WHO.size : at].decode(), revision), body[at], body[at + 1 :]
     except (struct.error, UnicodeDecodeError, IndexError):
-        raise not_a_message("command of a user") from None
+        raise not_a_message("user command") from None
 
 
 def admit_command(
     users: UserStore, leases: LeaseTable, kind: int, body: bytes
 ) -> tuple[int, bytes, RefusalKind | None]:
-    """The command itself, and why its user may not have it executed; None: he may."""
+    """Unwrap and authorize a command. Return its kind, its body, and the refusal or None."""
     who = NOBODY
     try:
         if kind == CommandKind.AS_USER:
             who, kind, body = _decode_user(body)
             if kind not in _OF_USERS:
-                raise not_a_message("command of a user")
+                raise not_a_message("user command")
         if users.enabled:
             _check(users, leases, who, kind, body)
     except RpcRefusal as refused:
         return kind, body, refused.refusal
     except DecodeError:
-        pass  # whoever executes it says so
+        pass  # reported when the command is executed
     return kind, body, None
 
 
 def _check(users: UserStore, leases: LeaseTable, who: Identity, kind: int, body: bytes) -> None:
-    """Commands that no client sends are nobody's, and not asked about."""
+    """Check the sender's permission for a command. Internal commands have no sender and are not checked."""
     if kind == CommandKind.PUT:
         if value_at := plain_put(body):
             users.check_write(who, body[2:value_at])
@@ -97,7 +98,7 @@ def _check(users: UserStore, leases: LeaseTable, who: Identity, kind: int, body:
 
 
 def change_users(users: UserStore, index: int, kind: int, body: bytes) -> bytes:
-    """Execute a command about users, in the entry ``index``, for the reply behind its header. Raises `RpcRefusal`."""
+    """Execute an auth command of entry ``index`` and return its reply without the header. Raises `RpcRefusal`."""
     if kind == CommandKind.AUTHENTICATE:
         return _log_in(users, index, body)
     _CHANGES[kind](users, body)
@@ -178,4 +179,4 @@ _OF_USERS: Final = frozenset(
         *map(int, _CHANGES),
     }
 )
-"""What a user may send."""
+"""The command kinds that a user may send."""

@@ -1,17 +1,16 @@
-"""Membership as replicated state: who belongs to the cluster, what each may do, and how that changes.
+"""The replicated membership: the cluster's members, their roles, and the commands that change them.
 
-A change is a command in the log like any other and takes effect when it is applied, on every member at the same index.
-So every decision here uses nothing but the command, its index and the state. What only the leader can know (who is up,
-who has caught up) it checks before the command enters the log: see `view.admit`.
+A change is a command in the log and takes effect when it is applied, at the same index on every member. So every
+decision here depends only on the command, its index and the state. The leader checks what only it knows (liveness and
+progress) before the command enters the log: see `view.admit`.
 
-A new member is always a learner first. It counts in no quorum, so adding one can stop nobody, whether or not it ever
-starts; `Member.promote` says that it shall vote as soon as it has caught up. A member that takes the place of another
-does so in one joint change. Ids are never used again, and those of former members are remembered, so that a former
-member can be told what it is.
+A new member always starts as a learner. It counts in no quorum, so adding it cannot block the cluster even if it never
+starts; `Member.promote` makes it a voter once it has caught up. A replacement swaps two members in one joint change.
+IDs are never reused, and those of removed members are remembered so that they can be told that they were removed.
 
-The version of the cluster belongs to it as well: what its members may write (`cluster_version`).
+The membership also holds the cluster version, which decides what members may write (`cluster_version`).
 
-The refusals are etcd's, in etcd's words, where etcd has them.
+Errors use etcd's codes and texts where etcd has them.
 """
 
 from collections.abc import Iterable
@@ -57,12 +56,12 @@ CHANGE_UNDER_WAY = RefusalKind(
 )
 OTHER_BIRTH = RefusalKind(
     StatusCode.FAILED_PRECONDITION,
-    "chainfire: the member's data directory is not the one it joined with; remove the member and add it anew",
+    "chainfire: the member's data directory is not the one it joined with; remove the member and add it again",
 )
 
 
 NOT_THE_NEXT_VERSION = RefusalKind(
-    StatusCode.FAILED_PRECONDITION, "chainfire: not executed: the cluster's version rises one at a time"
+    StatusCode.FAILED_PRECONDITION, "chainfire: not executed: the cluster version can only be raised by one"
 )
 
 
@@ -87,7 +86,7 @@ class ClusterState:
     """The members and their configuration. Invariant: the members are exactly those of the configuration."""
 
     def __init__(self, cluster_id: int, founders: Iterable[Member] = (), version: int = cluster_version.FIRST) -> None:
-        """A cluster at its beginning: the founders vote. Without any: nothing is known yet, a snapshot will tell."""
+        """Create the initial state, in which the founders vote. Without founders, a snapshot must supply it."""
         self.cluster_id = cluster_id
         self.version = version
         self.founding_version = version
@@ -99,22 +98,22 @@ class ClusterState:
 
     @classmethod
     def founded(cls, identity: ClusterIdentity, version: int = cluster_version.NEWEST) -> "ClusterState":
-        """The state before the first entry of the log, as every founder computes it."""
+        """Return the state before the first log entry, which every founder computes identically."""
         return cls(identity.cluster_id, identity.members, version)
 
     def at_start(self) -> "ClusterState":
-        """The state before the first entry of the log: what a new member needs to replay all of it."""
+        """Return the state before the first log entry, from which a new member can replay the whole log."""
         return ClusterState(self.cluster_id, self.founders, self.founding_version)
 
     def alone(self, cluster_id: int, member_id: int) -> "ClusterState":
-        """A new cluster of one survivor, for recovery from a lost quorum. Everybody else is a former member."""
+        """Return a new cluster of one survivor, for recovery from a lost quorum. All others count as removed."""
         survivor = self._members[member_id]
         state = ClusterState(cluster_id, [msgspec.structs.replace(survivor, promote=False, replaces=0)], self.version)
         state._members = {member_id: state.founders[0]}
         state._departed = {**self._departed, **{other: 0 for other in self._members if other != member_id}}
         return state
 
-    # -- questions -------------------------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------------
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -126,40 +125,40 @@ class ClusterState:
 
     @property
     def departed(self) -> dict[int, int]:
-        """Former members, with the index of the entry that removed them. Not to be changed."""
+        """The removed members, each with the index of the entry that removed it. Do not modify."""
         return self._departed
 
     def __contains__(self, member_id: int) -> bool:
         return member_id in self._members
 
     def get(self, member_id: int) -> Member | None:
-        """The member with that id."""
+        """Return the member with this ID, if any."""
         member = self._members.get(member_id)
         if member is None:
             return None
         return msgspec.structs.replace(member, is_learner=not self.conf.is_voter(member_id))
 
     def replaced_by(self, member_id: int) -> int:
-        """The member that leaves when this learner becomes a voter; 0: none."""
+        """Return the member that is removed when this learner is promoted, or 0."""
         member = self._members.get(member_id)
         return 0 if member is None else member.replaces
 
     def by_peer(self, peer: Address) -> Member | None:
-        """The member that is reached at ``peer``."""
+        """Return the member with this peer address, if any."""
         found = [member_id for member_id, member in self._members.items() if peer in member.peers]
         return self.get(found[0]) if found else None
 
     def name_of(self, member_id: int) -> str:
-        """Its name for people, or its id while it has none."""
+        """Return a member's name, or its formatted ID if it has none."""
         member = self._members.get(member_id)
         return member.name if member and member.name else format_id(member_id)
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
     def apply(self, kind: int, body: bytes, index: int) -> int:
-        """Carry out the command of the entry at ``index``; returns the id of the member it is about (0: of none).
+        """Execute the command of the entry at ``index`` and return the ID of the affected member, or 0.
 
-        Raises `RpcRefusal` before anything changed.
+        Raises `RpcRefusal` before changing anything.
         """
         if kind == CommandKind.LEAVE_JOINT:
             if self.conf.joint:
@@ -195,8 +194,8 @@ class ClusterState:
             raise TOO_MANY_VOTERS()
         urls = ",".join(peer.url for peer in command.peers)
         new_id = identifier("member", f"{self.cluster_id:x}", urls, str(index))
-        assert new_id not in self._members, "two members with the same id by accident"
-        assert new_id not in self._departed, "an id is used again by accident"
+        assert new_id not in self._members, "the new member ID collides with an existing member"
+        assert new_id not in self._departed, "the new member ID collides with a removed member"
         conf = membership.change(self.conf, [Change(ChangeKind.ADD_LEARNER, new_id)])
         self._members[new_id] = Member(
             id=new_id, name=command.name, peers=command.peers, promote=command.promote, replaces=command.replaces
@@ -244,7 +243,7 @@ class ClusterState:
         return member.id
 
     def _raise_version(self, version: int, index: int) -> int:
-        if version > cluster_version.NEWEST:  # not the command's fault: whoever skipped it would be apart from the rest
+        if version > cluster_version.NEWEST:  # a valid command: skipping it would make this member diverge
             raise _too_new(f"entry {index} of the log gives the cluster version {version}")
         if version != self.version + 1:
             raise NOT_THE_NEXT_VERSION()
@@ -253,7 +252,7 @@ class ClusterState:
         return 0
 
     def publish(self, publication: Publication) -> None:
-        """A member has started. Raises `RpcRefusal` when it is none, or not the one it was."""
+        """Record a started member's details. Raises `RpcRefusal` if it is unknown or its store ID has changed."""
         member = self._members.get(publication.member_id)
         if member is None:
             raise MEMBER_NOT_FOUND()
@@ -273,7 +272,7 @@ class ClusterState:
             raise PEER_URL_EXISTS()
 
     def _adopt(self, conf: ConfState, index: int) -> None:
-        """Take over a configuration; who is not in it any more has left."""
+        """Switch to a configuration and record the members that it omits as removed."""
         conf.check()
         for member_id in sorted(self._members.keys() - conf.all_members()):
             del self._members[member_id]
@@ -282,12 +281,12 @@ class ClusterState:
             del self._departed[next(iter(self._departed))]
         self.conf = conf
         self._encoded = None
-        assert self._members.keys() == conf.all_members(), "every member has a place in the configuration"
+        assert self._members.keys() == conf.all_members(), "the member list and the configuration differ"
 
     # -- bytes -----------------------------------------------------------------------------------------------------
 
     def encode(self) -> bytes:
-        """The state as bytes; equal states that came the same way have equal bytes."""
+        """Serialize the state. States with the same history give the same bytes."""
         if self._encoded is None:
             self._encoded = msgspec.msgpack.encode(
                 _Saved(
@@ -304,7 +303,7 @@ class ClusterState:
 
     @classmethod
     def decode(cls, data: bytes) -> "ClusterState":
-        """Read what `encode` wrote. Raises `BadClusterState` on anything else, `UnsupportedFormat` when it is newer."""
+        """Decode the output of `encode`. Raises `BadClusterState`, or `UnsupportedFormat` for a newer version."""
         try:
             saved = msgspec.msgpack.decode(data, type=_Saved)
             state = cls(saved.cluster_id, saved.founders, saved.version)
@@ -322,8 +321,8 @@ class ClusterState:
 
 
 class BadClusterState(StorageError):
-    """The bytes are no membership."""
+    """The saved membership is malformed."""
 
 
 def _too_new(what: str) -> UnsupportedFormat:
-    return UnsupportedFormat(f"{what}, this program knows versions up to {cluster_version.NEWEST}", hint=UPGRADE)
+    return UnsupportedFormat(f"{what}, but this release supports versions up to {cluster_version.NEWEST}", hint=UPGRADE)

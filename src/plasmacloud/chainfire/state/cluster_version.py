@@ -1,24 +1,24 @@
-"""The version of a cluster: what may be in its log and its state, so that every member understands all of it.
+"""The cluster version, which limits the log and the state to features that every member understands.
 
-A member that meets a command it does not know cannot apply it, and one that skipped it would hold other data than the
-rest. So what a cluster uses is not decided by the program that happens to run on a member, but by a number in the
-replicated membership (`cluster_state`), which a snapshot brings along:
+A member cannot apply a command that it does not know, and skipping the command would make its data diverge. So the
+features in use are decided not by each member's release but by a number in the replicated membership (`cluster_state`),
+which snapshots include:
 
-1. Founded by plasmacloud 0.1.0. Every member writes what 0.1.0 can read, in the log, the state and the data directory,
-   so that members of both versions work together and one can go back.
-2. Has leases, users and roles. Members of 0.1.0 are refused before a frame passes, and do not open its data.
+1. Founded by plasmacloud 0.1.0. Every member writes only what 0.1.0 can read, in the log, the state and the data
+   directory, so both releases work together and a member can be downgraded.
+2. Adds leases, users and roles. Members that run 0.1.0 are refused at the handshake and cannot open the data.
 
-It rises by itself, one at a time (`version_tasks`): a command in the log, `RaiseVersion`, takes effect for all members
-at the same index, and decides from the next entry on. The leader proposes it when every member, learners too, is
-connected to it and has said in the handshake that it is ready for the next version (`rpc.peer.release`). Members of
-0.1.0 say nothing, so they are not. A member may go back to an older program until then. One that does so in the moment
-of the raise stops at that command, with all its data, until the newer program is started again.
+The version is raised automatically, one step at a time (`version_tasks`). A `RaiseVersion` command takes effect on all
+members at the same index, starting with the next entry. The leader proposes it once every member, including learners,
+is connected and has announced in the handshake that it accepts the next version (`rpc.peer.release`). Release 0.1.0
+announces nothing and so is never ready. Until the raise, a member may be downgraded. One that is downgraded just as the
+version is raised stops at that command, with its data intact, until the newer release is started again.
 
-Who has applied the raise uses what is new, and whoever leads then has the raise in its log already: so in the log, too,
-everything new comes behind it, whoever proposed it.
+A member uses new features only after it has applied the raise, and by then any leader has the raise in its log. So
+every new command follows the raise in the log, whichever member proposed it.
 
-Each version has a protocol between members of its own. A program speaks those of all versions from that of its cluster
-up to the newest that it knows, so connections between members that are ready outlive the raise.
+Each version has its own peer protocol. A release speaks all protocols from its cluster's version up to the newest it
+knows, so connections between ready members survive the raise.
 """
 
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -35,7 +35,7 @@ LEASES: Final = 2
 USERS: Final = 2
 """The first version that has users and roles."""
 NEWEST: Final = 2
-"""The newest that this program understands: of the clusters that it founds."""
+"""The newest version that this release supports, and the version of the clusters it founds."""
 
 
 class _Version(NamedTuple):
@@ -46,34 +46,34 @@ class _Version(NamedTuple):
 
 _VERSIONS: Final = {1: _Version(2, 2, "0.1.0"), 2: _Version(3, 3, "0.2.0")}
 STATE_FORMATS: Final = frozenset(version.state_format for version in _VERSIONS.values())
-"""Of checkpoints that this program reads."""
+"""The checkpoint formats that this release can read."""
 
 NO_LEASES_YET = RefusalKind(
     StatusCode.UNIMPLEMENTED,
-    f"chainfire: this cluster has no leases yet: they come by themselves when every member runs plasmacloud "
+    f"chainfire: this cluster has no leases yet: they are enabled automatically once every member runs plasmacloud "
     f"{_VERSIONS[LEASES].since} or newer; `plasma chainfire members` shows which one does not",
 )
 NO_USERS_YET = RefusalKind(
     StatusCode.UNIMPLEMENTED,
-    f"chainfire: this cluster has no users yet: they come by themselves when every member runs plasmacloud "
+    f"chainfire: this cluster has no users yet: they are enabled automatically once every member runs plasmacloud "
     f"{_VERSIONS[USERS].since} or newer; `plasma chainfire members` shows which one does not",
 )
 
 
 def state_format(version: int) -> int:
-    """The format of checkpoints of a cluster of that version."""
+    """Return the checkpoint format for a cluster version."""
     return _VERSIONS[version].state_format
 
 
 def release_of(version: int) -> str:
-    """The first release of plasmacloud that understands clusters of that version."""
+    """Return the first release of plasmacloud that supports a cluster version."""
     return _VERSIONS[version].since
 
 
 def peer_versions(cluster: "ClusterState", newest: int = NEWEST) -> tuple[int, int]:
-    """The oldest and the newest protocol that a member speaks with the others. ``newest``: version that it understands.
+    """Return the oldest and newest peer protocol that a member speaks. ``newest`` is its newest cluster version.
 
-    Who joins does not know the cluster's version before a snapshot tells, and may be of any.
+    A joining member does not know the cluster version until it gets a snapshot, so it accepts any.
     """
     oldest = cluster.version if cluster.conf.voters else FIRST
     return _VERSIONS[oldest].protocol, _VERSIONS[newest].protocol

@@ -1,4 +1,4 @@
-"""The data of a log entry: batches of commands, as members forward and propose them.
+"""The encoding of a log entry's data: batches of commands, as members forward and propose them.
 
 An entry holds one or more batches, one after the other. Each says who sent it and numbers its commands, so that a
 batch which reaches the log twice is executed once (see `state_machine`). Layout, little endian::
@@ -14,7 +14,7 @@ in `member_commands`. Membership commands are executed in entries of their own k
 which consensus keeps at most one unapplied.
 
 Batches that come from another member must pass `check_batch` before they are proposed: what is in the log has to be
-applied by everybody, so nobody may refuse it any more.
+applied by every member, so it can no longer be refused.
 """
 
 import struct
@@ -34,7 +34,7 @@ _KINDS = frozenset(CommandKind)
 
 
 class CommandError(PlasmaError):
-    """The bytes are no sequence of command batches, or have commands that only a newer program knows."""
+    """The data is not a valid sequence of command batches, or has commands that only a newer release knows."""
 
 
 class CommandBatch(NamedTuple):
@@ -47,7 +47,7 @@ class CommandBatch(NamedTuple):
 
 
 def join_batches(batches: Iterable[bytes], max_bytes: int) -> Iterator[bytes]:
-    """The data of entries: batches in order, up to ``max_bytes`` in each but at least one."""
+    """Join batches in order into entry payloads of up to ``max_bytes``, with at least one batch in each."""
     data: list[bytes] = []
     size = 0
     for batch in batches:
@@ -79,25 +79,25 @@ def decode(data: bytes) -> list[CommandBatch]:
     head = _COMMAND.unpack_from
     while at < end:
         if end - at < _BATCH.size:
-            raise CommandError(f"batch header at byte {at} of {end} is cut short")
+            raise CommandError(f"batch header at byte {at} of {end} is truncated")
         origin, incarnation, first_seq, count = _BATCH.unpack_from(data, at)
         at += _BATCH.size
         if count * _COMMAND.size > end - at:
-            raise CommandError(f"batch before byte {at} claims {count} commands, there are {end - at} bytes")
+            raise CommandError(f"batch before byte {at} claims {count} commands, but only {end - at} bytes remain")
         if not first_seq or first_seq + count > _MAX_U64:
             raise CommandError(f"batch before byte {at} has an impossible sequence number {first_seq}")
         commands: list[tuple[int, bytes]] = []
         add = commands.append
         for _ in range(count):
             if end - at < _COMMAND.size:
-                raise CommandError(f"command at byte {at} of {end} is cut short")
+                raise CommandError(f"command at byte {at} of {end} is truncated")
             kind, size = head(data, at)
             at += _COMMAND.size
             behind = at + size
             if behind > end:
                 raise CommandError(f"command before byte {at} has {end - at} of its {size} bytes")
             if kind not in _KINDS:
-                raise CommandError(f"a command is of kind {kind}, which this version does not know", hint=UPGRADE)
+                raise CommandError(f"command kind {kind} is unknown to this version", hint=UPGRADE)
             add((kind, data[at:behind]))
             at = behind
         batches.append(CommandBatch(origin, incarnation, first_seq, commands))
@@ -105,13 +105,13 @@ def decode(data: bytes) -> list[CommandBatch]:
 
 
 def batch_span(data: bytes) -> tuple[int, int, int, int]:
-    """Of one whole batch: its origin, its incarnation, and the numbers of its first and last command."""
+    """Return the origin, incarnation, and first and last sequence number of a batch."""
     origin, incarnation, first_seq, count = _BATCH.unpack_from(data)
     return origin, incarnation, first_seq, first_seq + count - 1
 
 
 def check_batch(data: bytes) -> None:
-    """Assert that another member's bytes are exactly one batch. Raises `CommandError`."""
+    """Raise `CommandError` unless the bytes from another member are exactly one valid batch."""
     batches = decode(data)
     if len(batches) != 1:
         raise CommandError(f"{len(batches)} batches where one was expected")

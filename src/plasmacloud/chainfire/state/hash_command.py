@@ -1,14 +1,14 @@
-"""The command by which all members note their state at one place of the log, so that it can be compared.
+"""The command that makes all members hash their state at the same log position, for the corruption check.
 
-Revisions would not do: a member that has lost or repeated a change counts other revisions than the rest, and one that
-is asked for a revision which it does not have yet can only say so. At the same command of the log the states are the
-same, or something is wrong, whatever has been compacted, restarted or installed in between.
+Comparing at a revision would not work: a member that has lost or repeated a change numbers its revisions differently,
+and one that has not reached the revision cannot answer. At the same log command the states must be equal, regardless of
+compactions, restarts and installed snapshots.
 
-What is noted at once is a *summary*: numbers in which every change that was ever executed has left its trace. If the
-command asks for it, the *records* are read too, later and in slices (`mvcc.hashing`): that finds what was right once
-and is not any more.
+The command immediately computes a *summary* from counters and a checksum that cover every change ever executed. If the
+command asks for it, all *records* are hashed too, later and in slices (`mvcc.hashing`), which detects data that was
+damaged after it was written.
 
-Both are made of what members store and not of how a program writes it down, so that members of two releases agree.
+Both digests cover the logical content and not its storage format, so members of different releases agree.
 """
 
 import hashlib
@@ -27,14 +27,14 @@ _SESSION = struct.Struct("<QQQ")
 
 
 class Place(NamedTuple):
-    """Which command it was: the leader of ``term`` that asked for it has numbered them."""
+    """The ID of a hash command: the proposing leader's term and its sequence number in that term."""
 
     term: int
     number: int
 
 
 class NotedState(NamedTuple):
-    """What a member has to compare. ``records`` is to be computed, or closed; None: they were not asked for."""
+    """The result of a hash command. ``records`` is a full hash to compute or close, or None if not requested."""
 
     place: Place
     entry_index: int
@@ -43,20 +43,20 @@ class NotedState(NamedTuple):
 
 
 def forget_note(noted: NotedState) -> None:
-    """For who does not compare anything."""
+    """Discard the result of a hash command, on a member that does not compare states."""
     if noted.records is not None:
         noted.records.close()
 
 
 def encode_note(place: Place, *, records: bool) -> bytes:
-    """The body of a NOTE_STATE command."""
+    """Encode the body of a NOTE_STATE command."""
     return _BODY.pack(*place, records)
 
 
 def note_state(
     body: bytes, index: int, store: "MvccStore", sessions: Mapping[int, tuple[int, int]], users_revision: int
 ) -> NotedState | None:
-    """Execute the command, in the entry ``index``. None: it is none that this program understands."""
+    """Execute the hash command of entry ``index``. Return None if this release does not understand its body."""
     if len(body) != _BODY.size:
         return None
     term, number, records = _BODY.unpack(body)

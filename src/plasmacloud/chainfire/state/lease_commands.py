@@ -1,9 +1,9 @@
-"""The command with which a leader ends a lease whose time is up.
+"""The command with which the leader expires a lease.
 
-It names the term in which the leader judged, and is executed only in an entry of that term. A command can outlive its
-leader: it is sent again to the next one, which has given every lease its full time anew, and may have confirmed
-renewals since. What the old leader knew of the lease's time counts no more then. Nor does it count for a lease that was
-granted under the same id meanwhile.
+It names the term in which the leader decided, and is executed only in an entry of that term. A command can outlive its
+leader and be resent to the next one, which has given every lease its full TTL again and may have acknowledged renewals
+since. The old leader's decision is then void. It also does not apply to a lease that has since been granted under the
+same ID.
 """
 
 import struct
@@ -14,16 +14,21 @@ from plasmacloud.rpc.status import StatusCode
 
 _EXPIRY = struct.Struct("<QqQ")
 
-JUDGED_BEFORE = RefusalKind(StatusCode.FAILED_PRECONDITION, "chainfire: not executed: judged by an earlier leader")
+JUDGED_BEFORE = RefusalKind(
+    StatusCode.FAILED_PRECONDITION, "chainfire: not executed: the lease expiry is from an earlier term"
+)
 
 
 def encode_expiry(term: int, lease: Lease) -> bytes:
-    """The body of a LEASE_EXPIRE command."""
+    """Encode the body of a LEASE_EXPIRE command."""
     return _EXPIRY.pack(term, lease.id, lease.granted_at)
 
 
 def expired_lease(leases: LeaseTable, body: bytes, term: int) -> Lease | None:
-    """The lease that ends by a command in an entry of ``term``; None: it is gone. Raises `RpcRefusal`."""
+    """Return the lease that a command in an entry of ``term`` expires, or None if it no longer exists.
+
+    Raises `RpcRefusal` if the command is malformed or from another term.
+    """
     if len(body) != _EXPIRY.size:
         raise not_a_message("lease expiry")
     judged_in, lease_id, granted_at = _EXPIRY.unpack(body)

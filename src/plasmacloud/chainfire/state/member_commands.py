@@ -1,6 +1,6 @@
-"""What the commands of a log entry are, and the bodies of those that are about the members.
+"""The command kinds of the log, and the bodies of the membership commands.
 
-The body of a client's command is its protobuf request, unchanged; see `commands` for how they travel.
+The body of a client's command is its unchanged protobuf request; see `commands` for the batch encoding.
 """
 
 from collections.abc import Callable
@@ -19,28 +19,30 @@ class CommandKind(IntEnum):
     TXN = 3
     COMPACT = 4
     PUBLISH = 5
-    """Not a client's: a member tells how clients reach it (`members.Publication`)."""
+    """Internal: a member announces its client addresses (`members.Publication`)."""
     LEASE_GRANT = 6
     LEASE_REVOKE = 7
     LEASE_EXPIRE = 8
-    """Not a client's: the leader ends a lease whose time is up (`lease_commands`)."""
+    """Internal: the leader expires a lease (`lease_commands`)."""
     AS_USER = 9
-    """Any of a client's commands, with the user who sends it (`auth_commands`)."""
+    """A client's command, wrapped with the identity of its sender (`auth_commands`)."""
     NOTE_STATE = 10
-    """Not a client's: every member notes what its state is like here, to compare it (`hash_command`)."""
+    """Internal: every member hashes its state for the corruption check (`hash_command`)."""
     MEMBER_ADD = 16
     MEMBER_REMOVE = 17
     MEMBER_UPDATE = 18
     MEMBER_PROMOTE = 19
     LEAVE_JOINT = 20
-    """Not a client's: the leader ends the joint phase of a change. No body."""
+    """Internal: the leader ends the joint phase of a membership change. It has no body."""
     RAISE_VERSION = 21
-    """Not a client's: from the next entry on the cluster has the next version (`cluster_version`)."""
+    """Internal: the cluster has the next version from the next entry on (`cluster_version`)."""
     REFUSED = 22
-    """What the leader makes of a membership command that only it can judge, and refuses: the number of the command
-    is used up, nothing changes, and the member that asked learns why (`Refused`)."""
+    """The leader's replacement for a membership command that it rejects (`Refused`).
+
+    It uses up the command's sequence number, changes nothing, and gives the sender the reason.
+    """
     AUTHENTICATE = 32
-    """A user has shown his password to a member, which gives him a token (`auth_commands`)."""
+    """A login whose password a member has verified; it creates a token (`auth_commands`)."""
     AUTH_ENABLE = 33
     AUTH_DISABLE = 34
     USER_ADD = 35
@@ -64,12 +66,15 @@ MEMBERSHIP_KINDS = frozenset(
         CommandKind.RAISE_VERSION,
     }
 )
-"""Commands that belong into an entry of the membership kind."""
+"""The command kinds that are valid only in membership entries."""
 
 
 class AddMember(msgspec.Struct, frozen=True):
-    """A new learner at ``peers``. With ``promote`` it becomes a voter as soon as it has caught up, and the member
-    ``replaces`` (0: none) leaves in the same step."""
+    """A command that adds a learner at ``peers``.
+
+    With ``promote`` it becomes a voter once it has caught up, and the member ``replaces`` (0 for none) is removed in
+    the same step.
+    """
 
     peers: tuple[Address, ...]
     name: str = ""
@@ -78,32 +83,32 @@ class AddMember(msgspec.Struct, frozen=True):
 
 
 class RemoveMember(msgspec.Struct, frozen=True):
-    """The member leaves for good; its id is never used again."""
+    """A command that permanently removes a member. Its ID is never reused."""
 
     member_id: int
 
 
 class UpdateMember(msgspec.Struct, frozen=True):
-    """The member is reached at other addresses now."""
+    """A command that changes a member's peer addresses."""
 
     member_id: int
     peers: tuple[Address, ...]
 
 
 class PromoteMember(msgspec.Struct, frozen=True):
-    """A learner becomes a voter."""
+    """A command that promotes a learner to voter."""
 
     member_id: int
 
 
 class RaiseVersion(msgspec.Struct, frozen=True):
-    """The version that the cluster has from now on."""
+    """A command that raises the cluster version."""
 
     version: int
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """The leader's answer "no": gRPC status code and message."""
+    """The leader's rejection of a membership command: a gRPC status code and message."""
 
     code: int
     message: str
@@ -122,12 +127,12 @@ MEMBER_COMMANDS: dict[int, type[MemberCommand]] = {
 
 
 def encode_member_command(command: MemberCommand) -> bytes:
-    """The body of a membership command."""
+    """Encode the body of a membership command."""
     return msgspec.msgpack.encode(command)
 
 
 def decode_member_command(kind: int, body: bytes) -> MemberCommand:
-    """What `encode_member_command` wrote. Raises `msgspec.MsgspecError` on anything else."""
+    """Decode the body of a membership command. Raises `msgspec.MsgspecError` if it is malformed."""
     return msgspec.msgpack.decode(body, type=MEMBER_COMMANDS[kind])
 
 
@@ -135,17 +140,19 @@ _CHANGE_LANE = 0x6368616E67657321
 
 
 def change_origin(member_id: int) -> int:
-    """The origin of a member's membership commands: they have a session of their own (see `session_queue`)."""
+    """Return the origin of a member's membership commands, which have their own session (`session_queue`)."""
     return member_id ^ _CHANGE_LANE
 
 
 VERSION_ORIGIN = change_origin(0)
-"""Of the command that raises the cluster's version: of no member. Its session's incarnation is the new version, so that
-two leaders who propose the same raise it once."""
+"""The origin of version commands, which belongs to no member.
+
+The session's incarnation is the new version, so the same raise proposed by two leaders is executed once.
+"""
 
 
 def removes(kind: int, body: bytes, replaces: Callable[[int], int]) -> int:
-    """The member that leaves when a command is executed; 0: none. ``replaces``: whom a learner does; 0: nobody."""
+    """Return the ID of the member that a command removes, or 0. ``replaces`` maps a learner to whom it replaces."""
     if kind not in (CommandKind.MEMBER_REMOVE, CommandKind.MEMBER_PROMOTE):
         return 0
     try:

@@ -1,8 +1,8 @@
-"""Who belongs to the cluster, and the identifiers that keep clusters apart.
+"""Member records, and the IDs of clusters and members.
 
-The ids of the cluster and of its founders are computed from what every founder is told alike (`--initial-cluster` and
-`--cluster-token`), so that they agree on them without talking. A node that was told something else computes
-another cluster id and is refused by the others and by its own data directory, instead of joining by accident.
+The IDs of the cluster and its founders are computed from flags that all founders share (`--initial-cluster` and
+`--cluster-token`), so they agree without communicating. A node with different flags computes a different cluster ID,
+and is refused by the others and by its own data directory instead of joining by accident.
 """
 
 import hashlib
@@ -15,11 +15,11 @@ from plasmacloud.rpc.proto import rpc_pb2
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
-    """One member.
+    """A member of the cluster.
 
-    ``peers``: where other members reach it; the first one is dialled. ``client_urls`` is empty until the member has
-    started and published them. ``store_id`` is the random number its data directory was made with, 0 while unknown.
-    ``promote``: a learner on its way to become a voter, in place of ``replaces`` (0: of nobody).
+    ``peers`` are its peer addresses, of which the first is dialled. ``client_urls`` is empty until the member has
+    started and published them. ``store_id`` is the random ID of its data directory, or 0 if unknown. ``promote`` marks
+    a learner that is to become a voter, replacing the member ``replaces`` (0 for none).
     """
 
     id: int
@@ -33,21 +33,21 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def peer(self) -> Address:
-        """Where other members dial it."""
+        """The peer address that other members dial."""
         return self.peers[0]
 
     def peer_urls(self, scheme: str = "http") -> tuple[str, ...]:
-        """Its peer addresses as etcd writes them."""
+        """Return the peer addresses as URLs, as etcd shows them."""
         return tuple(peer.url_with(scheme) for peer in self.peers)
 
     @property
     def started(self) -> bool:
-        """Whether it has ever told the others how clients reach it."""
+        """Whether the member has ever published its client addresses."""
         return bool(self.client_urls)
 
 
 class Membership(msgspec.Struct, frozen=True):
-    """What a new member has to know: the cluster, its own id, and who else belongs to it."""
+    """The result of joining: the cluster ID, the new member's ID, and the member list."""
 
     cluster_id: int
     member_id: int
@@ -55,9 +55,9 @@ class Membership(msgspec.Struct, frozen=True):
 
 
 class Publication(msgspec.Struct, frozen=True):
-    """What a member tells the others through the log when it has started: where clients reach it, and who it is.
+    """The details that a member publishes through the log at startup: client URLs, name and store ID.
 
-    An empty name and a store id of 0 leave what is known as it is.
+    An empty name or a store ID of 0 leaves the recorded value unchanged.
     """
 
     member_id: int
@@ -66,23 +66,23 @@ class Publication(msgspec.Struct, frozen=True):
     store_id: int = msgspec.field(default=0, name="birth")
 
     def encode(self) -> bytes:
-        """As the body of a PUBLISH command."""
+        """Encode the body of a PUBLISH command."""
         return msgspec.msgpack.encode(self)
 
     @classmethod
     def decode(cls, body: bytes) -> "Publication":
-        """Raises `msgspec.MsgspecError` when ``body`` is none."""
+        """Decode the body of a PUBLISH command. Raises `msgspec.MsgspecError` if it is malformed."""
         return msgspec.msgpack.decode(body, type=cls)
 
 
 class ClusterIdentity(msgspec.Struct, frozen=True):
-    """The founding members and the id that follows from them."""
+    """The founding members and the cluster ID derived from them."""
 
     cluster_id: int
     members: tuple[Member, ...]
 
     def member(self, name: str) -> Member:
-        """The member called ``name``. Raises `ConfigError` when there is none."""
+        """Return the founder named ``name``. Raises `ConfigError` if there is none."""
         for member in self.members:
             if member.name == name:
                 return member
@@ -116,24 +116,24 @@ def found_cluster(initial_cluster: str, token: str) -> ClusterIdentity:
         Member(id=identifier("member", token, f"{name}={peer}"), name=name, peers=(peer,)) for name, peer in ordered
     )
     if len({m.id for m in members}) != len(members):
-        raise ConfigError("two members have the same id by accident", hint="change --cluster-token")
+        raise ConfigError("the computed IDs of two members collide", hint="change --cluster-token")
     cluster_id = identifier("cluster", token, ",".join(f"{name}={peer}" for name, peer in ordered))
     return ClusterIdentity(cluster_id=cluster_id, members=members)
 
 
 def identifier(*parts: str) -> int:
-    """A 64-bit id computed from ``parts``, never 0, which means "nobody" everywhere."""
+    """Compute a 64-bit ID from ``parts``. It is never 0, which means "no member" everywhere."""
     digest = hashlib.sha256("\0".join(parts).encode()).digest()
     return int.from_bytes(digest[:8], "big") or 1
 
 
 def format_id(member_id: int) -> str:
-    """An id as etcd's tools print it: lower-case hexadecimal."""
+    """Format an ID as etcd's tools do, in lower-case hexadecimal."""
     return f"{member_id:x}"
 
 
 def member_message(member: Member, peer_scheme: str = "http") -> rpc_pb2.Member:
-    """The member as etcd's API shows it: one that never started has no name."""
+    """Convert a member to etcd's message, in which a member that never started has no name."""
     return rpc_pb2.Member(
         ID=member.id,
         name=member.name if member.started else "",
