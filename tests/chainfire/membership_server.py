@@ -17,7 +17,7 @@ import msgspec
 from dict_store import DictStore
 
 from plasmacloud.chainfire.membership.policy import JoinProgress, MembershipPolicy
-from plasmacloud.chainfire.membership.view import MembershipView, admit, look
+from plasmacloud.chainfire.membership.view import MembershipView, admit, build_view
 from plasmacloud.chainfire.services.cluster import ClusterService, Waiter
 from plasmacloud.chainfire.services.kv import KvService, MaintenanceService
 from plasmacloud.chainfire.services.linearizable import LinearizableRead
@@ -115,7 +115,7 @@ class MembershipServer:
         waiter.run()
 
     def membership_view(self) -> MembershipView:
-        return look(self.cluster, self._status(), tick_s=0.01, entry_bytes=100.0)
+        return build_view(self.cluster, self._status(), tick_s=0.01, entry_bytes=100.0)
 
     def join_progress(self) -> Mapping[int, JoinProgress]:
         return self.policy.progress(self.membership_view())

@@ -11,7 +11,7 @@ import pytest
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError, ExitCode, StorageError
 from plasmacloud.chainfire.config import ServerConfig, make_config
-from plasmacloud.chainfire.datadir import DataDir, next_life, open_data_dir, read_place
+from plasmacloud.chainfire.datadir import DataDir, next_incarnation, open_data_dir, read_directory_owner
 from plasmacloud.chainfire.state.members import found_cluster
 from plasmacloud.rpc.peer.wire import MAX_EARLIER
 from plasmacloud.storage.wal_errors import DirectoryInUse
@@ -69,7 +69,7 @@ def test_a_name_outside_the_cluster_is_answered_with_the_names_inside() -> None:
     [
         ({"listen_peer": "127.0.0.1:2379"}, "are both"),
         ({"election_timeout_s": 0.01}, "out of range"),
-        ({"heartbeat_interval_s": 0.2}, "does not fit"),
+        ({"heartbeat_interval_s": 0.2}, "is out of range for --election-timeout"),
         ({"listen_client": "localhost"}, "--listen-client"),
         ({"advertise_client": ("nonsense",)}, "--advertise-client"),
     ],
@@ -153,9 +153,9 @@ def test_a_life_that_was_refused_leaves_no_trace_but_its_number(tmp_path: Path) 
 
 
 def test_the_list_of_lives_has_an_end(tmp_path: Path) -> None:
-    life = next_life(None, has_log=False, now_ns=1)
+    life = next_incarnation(None, has_log=False, now_ns=1)
     for n in range(MAX_EARLIER + 10):
-        life = next_life(life, has_log=True, now_ns=n + 2)
+        life = next_incarnation(life, has_log=True, now_ns=n + 2)
     assert life.earlier == tuple(range(MAX_EARLIER + 10, 10, -1))
 
 
@@ -275,10 +275,10 @@ def test_an_identity_with_an_id_that_is_none_is_refused_with_advice(tmp_path: Pa
     for damaged in ({"cluster_id": "not hex"}, {"member_id": ""}):
         (tmp_path / "member.json").write_bytes(msgspec.json.encode({**identity, **damaged}))
         with pytest.raises(ConfigError, match=r"member\.json cannot be read"):
-            read_place(tmp_path)
+            read_directory_owner(tmp_path)
 
 
 def test_an_identity_that_cannot_be_read_at_all_is_named(tmp_path: Path) -> None:
     (tmp_path / "member.json").mkdir()
     with pytest.raises(ConfigError, match=r"member\.json cannot be read: Is a directory"):
-        read_place(tmp_path)
+        read_directory_owner(tmp_path)

@@ -142,7 +142,7 @@ def test_a_member_that_never_saved_its_state_is_recovered_from_its_log_alone(tmp
     with open_survivor(tmp_path / "n1") as survivor:
         assert survivor is not None
         assert len(survivor.findings.vanish) == 2
-        with pytest.raises(ConfigError, match="peer address of n1 is not in its data"):
+        with pytest.raises(ConfigError, match="peer address of n1 is not recorded in its data"):
             survivor.plan(name=None, peer=None)
         plan = survivor.plan(name="other", peer="127.0.0.1:99")
         survivor.build(plan)
@@ -315,7 +315,7 @@ def test_the_root_of_a_fresh_volume_is_restored_into(tmp_path: Path) -> None:
 
 def test_the_old_cluster_is_not_made_a_second_time(tmp_path: Path) -> None:
     snapshot, _ = saved_snapshot(tmp_path)
-    with pytest.raises(ConfigError, match="id of the old one"):
+    with pytest.raises(ConfigError, match="same ID as the old one"):
         restore_member(snapshot, tmp_path / "again", name="n1", cluster=found_cluster(THREE, "old"))
     assert not (tmp_path / "again").exists()
 

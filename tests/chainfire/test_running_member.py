@@ -265,7 +265,7 @@ def test_what_was_kept_aside_and_cannot_be_removed_is_reported_and_ends_nothing(
 
     run(main)
     assert tried.is_set()
-    assert "the copy of the replaced data cannot be deleted" in capsys.readouterr().err
+    assert "cannot delete the backup copy of the replaced data" in capsys.readouterr().err
 
 
 def test_a_defect_in_announcing_the_member_stops_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -319,7 +319,7 @@ def test_an_answer_that_cannot_be_given_does_not_stop_the_member(
         await member.close()
 
     run(main)
-    assert "an answer could not be given" in capsys.readouterr().err
+    assert "failed to send a reply to a client" in capsys.readouterr().err
 
 
 def test_a_term_that_has_only_begun_is_named_by_no_answer(tmp_path: Path) -> None:

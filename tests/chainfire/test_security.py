@@ -8,7 +8,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.chainfire.config import ServerConfig, make_config
-from plasmacloud.chainfire.membership.peer_certificates import misnamed
+from plasmacloud.chainfire.membership.peer_certificates import check_certificate_name
 from plasmacloud.chainfire.security import Security, make_security
 from plasmacloud.chainfire.state.members import Member
 from plasmacloud.rpc.peer.wire import PeerClaim, RefusalCode
@@ -78,18 +78,18 @@ def test_what_cannot_work_is_refused_with_the_flags_that_are_missing(pki: Path) 
     assert "--trusted-ca-file" in str(caught.value.hint)
     with pytest.raises(ConfigError, match="--client-auth"):
         make_security("n1", client_auth=True, clients=TlsFiles(files.certificate, files.key))
-    with pytest.raises(ConfigError, match="show each other certificates") as caught:
+    with pytest.raises(ConfigError, match="peer TLS requires a certificate") as caught:
         make_security("n1", peers=TlsFiles(files.certificate, files.key))
     assert "--peer-trusted-ca-file" in str(caught.value.hint)
 
 
 def test_a_certificate_of_somebody_else_is_refused_at_the_start(pki: Path) -> None:
-    with pytest.raises(ConfigError, match="certificate of 'n1', and this member is called 'n3'"):
+    with pytest.raises(ConfigError, match="certificate of 'n1', but this member is named 'n3'"):
         config(make_security("n3", peers=TlsFiles.of(pki, "n1")), name="n3")
 
 
 def test_a_certificate_of_a_client_is_refused_at_the_start(pki: Path) -> None:
-    with pytest.raises(ConfigError, match="no member's certificate: it may not be used by servers") as caught:
+    with pytest.raises(ConfigError, match="not a member certificate: it is not valid for servers") as caught:
         config(make_security("n2", pki), name="n2")
     assert "without --client" in str(caught.value.hint)
 
@@ -106,11 +106,11 @@ def test_a_certificate_speaks_only_for_the_member_of_its_name() -> None:
     def claim(member_id: int, certified: str) -> PeerClaim:
         return PeerClaim(member_id, store_id=1, incarnation=1, certified=certified)
 
-    assert misnamed(claim(7, "n7"), member) is None
-    refusal = misnamed(claim(7, "n6"), member)
+    assert check_certificate_name(claim(7, "n7"), member) is None
+    refusal = check_certificate_name(claim(7, "n6"), member)
     assert refusal is not None
     assert refusal.code is RefusalCode.CERTIFICATE
-    assert "member 7 is 'n7', and the certificate is that of 'n6'" in refusal.reason
-    assert misnamed(claim(8, "n6"), nameless) is None, "its first certificate tells its name"
-    assert misnamed(claim(9, "n6"), None) is None, "a member that is not known here yet may lead already"
-    assert misnamed(claim(7, ""), member) is None, "in plaintext nobody shows anything"
+    assert "member 7 is named 'n7', but the certificate is for 'n6'" in refusal.reason
+    assert check_certificate_name(claim(8, "n6"), nameless) is None, "its first certificate tells its name"
+    assert check_certificate_name(claim(9, "n6"), None) is None, "a member that is not known here yet may lead already"
+    assert check_certificate_name(claim(7, ""), member) is None, "in plaintext nobody shows anything"

@@ -50,8 +50,8 @@ def test_a_dry_run_shows_everything_and_changes_nothing(plasma: Plasma, survivor
     assert "index 55, term 3" in result.stdout
     assert "index 40" in result.stdout
     assert "n2 (" in result.stdout
-    assert "15 entries behind index 40 (15 with commands) may or may not have been acknowledged" in result.stderr
-    assert "writes behind index 55 that the lost members acknowledged without this one are lost" in result.stderr
+    assert "15 entries after index 40 (15 with commands) may or may not have been acknowledged" in result.stderr
+    assert "writes after index 55 that the lost members acknowledged without this one are lost" in result.stderr
     assert "dry run" in result.stderr
     assert (survivor / "member.json").read_bytes() == before
     body = json.loads(plasma("chainfire", "recover", "--data-dir", str(survivor), "--dry-run", "-o", "json").stdout)
@@ -135,7 +135,7 @@ def test_recover_refuses_while_a_majority_could_serve(plasma: Plasma, tmp_path: 
         assert refused.exit_code == ExitCode.CONFIG
         assert "the majority is not lost: n2 answered, and with n1 that is a majority" in refused.stderr
         assert "start n1 as always" in refused.stderr
-        assert "asked n2  something listens at its peer address" in refused.stdout
+        assert "probed n2  a process is listening on its peer address" in refused.stdout
         shown = plasma(*command, "--dry-run")
         assert shown.exit_code == 0
         assert "would be refused" in shown.stderr
@@ -152,7 +152,7 @@ def test_one_of_five_that_answers_is_no_majority(plasma: Plasma, tmp_path: Path)
         make_survivor(tmp_path / "n1", saved=30, commit=40, last=55, members=members)
         result = plasma("chainfire", "recover", "--data-dir", str(tmp_path / "n1"), "--yes")
         assert result.exit_code == 0, result.output
-        assert "asked n2  something listens" in result.stdout
+        assert "probed n2  a process is listening" in result.stdout
 
 
 # --- snapshots -------------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.chainfire.auth.token_options import AuthOptions
 from plasmacloud.chainfire.membership.policy import PolicyConfig
 from plasmacloud.chainfire.replica.quota import DEFAULT_QUOTA_BYTES
-from plasmacloud.chainfire.security import Security, refuse_open
+from plasmacloud.chainfire.security import Security, refuse_plaintext
 from plasmacloud.chainfire.state.members import ClusterIdentity, Member, found_cluster
 from plasmacloud.chainfire.tuning import Tuning
 
@@ -128,7 +128,7 @@ def make_config(
     if client == peer:
         raise ConfigError(f"--listen-client and --listen-peer are both {client}", hint="give them different ports")
     if not insecure:
-        refuse_open(security, client, peer)
+        refuse_plaintext(security, client, peer)
     security.check(name)
     start = _start(initial_cluster, bootstrap, join, bootstrap_expect, seeds)
     _check_timeouts(election_timeout_s, heartbeat_interval_s)

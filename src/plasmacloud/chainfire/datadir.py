@@ -57,7 +57,7 @@ PROMISE_NOTE = "promise.json"
 _JUMP_BITS = 30  # keeps two successors of the same incarnation distinct even if the clock is stopped
 
 
-class Life(NamedTuple):
+class StoreIdentity(NamedTuple):
     """The store ID and incarnation history that identify one run of a data directory."""
 
     store_id: int
@@ -69,7 +69,7 @@ class DataDir(msgspec.Struct, frozen=True):
     """An opened data directory, locked until `close` or the end of the process."""
 
     path: Path
-    life: Life
+    life: StoreIdentity
     lock: DirectoryLock
     disk: Disk
     founding_version: int
@@ -129,9 +129,9 @@ class _Identity(msgspec.Struct):
     withdrawn: bool = False  # the next run omits this incarnation from its history
 
     @property
-    def life(self) -> Life:
+    def life(self) -> StoreIdentity:
         """The most recent run of this directory."""
-        return Life(int(self.store_id or "0", 16), self.incarnation, self.earlier)
+        return StoreIdentity(int(self.store_id or "0", 16), self.incarnation, self.earlier)
 
 
 def open_data_dir(
@@ -173,7 +173,7 @@ def open_data_dir(
             found = _read(identity_file, disk)
             if found is not None:
                 _check(found, path, name=name, cluster_id=cluster_id, member_id=member_id)
-            life = next_life(
+            life = next_incarnation(
                 found.life if found else None,
                 has_log=_has_log(path / "wal", disk),
                 withdrawn=found is not None and found.withdrawn,
@@ -204,7 +204,7 @@ def open_data_dir(
     return DataDir(path, life, lock, disk, version)
 
 
-class Place(NamedTuple):
+class DirectoryOwner(NamedTuple):
     """The member and cluster that a data directory belongs to."""
 
     name: str
@@ -212,7 +212,7 @@ class Place(NamedTuple):
     member_id: int
 
 
-def read_place(path: Path, *, disk: Disk | None = None) -> Place | None:
+def read_directory_owner(path: Path, *, disk: Disk | None = None) -> DirectoryOwner | None:
     """Return the owner of a data directory, or None if it has none yet. Raises `ConfigError` if it is unreadable."""
     try:
         found = _read(path / _IDENTITY, OsDisk() if disk is None else disk)
@@ -221,7 +221,7 @@ def read_place(path: Path, *, disk: Disk | None = None) -> Place | None:
             f"{path / _IDENTITY} cannot be read: {error.strerror}",
             hint="check that --data-dir is correct and readable by the user that runs the server",
         ) from error
-    return None if found is None else Place(found.name, int(found.cluster_id, 16), int(found.member_id, 16))
+    return None if found is None else DirectoryOwner(found.name, int(found.cluster_id, 16), int(found.member_id, 16))
 
 
 def write_note(path: Path, name: str, content: bytes, *, disk: Disk | None = None) -> None:
@@ -250,26 +250,26 @@ def _has_log(directory: Path, disk: Disk) -> bool:
         return False
 
 
-def next_life(
-    last: Life | None,
+def next_incarnation(
+    last: StoreIdentity | None,
     *,
     has_log: bool,
     withdrawn: bool = False,
     now_ns: int,
     randbits: Callable[[int], int] = secrets.randbits,
-) -> Life:
+) -> StoreIdentity:
     """Return the store ID and incarnation for a new run. ``last`` is the previous run on this disk, if any."""
     if last is None:
-        return Life(_random_store_id(randbits), max(now_ns, 1), ())
+        return StoreIdentity(_random_store_id(randbits), max(now_ns, 1), ())
     incarnation = now_ns
     if now_ns <= last.incarnation:
         incarnation = last.incarnation + 1 + randbits(_JUMP_BITS)
     if not last.store_id or not has_log:
         # Without its log the member has forgotten its promises, whatever member.json says. If it never had a log, it
         # promised nothing, so no peer depends on the previous store ID.
-        return Life(_random_store_id(randbits), incarnation, ())
+        return StoreIdentity(_random_store_id(randbits), incarnation, ())
     past = last.earlier if withdrawn else (last.incarnation, *last.earlier)
-    return Life(last.store_id, incarnation, past[:MAX_EARLIER])
+    return StoreIdentity(last.store_id, incarnation, past[:MAX_EARLIER])
 
 
 def _random_store_id(randbits: Callable[[int], int]) -> int:

@@ -24,7 +24,7 @@ from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.datadir import DataDir, open_data_dir
 from plasmacloud.chainfire.environment import Environment
 from plasmacloud.chainfire.membership.peer_certificates import with_certificates
-from plasmacloud.chainfire.membership.peer_identity import Evidence, Known, PeerRegister
+from plasmacloud.chainfire.membership.peer_identity import Evidence, KnownIdentity, PeerRegister
 from plasmacloud.chainfire.replica.checkpoints import Checkpointer
 from plasmacloud.chainfire.replica.compactor import Compactor
 from plasmacloud.chainfire.replica.corruption_check import StateCheck
@@ -185,7 +185,7 @@ class RunningMember:
         alone_and_new = self.wal.recovery.created and len(self.config.cluster.members) == 1
         await self.replica.start(quiet_s=_FOUNDER_QUIET_S if alone_and_new else 0.0)
         await self.listener.open()
-        self._start_task(self._look_after())
+        self._start_task(self._run_periodic_tasks())
         self._start_task(self.checkpointer.run())
         self._start_task(self.state_check.run())
         self._start_task(Compactor(self.machine.store).run())
@@ -356,21 +356,21 @@ class RunningMember:
                 log.warning("cannot delete the backup copy of the replaced data", reason=str(error))
             return
 
-    async def _look_after(self) -> None:
+    async def _run_periodic_tasks(self) -> None:
         """Run the periodic membership, version, history and timing tasks several times a second."""
         tasks = self.replica.leader_tasks
         while True:
             await asyncio.sleep(tasks.beat_s)
-            tasks.look_after_members()
-            self.replica.versions.look_after_version()
-            tasks.look_after_history()
-            tasks.look_after_timing(self.wal.metrics)
+            tasks.check_members()
+            self.replica.versions.check_version()
+            tasks.check_history()
+            tasks.adjust_timing(self.wal.metrics)
 
     def _evidence(self, member_id: int) -> Evidence:
         """Return the store ID and incarnation that the replicated state records for a member."""
         machine = self.machine
         member, session = machine.cluster.get(member_id), machine.sessions.get(member_id)
-        known = Known(member.store_id if member else 0, session.incarnation if session else 0)
+        known = KnownIdentity(member.store_id if member else 0, session.incarnation if session else 0)
         return Evidence(known, departed=member_id in machine.cluster.departed)
 
     def _on_received(self, received: Received) -> None:

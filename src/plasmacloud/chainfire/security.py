@@ -98,7 +98,7 @@ def make_security(
     return Security(clients=clients, client_auth=client_auth, peers=peers)
 
 
-def refuse_open(security: Security, client: Address, peer: Address) -> None:
+def refuse_plaintext(security: Security, client: Address, peer: Address) -> None:
     """Raise `ConfigError` if a non-loopback address would be served in plaintext."""
     for flag, address, files, who in (
         ("--listen-client", client, security.clients, "clients"),

@@ -131,12 +131,12 @@ def test_keys_that_do_not_fit_are_refused_at_the_start(
 ) -> None:
     other_private, _ = write_keys(tmp_path, rsa.generate_private_key(65537, 2048))
     for options, why in (
-        (JwtOptions("RS256"), "no key"),
+        (JwtOptions("RS256"), "neither priv-key nor pub-key"),
         (JwtOptions("HS256"), "secret"),
         (JwtOptions("RS256", tmp_path / "none"), "cannot read"),
-        (JwtOptions("RS256", rsa_keys[1]), "no such key"),
-        (JwtOptions("ES256", rsa_keys[0]), "does not fit ES256"),
-        (JwtOptions("RS256", other_private, rsa_keys[1]), "not that of the private key"),
+        (JwtOptions("RS256", rsa_keys[1]), "contains no valid key"),
+        (JwtOptions("ES256", rsa_keys[0]), "is invalid for ES256"),
+        (JwtOptions("RS256", other_private, rsa_keys[1]), "does not match the private key"),
     ):
         with pytest.raises(ConfigError, match=why):
             SignedTokens(options, clock)

@@ -394,7 +394,7 @@ def test_a_member_that_comes_back_at_another_address_is_found(cluster: Cluster) 
     known, node.peer = node.peer, f"127.0.0.1:{free_ports(1)[0]}"
     try:
         cluster.start(node)  # it becomes ready: the leader has reached it
-        assert any("trying the one that it gives" in other.log for other in cluster.nodes if other is not node)
+        assert any("trying the address it reported" in other.log for other in cluster.nodes if other is not node)
         assert_serves(cluster)
     finally:
         cluster.terminate(node)

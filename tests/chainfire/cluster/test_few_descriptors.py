@@ -23,7 +23,7 @@ def test_silent_connections_leave_the_member_its_files(tmp_path: Path) -> None:
     silent: list[socket.socket] = []
     try:
         cluster.start()
-        node.wait_for_log("leaves room for fewer connections of clients")
+        node.wait_for_log("reduces the maximum number of client connections")
         assert node.process is not None
         files = Path(f"/proc/{node.process.pid}/fd")
         with SyncClient([node.client]) as client:

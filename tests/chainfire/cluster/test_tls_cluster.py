@@ -231,11 +231,11 @@ def test_nobody_takes_a_members_id_without_its_certificate(secure: Cluster, pki:
     )
     code, reason = greet_as(target, pki, "intruder", honest)
     assert code is RefusalCode.CERTIFICATE
-    assert "is 'n2', and the certificate is that of 'intruder'" in reason
+    assert "is named 'n2', but the certificate is for 'intruder'" in reason
     code, reason = greet_as(target, pki, "client", hello)
     assert code is RefusalCode.CERTIFICATE
     assert "the certificate of 'client' is no member's" in reason
-    target.wait_for_log("is 'n2', and the certificate is that of 'intruder'")
+    target.wait_for_log("is named 'n2', but the certificate is for 'intruder'")
     with client_of(secure, pki) as client:
         client.put("e", "still here")
 

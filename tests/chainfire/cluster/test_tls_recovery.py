@@ -88,7 +88,7 @@ def test_a_survivor_of_a_cluster_with_mutual_tls_goes_on_and_grows(cluster: Clus
     cluster.kill(others[1])
     assert cluster.terminate(survivor) == 0
     recover = ["chainfire", "recover", "--data-dir", str(survivor.data_dir)]
-    for how, found in ((flags(pki), "serves clients at"), ([], "something listens at its peer address")):
+    for how, found in ((flags(pki), "serves clients at"), ([], "a process is listening on its peer address")):
         refused = plasma(*recover, *how, "--yes")
         assert refused.returncode == ExitCode.CONFIG, refused.stderr
         assert "the majority is not lost: n2 answered" in refused.stderr

@@ -59,10 +59,10 @@ def test_what_is_renewed_while_it_is_being_ended_is_not_saved_by_that(table: Lea
 def test_a_lease_that_could_not_be_ended_may_be_renewed_or_is_judged_again(table: LeaseTable) -> None:
     lessor = Lessor(table, now=0.0)
     (lease,) = lessor.expired(10.0)
-    lessor.not_ended(lease)
+    lessor.cancel_expiry(lease)
     assert not lessor.is_ending(7)
     assert ended(lessor, 10.1) == [7]
-    lessor.not_ended(lease)
+    lessor.cancel_expiry(lease)
     lessor.renew(7, 10.2)
     assert lessor.expired(20.0) == []
 

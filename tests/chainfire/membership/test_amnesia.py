@@ -47,7 +47,7 @@ def nobody_was_refused(cluster: Cluster) -> None:
         assert node.process is not None
         assert node.process.running
         assert "refused a peer" not in node.log
-        assert "must not take part" not in node.log
+        assert "this member was refused by" not in node.log
 
 
 # Amnesiacs
@@ -117,7 +117,7 @@ def test_what_one_member_forgot_about_the_others_others_remember(cluster: Cluste
     else:
         memory.write_bytes(memory.read_bytes()[:-40] + b"0" * 40)
     cluster.start(forgetful)
-    assert ("is lost" in forgetful.log) == (how == "damaged")
+    assert ("peer identity file is damaged" in forgetful.log) == (how == "damaged")
     cluster.kill(node)
     shutil.rmtree(node.data_dir)
     assert_refused(cluster, node, "was replaced")

@@ -200,7 +200,7 @@ def test_another_birth_under_a_known_id_is_refused() -> None:
     state.publish(Publication(N1, ("http://10.0.0.1:2379",), "n1", store_id=5))
     with pytest.raises(RpcRefusal) as refused:
         state.publish(Publication(N1, ("http://10.0.0.1:2379",), "n1", store_id=6))
-    assert refused.value == rules.OTHER_BIRTH()
+    assert refused.value == rules.STORE_ID_MISMATCH()
     with pytest.raises(RpcRefusal):
         state.publish(Publication(77, ("http://10.0.0.1:2379",)))
 

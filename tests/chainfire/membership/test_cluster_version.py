@@ -80,7 +80,7 @@ def test_members_speak_the_protocols_from_their_cluster_s_to_the_newest() -> Non
 def test_a_cluster_of_a_later_version_is_refused() -> None:
     """The data is intact: nobody is told that a disk has failed."""
     later = ClusterState.founded(ONE, cluster_version.NEWEST + 1).encode()
-    with pytest.raises(UnsupportedFormat, match="has version 3, this program knows versions up to 2") as refused:
+    with pytest.raises(UnsupportedFormat, match="has version 3, but this release supports versions up to 2") as refused:
         ClusterState.decode(later)
     assert refused.value.exit_code is ExitCode.CONFIG
     assert "upgrade" in str(refused.value.hint)

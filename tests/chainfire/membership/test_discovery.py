@@ -22,7 +22,7 @@ def heard(*reports: Report) -> dict[str, Report]:
 
 def test_nothing_happens_before_enough_machines_have_been_heard_of() -> None:
     decision = decide(Report(A, 3), heard(Report(B, 3)))
-    assert decision == Decision(Step.WAIT, (), "2 of 3 machines heard of")
+    assert decision == Decision(Step.WAIT, (), "2 of 3 machines discovered")
 
 
 def test_machines_that_wait_for_another_number_do_not_count() -> None:
@@ -34,7 +34,7 @@ def test_the_first_by_name_are_proposed() -> None:
     assert decide(Report(A, 3), others)[:2] == (Step.PROPOSE, ABC)
     spare = decide(Report(D, 3), heard(Report(A, 3), Report(B, 3), Report(C, 3)))
     assert spare.step is Step.WAIT
-    assert "joins it then" in spare.why
+    assert "will join it" in spare.why
 
 
 def test_a_promise_needs_everybodys_proposal_and_founding_everybodys_promise() -> None:

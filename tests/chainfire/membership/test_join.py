@@ -148,7 +148,7 @@ def test_a_leader_that_is_removed_hands_over_first(growing: Growing) -> None:
         client.member_remove(leader_id)
     assert leader.process is not None
     assert leader.process.wait(DEADLINE_S) == ExitCode.CONFIG
-    assert "handing over before leaving" in leader.log
+    assert "transferring leadership before leaving" in leader.log
     put(other, "after")
 
 
@@ -167,7 +167,7 @@ def test_a_leader_that_is_replaced_hands_over_first(growing: Growing) -> None:
     growing.launch(heir, "--join", other.client)
     assert leader.process is not None
     assert leader.process.wait(DEADLINE_S) == ExitCode.CONFIG
-    assert "handing over before leaving" in leader.log
+    assert "transferring leadership before leaving" in leader.log
     put(other, "after")
 
 
@@ -246,7 +246,7 @@ def test_flags_that_exclude_each_other_are_refused(growing: Growing) -> None:
     node = growing.launch(growing.node("n1"), "--bootstrap", "--join", "127.0.0.1:1")
     assert node.process is not None
     assert node.process.wait(DEADLINE_S) == ExitCode.CONFIG
-    assert "exclude each other" in node.log
+    assert "are mutually exclusive" in node.log
 
 
 def test_a_permanent_learner_follows_and_is_promoted_by_hand(growing: Growing) -> None:

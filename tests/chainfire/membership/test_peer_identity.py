@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
 
 from plasmacloud.base.errors import ExitCode, StorageError
-from plasmacloud.chainfire.datadir import Life, next_life
+from plasmacloud.chainfire.datadir import StoreIdentity, next_incarnation
 from plasmacloud.chainfire.membership.peer_identity import (
     MAX_REMEMBERED,
     DamagedMemory,
     Evidence,
-    Known,
+    KnownIdentity,
     PeerIdentities,
     PeerRegister,
-    forgotten,
+    rejection_error,
 )
 from plasmacloud.rpc.peer.wire import MAX_EARLIER, PeerClaim, PeerRefusal, RefusalCode
 from plasmacloud.sim.runtime.disk import SimDisk
@@ -76,7 +76,7 @@ def test_a_life_that_continues_an_older_one_is_a_restored_copy() -> None:
     assert code(refusal) is RefusalCode.AMNESIA
     assert refusal is not None
     assert "old copy" in refusal.reason
-    assert memory.known(MEMBER) == Known(7, 200), "who is refused changes nothing"
+    assert memory.known(MEMBER) == KnownIdentity(7, 200), "who is refused changes nothing"
 
 
 def test_a_restored_copy_does_not_pass_by_being_started_twice() -> None:
@@ -110,7 +110,7 @@ def test_the_same_machine_under_a_new_member_id_is_a_new_member() -> None:
 
 
 def test_the_replicated_state_stands_in_for_a_memory_that_was_lost() -> None:
-    known = Evidence(Known(7, 200))
+    known = Evidence(KnownIdentity(7, 200))
     assert code(PeerIdentities().judge(claim(8, 300), known)) is RefusalCode.AMNESIA
     assert code(PeerIdentities().judge(claim(7, 300, 100), known)) is RefusalCode.AMNESIA
     assert PeerIdentities().judge(claim(7, 300, 200, 100), known) is None
@@ -119,7 +119,7 @@ def test_the_replicated_state_stands_in_for_a_memory_that_was_lost() -> None:
 
 def test_an_incarnation_without_a_birth_is_no_evidence() -> None:
     """As after a backup was restored into new directories: the sessions are of the old ones."""
-    assert PeerIdentities().judge(claim(7, 300), Evidence(Known(0, 200))) is None
+    assert PeerIdentities().judge(claim(7, 300), Evidence(KnownIdentity(0, 200))) is None
 
 
 def test_a_former_member_is_told_that_it_is_one() -> None:
@@ -137,7 +137,7 @@ def test_the_memory_has_an_end() -> None:
 
 @pytest.mark.parametrize("reason", [RefusalCode.AMNESIA, RefusalCode.REMOVED])
 def test_the_refused_member_says_what_happened_and_what_to_do(reason: RefusalCode) -> None:
-    error = forgotten("n2", MEMBER, PeerRefusal(reason, "because"))
+    error = rejection_error("n2", MEMBER, PeerRefusal(reason, "because"))
     assert error.exit_code == ExitCode.CONFIG
     assert "n2" in str(error)
     assert "because" in str(error)
@@ -152,8 +152,8 @@ def test_the_refused_member_says_what_happened_and_what_to_do(reason: RefusalCod
 class Started(NamedTuple):
     """A life that began, with everything its disk knew then: itself and the lives it descends from."""
 
-    life: Life
-    descent: frozenset[Life]
+    life: StoreIdentity
+    descent: frozenset[StoreIdentity]
 
     @property
     def claim(self) -> PeerClaim:
@@ -173,7 +173,7 @@ class Peer:
 
     def __init__(self) -> None:
         self.memory = PeerIdentities()
-        self.met: set[Life] = set()
+        self.met: set[StoreIdentity] = set()
 
 
 class Histories(RuleBasedStateMachine):
@@ -190,10 +190,10 @@ class Histories(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
         self.disk = Disk()
-        self.began: dict[Life, Started] = {}
+        self.began: dict[StoreIdentity, Started] = {}
         self.peers = [Peer() for _ in range(3)]
-        self.published = Known()
-        self.in_log: set[Life] = set()
+        self.published = KnownIdentity()
+        self.in_log: set[StoreIdentity] = set()
         self.readings: set[int] = set()
 
     @rule(target=lives, clock=st.integers(1, 10_000), speaks=st.booleans())
@@ -205,7 +205,7 @@ class Histories(RuleBasedStateMachine):
         self.readings.add(reading)
         last = self.disk.last
         has_log, withdrawn = self.disk.has_log, self.disk.withdrawn
-        life = next_life(last.life if last else None, has_log=has_log, withdrawn=withdrawn, now_ns=reading)
+        life = next_incarnation(last.life if last else None, has_log=has_log, withdrawn=withdrawn, now_ns=reading)
         past = last.descent if last is not None and has_log else frozenset()
         if last is not None and withdrawn:
             past -= {last.life}
@@ -251,7 +251,7 @@ class Histories(RuleBasedStateMachine):
         """A life that the log's own witnesses do not contradict tells of itself in the log."""
         if started.life in self.began and self.in_log <= started.descent:
             self.in_log.add(started.life)
-            self.published = Known(started.life.store_id, max(life.incarnation for life in self.in_log))
+            self.published = KnownIdentity(started.life.store_id, max(life.incarnation for life in self.in_log))
 
     @rule(which=st.integers(0, 2))
     def restart_peer(self, which: int) -> None:
@@ -279,8 +279,8 @@ TestHistories = Histories.TestCase
 def test_what_is_written_is_read_again() -> None:
     memory = remembering(claim(2**64 - 1, 2**63, 5), claim(7, 100, member_id=2**64 - 1))
     again = PeerIdentities.decode(memory.encode(CLUSTER), CLUSTER)
-    assert again.known(MEMBER) == Known(2**64 - 1, 2**63)
-    assert again.known(2**64 - 1) == Known(7, 100)
+    assert again.known(MEMBER) == KnownIdentity(2**64 - 1, 2**63)
+    assert again.known(2**64 - 1) == KnownIdentity(7, 100)
 
 
 def test_what_is_remembered_of_another_cluster_says_nothing_about_this_one() -> None:
@@ -333,10 +333,10 @@ def test_a_member_is_let_in_when_it_is_remembered_durably(tmp_path: Path) -> Non
         late = register.judge(claim(7, 100, member_id=0xB))
         assert isinstance(late, asyncio.Future)
         await asyncio.wait_for(first, 30)
-        assert open_register(path, []).memory.known(MEMBER) == Known(7, 100)
+        assert open_register(path, []).memory.known(MEMBER) == KnownIdentity(7, 100)
         await asyncio.wait_for(again, 30)
         await asyncio.wait_for(late, 30)
-        assert open_register(path, []).memory.known(0xB) == Known(7, 100)
+        assert open_register(path, []).memory.known(0xB) == KnownIdentity(7, 100)
         assert register.judge(claim(7, 100)) is None, "nothing is written twice"
 
     asyncio.run(main())
@@ -347,7 +347,7 @@ def test_a_refused_life_is_not_remembered(tmp_path: Path) -> None:
         register = open_register(tmp_path / "peers.json", [])
         await admitted(register, claim(7, 100), claim(7, 200, 100))
         assert isinstance(register.judge(claim(9, 300)), PeerRefusal)
-        assert open_register(tmp_path / "peers.json", []).memory.known(MEMBER) == Known(7, 200)
+        assert open_register(tmp_path / "peers.json", []).memory.known(MEMBER) == KnownIdentity(7, 200)
 
     asyncio.run(main())
 
@@ -361,7 +361,7 @@ def test_a_lost_or_damaged_file_is_an_empty_memory(tmp_path: Path, content: byte
         register = open_register(path, [])
         assert len(register.memory) == 0
         await admitted(register, claim(7, 100, 90))
-        assert open_register(path, []).memory.known(MEMBER) == Known(7, 100)
+        assert open_register(path, []).memory.known(MEMBER) == KnownIdentity(7, 100)
 
     asyncio.run(main())
 
@@ -395,5 +395,5 @@ def test_what_a_life_finds_remembered_survives_a_loss_of_power() -> None:
     file.fsync()
     assert disk.surely(path) is None
     register = PeerRegister.open(path, CLUSTER, evidence=lambda _: Evidence(), on_fatal=lambda _: None, disk=disk)
-    assert register.memory.known(MEMBER) == Known(7, 100)
+    assert register.memory.known(MEMBER) == KnownIdentity(7, 100)
     assert disk.surely(path) is not None

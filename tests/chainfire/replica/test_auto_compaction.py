@@ -19,17 +19,17 @@ MIB = 1 << 20
 
 def test_what_is_older_than_the_limit_is_forgotten() -> None:
     limit = HistoryLimit(1600)
-    assert [limit.look(written, 10 + written // 100) for written in range(0, 1600, 100)] == [0] * 16
-    assert limit.look(1600, 26) == 10
-    assert limit.look(1700, 27) == 11
-    assert limit.look(1700, 27) == 11, "until it is done"
-    assert limit.look(5000, 60) == 27, "in one go: nobody looked meanwhile"
-    assert limit.look(6600, 76) == 60
+    assert [limit.compaction_target(written, 10 + written // 100) for written in range(0, 1600, 100)] == [0] * 16
+    assert limit.compaction_target(1600, 26) == 10
+    assert limit.compaction_target(1700, 27) == 11
+    assert limit.compaction_target(1700, 27) == 11, "until it is done"
+    assert limit.compaction_target(5000, 60) == 27, "in one go: nobody looked meanwhile"
+    assert limit.compaction_target(6600, 76) == 60
 
 
 def test_without_a_limit_nothing_is_forgotten() -> None:
     limit = HistoryLimit(0)
-    assert {limit.look(written, written) for written in range(0, 10**9, 10**7)} == {0}
+    assert {limit.compaction_target(written, written) for written in range(0, 10**9, 10**7)} == {0}
 
 
 @given(st.lists(st.tuples(st.integers(0, 500), st.integers(0, 3)), max_size=200), st.integers(1, 3000))
@@ -40,7 +40,7 @@ def test_never_less_than_the_limit_is_kept_and_seldom_much_more(steps: list[tupl
     for more, revisions in steps:
         written, revision = written + more, revision + revisions
         at[revision] = written
-        cut = limit.look(written, revision)
+        cut = limit.compaction_target(written, revision)
         if cut:
             kept = written - at[cut]
             assert kept >= size or at[cut] > written - size  # a revision's bytes may have come in several looks

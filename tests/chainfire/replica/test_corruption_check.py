@@ -91,7 +91,7 @@ def test_of_two_that_differ_an_operator_says_whose_data_is_wrong(tmp_path: Path)
         wrong = cluster.followers()[0]
         restart_altered(cluster, wrong)
         assert [alarm.member_id for alarm in wait_until("the dispute is known", client.alarms)] == [0]
-        assert "no majority says whose is right" in plasma(cluster, "plasma chainfire members")
+        assert "no majority agrees" in plasma(cluster, "plasma chainfire members")
         client.put("both", "serve")
         with SyncClient([wrong.client], timeout=20.0) as alone:
             assert alone.get("k5").kvs[0].value == b"altered"

@@ -132,7 +132,7 @@ def test_one_full_disk_holds_nobody_up_and_does_not_lead(cluster: Cluster) -> No
         for number in range(400):
             client.put(f"k{number % 20}", _VALUE)
         assert cluster.leader() is not leader
-        assert "handing over: this disk is full" in leader.log
+        assert "transferring leadership: the local disk is full" in leader.log
         with SyncClient([leader.client], timeout=2.0) as alone, pytest.raises(NotExecuted):
             alone.put("k", "v")
         (leader.data_dir / "ballast").unlink()

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from plasmacloud.chainfire.replica.hash_votes import StateVotes, Verdict, Word, decode_word, judge
+from plasmacloud.chainfire.replica.hash_votes import StateVotes, Verdict, Word, decode_report, judge
 from plasmacloud.chainfire.state.hash_command import Place
 
 RIGHT, WRONG, OTHER = b"r" * 16, b"w" * 16, b"o" * 16
@@ -103,6 +103,6 @@ def test_nobody_is_accused_while_all_hold_the_same(said: list[tuple[int, int, bo
 def test_a_word_survives_the_wire_and_others_are_ignored() -> None:
     word = Word(True, Place(7, 3), RIGHT, Place(6, 1), WRONG)
     data = word.encode()
-    assert decode_word(data) == word
-    assert decode_word(b"\x09" + data[1:]) is None
-    assert decode_word(data[:-1]) is None
+    assert decode_report(data) == word
+    assert decode_report(b"\x09" + data[1:]) is None
+    assert decode_report(data[:-1]) is None

@@ -7,7 +7,7 @@ from typing import Any
 
 from dict_store import new_machine
 
-from plasmacloud.chainfire.leases.forwarding import Answer, Question, decode_answers, encode_questions
+from plasmacloud.chainfire.leases.forwarding import LeaseAnswer, LeaseQuery, decode_answers, encode_queries
 from plasmacloud.chainfire.mvcc.slices import finish
 from plasmacloud.chainfire.replica import frames
 from plasmacloud.chainfire.replica.lease_tasks import LeaseTasks
@@ -35,7 +35,7 @@ class Scene:
         self.transport = self
         self.rounds: list[ReadWaiter] = []  # to be confirmed by a quorum
         self.commands: list[tuple[bytes, Waiter]] = []
-        self.sent: list[Answer] = []
+        self.sent: list[LeaseAnswer] = []
         self.now = asyncio.get_running_loop().time()
         self.care = LeaseTasks(self, first_number=1, tick_s=1000.0)  # type: ignore[arg-type]
 
@@ -55,7 +55,7 @@ class Scene:
         return True
 
     def ask(self, number: int, *, renew: bool = True, lease: int = 1) -> None:
-        self.care.asked(OTHER, encode_questions([Question(number, renew, lease)]))
+        self.care.on_queries(OTHER, encode_queries([LeaseQuery(number, renew, lease)]))
 
     def confirm_all(self) -> None:
         rounds, self.rounds = self.rounds, []
@@ -64,9 +64,9 @@ class Scene:
 
     def expire(self) -> Waiter:
         """The time of the lease passes, and it is being ended."""
-        self.care.look(self.now)
+        self.care.poll(self.now)
         self.now += 2 * TTL_S
-        self.care.look(self.now)
+        self.care.poll(self.now)
         ((body, waiter),) = self.commands
         assert body == encode_expiry(3, self.lease)
         return waiter
@@ -113,7 +113,7 @@ def test_a_renewal_of_a_lease_that_is_being_ended_waits_until_it_is_gone() -> No
         finish(scene.machine.store.revoke_work(scene.lease))
         ending.reply(b"")
         scene.care.settle()
-        assert scene.sent == [Answer(10, 0, 0)]
+        assert scene.sent == [LeaseAnswer(10, 0, 0)]
 
     scene(play)
 

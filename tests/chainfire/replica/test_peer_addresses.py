@@ -115,11 +115,11 @@ def test_nonsense_and_too_many_strangers_are_not_dialled() -> None:
 def test_a_member_that_calls_from_another_address_is_looked_for_there_too() -> None:
     peer_addresses, transport, cluster = start()
     n2 = next(member.id for member in cluster.members if member.name == "n2")
-    peer_addresses.told(n2, b"127.0.0.1:99")
+    peer_addresses.on_address(n2, b"127.0.0.1:99")
     seen = []
     for now in range(10, 40):
         transport.calling = {n2} if now >= 20 else set()
-        peer_addresses.look(cluster, float(now))
+        peer_addresses.poll(cluster, float(now))
         seen.append(transport.addresses[n2])
     assert set(seen[:13]) == {"127.0.0.1:12"}, "as long as it does not call, and a while longer"
     assert {"127.0.0.1:99", "127.0.0.1:12"} == set(seen[13:]), "in turn, for either may be right"

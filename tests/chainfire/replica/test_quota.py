@@ -109,7 +109,7 @@ def test_one_small_quota_of_three_stops_nobody(tmp_path: Path) -> None:
         with SyncClient([small.client], timeout=20.0) as client:
             client.put("k", "v")
             assert len(client.get("k", prefix=True, serializable=True).kvs) == 101
-        assert "handing over" not in small.log
+        assert "transferring leadership" not in small.log
     finally:
         cluster.stop()
 

@@ -56,11 +56,11 @@ def test_a_round_without_an_answer_is_asked_again_and_any_answer_to_it_counts() 
     reads: ReadQueue[str] = ReadQueue()
     reads.submit("a", 10.0)
     context = reads.start_round(1.0)
-    assert reads.ask_again(1.0 + FIRST_WAIT_S / 2) == []
-    assert reads.ask_again(1.0 + FIRST_WAIT_S) == [context]
+    assert reads.due_for_retry(1.0 + FIRST_WAIT_S / 2) == []
+    assert reads.due_for_retry(1.0 + FIRST_WAIT_S) == [context]
     reads.confirmed(context, 4)
     assert reads.take_ready(4) == ["a"]
-    assert reads.ask_again(100.0) == []
+    assert reads.due_for_retry(100.0) == []
 
 
 def test_who_arrived_later_is_not_answered_by_an_earlier_question() -> None:
@@ -68,7 +68,7 @@ def test_who_arrived_later_is_not_answered_by_an_earlier_question() -> None:
     reads.submit("early", 10.0)
     first = reads.start_round(1.0)
     reads.submit("late", 10.0)
-    assert reads.ask_again(2.0) == [first]
+    assert reads.due_for_retry(2.0) == [first]
     reads.confirmed(first, 4)
     assert reads.take_ready(4) == ["early"]
     assert reads.has_waiting
@@ -78,20 +78,20 @@ def test_the_waits_grow_and_a_new_leader_is_asked_at_once() -> None:
     reads: ReadQueue[str] = ReadQueue()
     reads.submit("a", 100.0)
     context = reads.start_round(0.0)
-    asked = [n / 100 for n in range(1000) if reads.ask_again(n / 100)]
+    asked = [n / 100 for n in range(1000) if reads.due_for_retry(n / 100)]
     waits = [later - earlier for earlier, later in pairwise(asked)]
     assert waits == sorted(waits)
     assert waits[-1] <= LONGEST_WAIT_S + 0.011
     assert len(asked) < 10
-    assert reads.ask_again(10.0, all_of_them=True) == [context]
-    assert reads.ask_again(10.0 + FIRST_WAIT_S) == [context], "and then as if it were new"
+    assert reads.due_for_retry(10.0, all_of_them=True) == [context]
+    assert reads.due_for_retry(10.0 + FIRST_WAIT_S) == [context], "and then as if it were new"
 
 
 def test_a_confirmed_round_is_not_asked_again() -> None:
     reads: ReadQueue[str] = ReadQueue()
     reads.submit("a", 10.0)
     reads.confirmed(reads.start_round(0.0), 9)
-    assert reads.ask_again(5.0, all_of_them=True) == []
+    assert reads.due_for_retry(5.0, all_of_them=True) == []
     assert reads.take_ready(9) == ["a"]
 
 

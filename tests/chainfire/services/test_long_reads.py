@@ -15,7 +15,7 @@ from plasmacloud.chainfire.services.long_reads import (
     ADVANCING,
     BUDGET_S,
     MAX_WAITING,
-    PATIENCE_S,
+    PARK_TIMEOUT_S,
     LongReads,
     query_work,
 )
@@ -177,7 +177,7 @@ def test_who_has_a_large_answer_to_read_yet_waits_and_holds_up_nobody() -> None:
     assert occupied[0].body == b"0"
     assert rig.closed == [100, 1, 0]
     assert len(rig.reads) == ADVANCING - 2
-    rig.loop.now += PATIENCE_S
+    rig.loop.now += PARK_TIMEOUT_S
     for _ in range(3):
         rig.loop.turn()
     assert all(call.failure == (StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS) for call in occupied[2:])

@@ -113,13 +113,13 @@ def checkpointer(machine: StateMachine, store: FullStore) -> Checkpointer:
     def fatal(error: Exception) -> None:
         raise error
 
-    async def when_whole(work: Callable[[], T]) -> T:
+    async def at_entry_boundary(work: Callable[[], T]) -> T:
         return work()
 
     replica = SimpleNamespace(
         machine=machine,
         config=SimpleNamespace(tuning=Tuning()),
-        when_whole=when_whole,
+        at_entry_boundary=at_entry_boundary,
         space=SimpleNamespace(state_is_full=False, quota=Quota(0)),
     )
     return Checkpointer(replica, store, None, interval_s=1.0, on_fatal=fatal)  # type: ignore[arg-type]
@@ -202,8 +202,8 @@ def snapshot_status(make: Callable[[Path], Coroutine[Any, Any, None]], directory
     ("error", "code", "words"),
     [
         (DiskFull("no space left on device", hint=""), "RESOURCE_EXHAUSTED", "no space for a snapshot"),
-        (WriteFailed("input/output error", hint=""), "UNAVAILABLE", "no snapshot could be made"),
-        (StorageError("the pin was lost"), "UNAVAILABLE", "no snapshot could be made"),
+        (WriteFailed("input/output error", hint=""), "UNAVAILABLE", "cannot create a snapshot"),
+        (StorageError("the pin was lost"), "UNAVAILABLE", "cannot create a snapshot"),
         (OSError(28, "No space left on device"), "RESOURCE_EXHAUSTED", "no space for a snapshot"),
     ],
 )
@@ -223,7 +223,7 @@ def test_a_snapshot_that_takes_too_long_is_refused(tmp_path: Path, monkeypatch: 
         await asyncio.Event().wait()
 
     found, message = snapshot_status(make, tmp_path)
-    assert (found.name, "did not take a snapshot within 0.05 s" in message) == ("UNAVAILABLE", True), message
+    assert (found.name, "writing the snapshot timed out after 0.05 s" in message) == ("UNAVAILABLE", True), message
     assert list(tmp_path.iterdir()) == []
 
 

@@ -9,7 +9,7 @@ import pytest
 from dict_store import new_machine
 
 from plasmacloud.chainfire.services import queue_order
-from plasmacloud.chainfire.services.queue_order import QueueTurns
+from plasmacloud.chainfire.services.queue_order import QueueOrder
 from plasmacloud.chainfire.services.watch import LEAVING, WatchService
 from plasmacloud.rpc.proto.kv_pb2 import KeyValue
 from plasmacloud.rpc.proto.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
@@ -24,7 +24,7 @@ class Queue:
         self.store = machine.store
         member: Any = SimpleNamespace(machine=machine)
         self.watches = WatchService(member)
-        self.turns = QueueTurns(self.store, self.watches.local, b"q/")
+        self.turns = QueueOrder(self.store, self.watches.local, b"q/")
 
     def put(self, *keys: bytes) -> None:
         for key in keys:

@@ -91,7 +91,7 @@ def test_a_snapshot_that_could_not_be_prepared_is_prepared_when_there_is_room(tm
         FullForAWhile.refusals = 2
         sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, FullForAWhile)
         sender.other, receiver.other = receiver, sender
-        sender.flow.wanted(2)
+        sender.flow.request(2)
         async with asyncio.timeout(30):
             while not receiver.received.done() or not sender.reports:
                 sender.flow.tick()
@@ -115,7 +115,7 @@ def test_what_was_sent_and_what_was_installed_is_removed(tmp_path: Path) -> None
         sender, receiver = Side(tmp_path / "a", 1, StateStore, config), Side(tmp_path / "b", 2, StateStore, config)
         sender.other, receiver.other = receiver, sender
         for _ in range(2):  # the next one that wants a snapshot gets one
-            sender.flow.wanted(2)
+            sender.flow.request(2)
             sender.reports.clear()
             async with asyncio.timeout(30):
                 while not sender.reports or list((tmp_path / "a" / "snapshots").iterdir()):
@@ -152,7 +152,7 @@ def test_a_member_without_space_is_not_sent_one_after_the_other(
         for _ in range(3):
             sender.reports.clear()
             monkeypatch.setattr(sender.flow._loop, "call_later", note)
-            sender.flow.wanted(2)
+            sender.flow.request(2)
             while not sender.flow._failures or sender.flow.percent():
                 await asyncio.sleep(0)
             monkeypatch.setattr(sender.flow._loop, "call_later", later)
@@ -162,7 +162,7 @@ def test_a_member_without_space_is_not_sent_one_after_the_other(
         assert delays == [0.01, 0.02, 0.04]
         assert not list((tmp_path / "b" / "snapshots").iterdir())
         receiver.has_space = True
-        sender.flow.wanted(2)
+        sender.flow.request(2)
         async with asyncio.timeout(30):
             await receiver.received
         await sender.flow.close()
@@ -191,12 +191,12 @@ def test_who_was_receiving_an_old_snapshot_is_offered_the_new_one(tmp_path: Path
                 while sorted(set(sender.offered())) != sorted(members):
                     await asyncio.sleep(0.002)
 
-        sender.flow.wanted(2)
+        sender.flow.request(2)
         sender.sent = []
         await until_offered(2)
         sender.log_reaches_back = False  # writes went on meanwhile
         sender.sent = []
-        sender.flow.wanted(3)
+        sender.flow.request(3)
         await until_offered(2, 3)
         assert set(sender.flow.percent()) == {2, 3}
         assert not sender.reports, "raft waits for both"
@@ -212,7 +212,7 @@ def test_the_log_is_kept_for_who_has_just_received_a_snapshot(tmp_path: Path) ->
         sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, StateStore)
         sender.other, receiver.other = receiver, sender
         assert sender.flow.floor is None
-        sender.flow.wanted(2)
+        sender.flow.request(2)
         async with asyncio.timeout(30):
             while not sender.reports:
                 sender.flow.tick()
@@ -236,7 +236,7 @@ def test_a_snapshot_that_is_here_already_is_not_fetched_again(tmp_path: Path) ->
         sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, StateStore)
         sender.other, receiver.other = receiver, sender
         receiver.applied = 5
-        sender.flow.wanted(2)
+        sender.flow.request(2)
         async with asyncio.timeout(30):
             while not sender.reports:
                 sender.flow.tick()
@@ -256,7 +256,7 @@ def test_a_defect_is_told_and_not_the_end_of_all_transfers_in_silence(tmp_path: 
 
     async def main() -> None:
         side = Defective(tmp_path / "a", 1, StateStore)
-        side.flow.wanted(2)
+        side.flow.request(2)
         async with asyncio.timeout(30):
             while not side.defects:
                 await asyncio.sleep(0.002)

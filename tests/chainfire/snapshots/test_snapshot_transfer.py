@@ -353,7 +353,7 @@ def test_a_file_that_is_not_what_was_offered_is_fetched_once_more_and_then_refus
         memory.name = b""  # the verification discarded it
         frames = receiver.verified("wrong hash", 2.0)
         assert isinstance(frames[0], SnapshotRequest if attempt == 1 else Abort)
-    assert "not what was offered" in receiver.reason
+    assert "does not match the offer" in receiver.reason
 
 
 def test_the_sender_hears_that_the_verification_goes_on() -> None:

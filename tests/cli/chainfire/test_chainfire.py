@@ -74,7 +74,7 @@ def test_move_leader_by_name_and_by_id(kv: Plasma) -> None:
     assert leader()[0] == target
     assert json.loads(moved.stdout) == {"old_leader": old_id, "leader": leader()[1]}
 
-    assert "leader already" in kv("chainfire", "move-leader", target).stdout
+    assert "already the leader" in kv("chainfire", "move-leader", target).stdout
     assert kv("chainfire", "move-leader", old_id).exit_code == 0
     assert leader()[0] == old_name
 

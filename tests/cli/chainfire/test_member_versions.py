@@ -51,17 +51,17 @@ def view(version: int, *members: tuple[str, int | None]) -> ClusterView:
         (view(2, ("0.2.0", 2), ("0.2.0", 2)), "cluster version 2"),
         (
             view(1, ("0.2.0", 2), ("0.1.0", 1), ("0.1.0", 1)),
-            "cluster version 1; version 2 comes by itself when n2, n3 run plasmacloud 0.2.0 or newer",
+            "cluster version 1; upgrades to version 2 automatically when n2, n3 run plasmacloud 0.2.0 or newer",
         ),
         (
             view(1, ("0.2.0", None), ("0.1.0", None), ("", None)),
-            "cluster version 1; version 2 comes by itself when n2 runs plasmacloud 0.2.0 or newer "
+            "cluster version 1; upgrades to version 2 automatically when n2 runs plasmacloud 0.2.0 or newer "
             "and n3 can be reached",
         ),
         (view(1, ("0.2.0", 2), ("0.2.0", 0)), "cluster version 1, held by n2 (--hold-cluster-version)"),
         (
             view(2, ("0.2.0", 2), ("0.3.0", 3)),
-            "cluster version 2; version 3 comes by itself when n1 runs a newer plasmacloud",
+            "cluster version 2; upgrades to version 3 automatically when n1 runs a newer plasmacloud",
         ),
     ],
     ids=["all alike", "under way", "a leader of 0.1.0", "held", "newer than this program"],

@@ -52,13 +52,13 @@ def test_the_way_of_a_new_member(run: Plasma, host: MembershipServer) -> None:
     (new,) = host.cluster.conf.learners
     assert f"member n4 ({new:x}) added, a learner for now" in added.stdout
     assert "serve --name n4 --data-dir n4 --listen-peer 127.0.0.1:3000 --join 127.0.0.1" in added.stdout
-    assert "It becomes a voter by itself" in added.stdout
+    assert "It is promoted to voter automatically" in added.stdout
 
     host.seen[new] = NEVER_CAME
     host.policy.decide(host.membership_view(), 1.0)
     row = rows(run("chainfire", "members").stdout)["n4"]
     assert (row["ROLE"], row["STATE"], row["MATCH"], row["CONTACT"]) == ("joining", "never started", "0", "16m40s")
-    assert row["JOIN"] == "removed in 10m00s unless it comes"
+    assert row["JOIN"] == "removed in 10m00s unless it connects"
     refused = run("chainfire", "member", "promote", "n4")
     assert refused.exit_code == ExitCode.NOT_EXECUTED
     assert "in sync with leader" in refused.stderr
@@ -138,7 +138,7 @@ def test_a_cluster_without_leader_shows_what_is_known(run: Plasma, host: Members
 def test_help_tells_the_whole_story(plasma: Plasma) -> None:
     for args in (("member", "--help"), ("member", "add", "--help")):
         text = plasma("chainfire", *args).stdout
-        for line in ("A new member joins in three steps", "--join 10.0.0.1:2379", "counts in no"):
+        for line in ("A new member joins in three steps", "--join 10.0.0.1:2379", "not count toward the quorum"):
             assert line in text
 
 

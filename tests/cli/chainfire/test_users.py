@@ -17,11 +17,11 @@ def root(kv: Plasma, tmp_path: Path) -> Iterator[list[str]]:
     password.write_text("root's: secret\n")
     as_root = ["--user", "root", "--password-file", str(password)]
     done = kv("chainfire", "auth", "enable", "--new-password-file", str(password))
-    assert (done.exit_code, done.stdout) == (0, "users are on\n"), done.stderr
+    assert (done.exit_code, done.stdout) == (0, "authentication is enabled\n"), done.stderr
     try:
         yield as_root
     finally:
-        assert kv(*as_root, "chainfire", "auth", "disable").stdout == "users are off\n"
+        assert kv(*as_root, "chainfire", "auth", "disable").stdout == "authentication is disabled\n"
         kv("chainfire", "user", "delete", "root")
         kv("chainfire", "role", "delete", "root")
 
@@ -43,7 +43,7 @@ def test_users_may_do_what_their_roles_say(kv: Plasma, root: list[str]) -> None:
         "read       all",
         "readwrite  /jobs/…",
         "read       x up to z",
-        "write      z and all behind it",
+        "write      z and all later keys",
     ]
     assert json.loads(run("role", "show", "jobs", "-o", "json"))[1] == {
         "access": "readwrite",
@@ -64,7 +64,7 @@ def test_users_may_do_what_their_roles_say(kv: Plasma, root: list[str]) -> None:
     assert "invalid user ID or password" in kv("--user", "ann:pw", "kv", "get", "/jobs/1").stderr
     run("user", "revoke", "ann", "jobs")
     assert "permission denied" in kv("--user", "ann:new", "kv", "get", "/jobs/1").stderr
-    assert "users are on" in run("auth", "status")
+    assert "authentication is enabled" in run("auth", "status")
     run("user", "delete", "ann")
     run("role", "delete", "jobs")
     assert json.loads(run("role", "list", "-o", "json")) == ["root"]

@@ -162,7 +162,8 @@ def test_txn(kv: Plasma, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "message"), [(b"\nput a\n", "line 2: put takes 2 words"), (b"\xff", "does nothing"), (b"{", "JSON")]
+    ("text", "message"),
+    [(b"\nput a\n", "line 2: put takes 2 arguments"), (b"\xff", "has no operations"), (b"{", "JSON")],
 )
 def test_a_text_that_is_no_transaction_exits_2(kv: Plasma, text: bytes, message: str) -> None:
     result = kv("kv", "txn", input=text)

@@ -108,8 +108,8 @@ def test_keep_alive_goes_on_until_ctrl_c(kv: Plasma, cluster: Store) -> None:
 
 def test_what_makes_no_sense_is_said(plasma: Plasma) -> None:
     for args, said in (
-        (("watch", ""), "a key is not empty"),
-        (("watch", "a", "b", "--prefix"), "exclude each other"),
+        (("watch", ""), "KEY must not be empty"),
+        (("watch", "a", "b", "--prefix"), "are mutually exclusive"),
         (("lease", "grant", "60"), "with a unit"),
         (("lease", "show", "xyz"), "is not a lease ID"),
     ):

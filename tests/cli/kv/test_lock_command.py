@@ -169,10 +169,10 @@ def test_what_makes_no_sense_is_said(plasma: Plasma, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no program")
     for args, status, said in (
         (["a"], ExitCode.USAGE, "COMMAND"),
-        (["", "--", "true"], ExitCode.USAGE, "a lock has a name"),
-        (["a", "--no-wait", "--timeout", "1s", "--", "true"], ExitCode.USAGE, "exclude each other"),
-        (["a", "--", "no-such-program"], 127, "there is no program 'no-such-program'"),
-        (["a", "--", str(tmp_path / "text")], 127, "there is no program"),
+        (["", "--", "true"], ExitCode.USAGE, "NAME must not be empty"),
+        (["a", "--no-wait", "--timeout", "1s", "--", "true"], ExitCode.USAGE, "are mutually exclusive"),
+        (["a", "--", "no-such-program"], 127, "command 'no-such-program' not found"),
+        (["a", "--", str(tmp_path / "text")], 127, "text' not found"),
     ):
         result = plasma("--endpoints", "127.0.0.1:1", "lock", *args)
         assert result.exit_code == status

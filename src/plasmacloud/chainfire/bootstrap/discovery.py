@@ -114,7 +114,7 @@ def _keep(own: Report, others: Mapping[str, Report], members: Founders) -> Decis
 
 
 def _agree(own: Report, founders: Founders, others: Mapping[str, Report], why: str) -> Decision:
-    """Propose the set, or promise it when everybody in it proposes the same."""
+    """Propose the set, or promise it once every machine in it proposes the same."""
     if own.sender not in founders:
         return Decision(Step.WAIT, founders, f"{_names(founders)} will found the cluster; this machine will join it")
     if own.proposed != founders:

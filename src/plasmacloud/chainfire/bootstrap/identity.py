@@ -13,7 +13,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.chainfire.bootstrap.discovery_rpc import form
 from plasmacloud.chainfire.config import ServerConfig, Start
-from plasmacloud.chainfire.datadir import JOIN_NOTE, Place, read_place, write_note
+from plasmacloud.chainfire.datadir import JOIN_NOTE, DirectoryOwner, read_directory_owner, write_note
 from plasmacloud.chainfire.environment import Environment
 from plasmacloud.chainfire.state.members import ClusterIdentity, Membership, found_cluster
 from plasmacloud.storage.disk import Disk
@@ -24,7 +24,7 @@ _ASK_S = 1.0
 
 async def resolve_identity(config: ServerConfig, environment: Environment) -> ServerConfig:
     """Return the configuration with member ID, cluster ID and founders filled in. Raises `ConfigError` on failure."""
-    placed = read_place(config.data_dir, disk=environment.disk)
+    placed = read_directory_owner(config.data_dir, disk=environment.disk)
     if placed is not None and config.start is Start.JOIN:
         await _check_same_cluster(config, placed)
     known = known_identity(config, disk=environment.disk)
@@ -58,7 +58,7 @@ def known_identity(config: ServerConfig, *, disk: Disk) -> ServerConfig | None:
 
     Raises `ConfigError` if they contradict each other.
     """
-    noted, placed = _read_note(config.data_dir, disk), read_place(config.data_dir, disk=disk)
+    noted, placed = _read_note(config.data_dir, disk), read_directory_owner(config.data_dir, disk=disk)
     # The join note is obsolete if the member has since been recovered into another cluster.
     if noted is not None and placed in (None, (config.member.name, noted.cluster_id, noted.member_id)):
         return _joined(config, noted)
@@ -75,7 +75,7 @@ def known_identity(config: ServerConfig, *, disk: Disk) -> ServerConfig | None:
     return config if config.start is Start.FOUND else None
 
 
-def _founds(config: ServerConfig, placed: Place) -> bool:
+def _founds(config: ServerConfig, placed: DirectoryOwner) -> bool:
     """Return whether the flags name a cluster explicitly or match the cluster of this data directory."""
     same = (config.cluster.cluster_id, config.member.id) == (placed.cluster_id, placed.member_id)
     return config.start is Start.FOUND and (config.flags_name_cluster or same)
@@ -87,7 +87,7 @@ def take_identity(config: ServerConfig, membership: Membership, *, disk: Disk) -
     return _joined(config, membership)
 
 
-async def _check_same_cluster(config: ServerConfig, placed: Place) -> None:
+async def _check_same_cluster(config: ServerConfig, placed: DirectoryOwner) -> None:
     """Raise `ConfigError` if a ``--join`` address serves a different cluster than the data directory belongs to.
 
     Either the directory or the address is then wrong. Unreachable addresses are ignored, because all members may be

@@ -27,7 +27,7 @@ class BadLeaseFrame(PlasmaError):
     """A frame of lease queries or answers is malformed."""
 
 
-class Question(NamedTuple):
+class LeaseQuery(NamedTuple):
     """A query for a lease's remaining time. With ``renew``, the lease also gets its full TTL again."""
 
     number: int
@@ -35,7 +35,7 @@ class Question(NamedTuple):
     lease_id: int
 
 
-class Answer(NamedTuple):
+class LeaseAnswer(NamedTuple):
     """The leader's answer to a lease query. ``ttl_s`` is 0 if the lease does not exist."""
 
     number: int
@@ -43,34 +43,34 @@ class Answer(NamedTuple):
     remaining_ms: int
 
 
-def encode_questions(questions: Iterable[Question]) -> bytes:
+def encode_queries(questions: Iterable[LeaseQuery]) -> bytes:
     """Encode lease queries for the leader."""
     return b"".join([_QUESTION.pack(*question) for question in questions])
 
 
-def decode_questions(data: bytes) -> list[Question]:
+def decode_queries(data: bytes) -> list[LeaseQuery]:
     """Decode lease queries. Raises `BadLeaseFrame` for a malformed frame."""
     if len(data) % _QUESTION.size:
         raise BadLeaseFrame(f"lease query frame has an invalid length of {len(data)} bytes")
-    return [Question(*item) for item in _QUESTION.iter_unpack(data)]
+    return [LeaseQuery(*item) for item in _QUESTION.iter_unpack(data)]
 
 
-def encode_answers(answers: Iterable[Answer]) -> bytes:
+def encode_answers(answers: Iterable[LeaseAnswer]) -> bytes:
     """Encode lease answers for the member that asked."""
     return b"".join([_ANSWER.pack(*answer) for answer in answers])
 
 
-def decode_answers(data: bytes) -> list[Answer]:
+def decode_answers(data: bytes) -> list[LeaseAnswer]:
     """Decode lease answers. Raises `BadLeaseFrame` for a malformed frame."""
     if len(data) % _ANSWER.size:
         raise BadLeaseFrame(f"lease answer frame has an invalid length of {len(data)} bytes")
-    return [Answer(*item) for item in _ANSWER.iter_unpack(data)]
+    return [LeaseAnswer(*item) for item in _ANSWER.iter_unpack(data)]
 
 
 class _Open(Generic[W]):
     __slots__ = ("again_at", "deadline", "question", "wait_s", "waiter")
 
-    def __init__(self, question: Question, waiter: W, deadline: float) -> None:
+    def __init__(self, question: LeaseQuery, waiter: W, deadline: float) -> None:
         self.question = question
         self.waiter = waiter
         self.deadline = deadline
@@ -78,7 +78,7 @@ class _Open(Generic[W]):
         self.again_at = 0.0  # not sent yet
 
 
-class LeaseQuestions(Generic[W]):
+class LeaseQueries(Generic[W]):
     """The pending lease queries of this member's clients. ``W`` is the caller's waiter type.
 
     ``first_number`` must exceed every number used by earlier incarnations, whose answers may still be in flight.
@@ -94,7 +94,7 @@ class LeaseQuestions(Generic[W]):
 
     def submit(self, lease_id: int, waiter: W, deadline: float, *, renew: bool) -> None:
         """Add a query. The next call of `due` returns it."""
-        question = Question(self._next_number, renew, lease_id)
+        question = LeaseQuery(self._next_number, renew, lease_id)
         self._next_number += 1
         self._open[question.number] = _Open(question, waiter, deadline)
         self._next_at = 0.0
@@ -103,7 +103,7 @@ class LeaseQuestions(Generic[W]):
         """Return whether any query has to be sent."""
         return self._next_at <= now
 
-    def due(self, now: float) -> list[Question]:
+    def due(self, now: float) -> list[LeaseQuery]:
         """Return the queries to send or resend to the leader now."""
         if self._next_at > now:
             return []
@@ -115,7 +115,7 @@ class LeaseQuestions(Generic[W]):
         self._next_at = min((each.again_at for each in self._open.values()), default=float("inf"))
         return [each.question for each in due]
 
-    def ask_anew(self) -> None:
+    def resend_all(self) -> None:
         """Make all queries due again, after a leader change or a reconnect."""
         for each in self._open.values():
             each.again_at, each.wait_s = 0.0, FIRST_WAIT_S

@@ -49,7 +49,7 @@ class LeaseClock:
         return self._passed_s + min(now - self._ticked_at, self._longest_s)
 
 
-class _Term:
+class _Deadline:
     """The leader's deadline for one lease."""
 
     __slots__ = ("deadline", "ending", "lease")
@@ -66,9 +66,9 @@ class Lessor:
     def __init__(self, table: LeaseTable, now: float) -> None:
         """Start the term by giving every lease its full TTL from now."""
         self._table = table
-        self._terms: dict[int, _Term] = {}
+        self._terms: dict[int, _Deadline] = {}
         self._due: list[tuple[float, int]] = []  # a heap of (deadline, lease id); renewals do not touch it
-        self._ending: dict[int, _Term] = {}
+        self._ending: dict[int, _Deadline] = {}
         self.follow(now)
 
     def follow(self, now: float) -> None:
@@ -76,12 +76,12 @@ class Lessor:
 
         They are the last entries in the table, so the call costs nothing if there are none.
         """
-        fresh: list[_Term] = []
+        fresh: list[_Deadline] = []
         for lease in self._table.newest_first():
             known = self._terms.get(lease.id)
             if known is not None and known.lease is lease:
                 break
-            fresh.append(_Term(lease, now + lease.ttl_s))
+            fresh.append(_Deadline(lease, now + lease.ttl_s))
         for term in fresh:
             self._terms[term.lease.id] = term
         if len(fresh) > _FEW:
@@ -111,7 +111,7 @@ class Lessor:
         return term is not None and term.ending and self._table.get(lease_id) is term.lease
 
     def expired(self, now: float) -> list[Lease]:
-        """Return the leases to expire now. Each stays `is_ending` until it is deleted or `not_ended` is called."""
+        """Return the leases to expire now. Each stays `is_ending` until it is deleted or `cancel_expiry` is called."""
         for lease_id, ending in list(self._ending.items()):
             if self._table.get(lease_id) is not ending.lease:
                 del self._ending[lease_id]
@@ -134,7 +134,7 @@ class Lessor:
                 expired.append(term.lease)
         return expired
 
-    def not_ended(self, lease: Lease) -> None:
+    def cancel_expiry(self, lease: Lease) -> None:
         """Resume tracking a lease whose expiry command was definitely not executed and never will be.
 
         Do not call this for an unknown outcome: a command still in flight would delete a lease that has been renewed

@@ -15,7 +15,7 @@ from plasmacloud.rpc.peer.admission import PeerValidator
 from plasmacloud.rpc.peer.wire import PeerClaim, PeerRefusal, RefusalCode
 
 
-def misnamed(claim: PeerClaim, member: Member | None) -> PeerRefusal | None:
+def check_certificate_name(claim: PeerClaim, member: Member | None) -> PeerRefusal | None:
     """Return a refusal if the peer's certificate does not match the claimed member, otherwise None.
 
     ``member`` is the local record of the claimed member, if any. Without TLS the result is always None.
@@ -35,6 +35,8 @@ def with_certificates(
     told = {member.id: member for member in contacts}
 
     def look(claim: PeerClaim) -> "PeerRefusal | asyncio.Future[None] | None":
-        return misnamed(claim, cluster().get(claim.member_id) or told.get(claim.member_id)) or judge(claim)
+        return check_certificate_name(claim, cluster().get(claim.member_id) or told.get(claim.member_id)) or judge(
+            claim
+        )
 
     return look

@@ -66,33 +66,33 @@ _SPACE_S = 1.0  # retry interval while the disk is full
 log = get_logger("chainfire")
 
 
-class Known(NamedTuple):
+class KnownIdentity(NamedTuple):
     """A member's recorded store ID and incarnation; 0 means unknown."""
 
     store_id: int = 0
     incarnation: int = 0  # the newest
 
 
-UNKNOWN = Known()
+UNKNOWN = KnownIdentity()
 
 
 class Evidence(NamedTuple):
     """What the replicated state records about a member."""
 
-    known: Known = UNKNOWN
+    known: KnownIdentity = UNKNOWN
     departed: bool = False
 
 
 class PeerIdentities:
     """The recorded identities of all peers, and the checks against them. This class does no I/O."""
 
-    def __init__(self, known: dict[int, Known] | None = None) -> None:
+    def __init__(self, known: dict[int, KnownIdentity] | None = None) -> None:
         self._known = dict(known or {})
 
     def __len__(self) -> int:
         return len(self._known)
 
-    def known(self, member_id: int) -> Known:
+    def known(self, member_id: int) -> KnownIdentity:
         """Return the recorded identity of a member."""
         return self._known.get(member_id, UNKNOWN)
 
@@ -123,7 +123,7 @@ class PeerIdentities:
 
     def note(self, claim: PeerClaim) -> bool:
         """Record an admitted member. Return whether the record changed and must be persisted."""
-        news = Known(claim.store_id, claim.incarnation)
+        news = KnownIdentity(claim.store_id, claim.incarnation)
         old = self._known.get(claim.member_id)
         if old == news or (old is None and len(self._known) >= MAX_REMEMBERED):
             return False
@@ -133,7 +133,9 @@ class PeerIdentities:
 
     def encode(self, cluster_id: int) -> bytes:
         """Serialize the records as JSON with a checksum."""
-        known = {f"{member:x}": _Life(f"{k.store_id:x}", k.incarnation) for member, k in sorted(self._known.items())}
+        known = {
+            f"{member:x}": _PeerRecord(f"{k.store_id:x}", k.incarnation) for member, k in sorted(self._known.items())
+        }
         content = _Content(_FORMAT, f"{cluster_id:x}", known)
         return msgspec.json.format(msgspec.json.encode(_File(_checksum(content), content))) + b"\n"
 
@@ -146,7 +148,9 @@ class PeerIdentities:
         try:
             file = msgspec.json.decode(data, type=_File)
             content = file.content
-            known = {int(m, 16): Known(int(life.store_id, 16), life.incarnation) for m, life in content.known.items()}
+            known = {
+                int(m, 16): KnownIdentity(int(life.store_id, 16), life.incarnation) for m, life in content.known.items()
+            }
         except (msgspec.MsgspecError, ValueError) as error:
             raise DamagedMemory(str(error)) from error
         if file.checksum != _checksum(content):
@@ -163,7 +167,7 @@ def _knows(claim: PeerClaim, incarnation: int) -> bool:
     return len(claim.earlier) >= MAX_EARLIER and incarnation < min(claim.earlier)
 
 
-class _Life(msgspec.Struct):
+class _PeerRecord(msgspec.Struct):
     store_id: str = msgspec.field(name="birth")
     incarnation: int
 
@@ -171,7 +175,7 @@ class _Life(msgspec.Struct):
 class _Content(msgspec.Struct):
     format: int
     cluster_id: str
-    known: dict[str, _Life]
+    known: dict[str, _PeerRecord]
 
 
 class _File(msgspec.Struct):
@@ -307,7 +311,7 @@ def _retrieve(future: "asyncio.Future[None]") -> None:
         future.exception()
 
 
-def forgotten(accuser: str, member_id: int, refusal: PeerRefusal) -> Forgotten:
+def rejection_error(accuser: str, member_id: int, refusal: PeerRefusal) -> Forgotten:
     """Return the error with which this member exits after the peer ``accuser`` has rejected its identity."""
     remove = f"`plasma chainfire member remove {member_id:x}`"
     if refusal.code is RefusalCode.REMOVED:

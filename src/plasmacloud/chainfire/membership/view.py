@@ -120,7 +120,7 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
         return member.active and member.state == "replicate" and self.lag(member) <= most
 
 
-def look(
+def build_view(
     cluster: ClusterState,
     status: Status,
     *,

@@ -34,7 +34,7 @@ class Compaction:
     def step(self, budget: int = SLICE_KEYS) -> bool:
         """Process about ``budget`` more keys and return whether the removal is complete."""
         while budget > 0:
-            walk = self._index.living if self._living else self._index.buried
+            walk = self._index.living if self._living else self._index.deleted
             wanted = min(_CHUNK_KEYS, budget)
             keys = take(walk(b"", b"", after=self._after), wanted)
             budget -= len(keys) + _DROP_COST * self._forget(keys)

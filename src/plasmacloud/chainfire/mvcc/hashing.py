@@ -2,7 +2,7 @@
 
 It covers each record (key, value, create and mod revision, version, lease) and its place in the history, and is equal
 on all members at the same revision and compact revision, however far each one's physical compaction is. Like a long
-range it reads at a fixed revision while writes go on between its slices.
+range it reads at a fixed revision while writes continue between its slices.
 """
 
 import hashlib

@@ -141,7 +141,7 @@ class KeyIndex:
         """Iterate over the live keys of the range, starting after ``after``. The index must not change meanwhile."""
         return _walk(self.order, start, end, after, reverse)
 
-    def buried(self, start: bytes, end: bytes, *, after: bytes | None = None) -> Iterator[bytes]:
+    def deleted(self, start: bytes, end: bytes, *, after: bytes | None = None) -> Iterator[bytes]:
         """Iterate over the deleted keys of the range in order."""
         return _walk(self.dead, start, end, after, reverse=False)
 

@@ -1,7 +1,7 @@
 """Incremental execution of Range requests.
 
 A range over a million keys takes a second; heartbeats run on the same event loop and cannot wait that long. So a range
-is an object that advances by a budget of keys per step and reads at one fixed revision throughout. While writes go on
+is an object that advances by a budget of keys per step and reads at one fixed revision throughout. If writes happen
 between the steps, it falls back from the index of newest revisions to the history; while it is unfinished it pins its
 revision, and a compaction waits for it.
 

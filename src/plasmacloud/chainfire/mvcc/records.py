@@ -5,7 +5,7 @@ then twice the sub revision, plus one for a tombstone (4 bytes). Ids therefore s
 is also the order in which they are written: good for a B+tree.
 
 New records gather in a memtable. A checkpoint freezes it and starts a second one, so that a worker thread can commit
-the first while writes go on; reads look through both and then into the store. Everything is dicts and bytes, which
+the first while writes continue; reads look through both and then into the store. Everything is dicts and bytes, which
 the cyclic garbage collector does not traverse.
 """
 

@@ -24,7 +24,7 @@ from plasmacloud.chainfire.mvcc.feed import EventBatch, Feed, revision_of
 from plasmacloud.chainfire.mvcc.key_index import bound
 from plasmacloud.chainfire.mvcc.records import RECORD_ID_BYTES, end_of, is_tombstone
 from plasmacloud.chainfire.mvcc.slices import Work
-from plasmacloud.chainfire.mvcc.watch_index import Interest
+from plasmacloud.chainfire.mvcc.watch_index import WatchIndex
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.mvcc.store import MvccStore
@@ -75,7 +75,7 @@ class WatchHub:
         self._ready: deque[Watch | int] = deque()  # an int marks that all watches ready at that revision have run
         self._has_mark = False  # whether the queue holds such a mark
         self._pinned = 0  # changes after this revision are not removed
-        self._interest: Interest[Feed] = Interest()
+        self._interest: WatchIndex[Feed] = WatchIndex()
         self._seen = b""  # the id of the last change looked at
         # Feeds with changes that their watches have not been woken for, and the last revision before those changes.
         self._touched: dict[Feed, int] = {}
@@ -181,13 +181,13 @@ class WatchHub:
                     self._recent.append(feed)
         self._seen = end_of(store.revision) if is_all else changes[-1][0]
         self.revision = store.revision if is_all else revision_of(self._seen) - 1  # it may have more changes
-        self._wake_idle()
+        self._tell()
         self._mark()
         while len(self._recent) > self.recent_changes:
             self._recent.popleft().forget_oldest()
         return self.revision == store.revision
 
-    def _wake_idle(self) -> None:
+    def _tell(self) -> None:
         for feed in [feed for feed in self._touched if feed.newest <= self.revision]:
             heard = self._touched.pop(feed)
             for watch in feed.idle:  # they have seen everything up to there, even if it is compacted

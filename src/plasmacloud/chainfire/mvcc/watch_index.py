@@ -10,17 +10,17 @@ from plasmacloud.base.keys import TO_THE_END, prefix_end
 from plasmacloud.chainfire.mvcc.events import Selection
 
 
-class Interested(Protocol):
+class HasSelection(Protocol):
     """An object with a watch selection."""
 
     @property
     def selection(self) -> Selection: ...
 
 
-T = TypeVar("T", bound=Interested)
+T = TypeVar("T", bound=HasSelection)
 
 
-class Interest(Generic[T]):
+class WatchIndex(Generic[T]):
     """A set of objects that can be searched by a key in their selections."""
 
     def __init__(self) -> None:

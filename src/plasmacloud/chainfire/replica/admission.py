@@ -68,7 +68,7 @@ class Admission:
 
     @property
     def bound_s(self) -> float:
-        """How long a command may wait before the queue is taken for a standing one."""
+        """The wait above which the queue counts as a standing queue."""
         return self._base_s + self._target_s
 
     def executed(self, waited_s: float, count: int, left: int, now: float) -> int:

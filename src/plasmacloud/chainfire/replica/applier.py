@@ -94,7 +94,7 @@ class Applier:
         if entries:
             self._host.wake()
 
-    async def when_whole(self, work: Callable[[], T]) -> T:
+    async def at_entry_boundary(self, work: Callable[[], T]) -> T:
         """Call ``work`` as soon as no entry is partly applied, and return its result.
 
         ``work`` may run even if the caller is cancelled in the meantime.

@@ -23,7 +23,7 @@ class HistoryLimit:
         self._limit = limit_bytes
         self._marks: deque[tuple[int, int]] = deque()  # (bytes written, revision then), the oldest first
 
-    def look(self, written: int, revision: int) -> int:
+    def compaction_target(self, written: int, revision: int) -> int:
         """Return the revision to compact at, or 0 for none. Call this frequently.
 
         ``written`` is the total size of the changes applied so far, and ``revision`` is the current revision.

@@ -26,7 +26,7 @@ log = get_logger("chainfire")
 
 
 class _Saved(msgspec.Struct, frozen=True):
-    """What the last checkpoint covers."""
+    """The log position and configuration of the last checkpoint."""
 
     index: int
     term: int
@@ -115,7 +115,7 @@ class Checkpointer:
         async with self._running:
             if self._taken is not None:
                 await self._commit(self._taken)
-            await self._replica.when_whole(self._take)
+            await self._replica.at_entry_boundary(self._take)
             if self._taken is not None:
                 await self._commit(self._taken)
 

@@ -18,9 +18,9 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.mvcc.hashing import StateHash
 from plasmacloud.chainfire.replica import frames
-from plasmacloud.chainfire.replica.hash_votes import StateVotes, Word, decode_word
+from plasmacloud.chainfire.replica.hash_votes import StateVotes, Word, decode_report
 from plasmacloud.chainfire.state.cluster_version import LEASES
-from plasmacloud.chainfire.state.hash_command import NotedState, Place, encode_note, forget_note
+from plasmacloud.chainfire.state.hash_command import NotedState, Place, discard_digest, encode_hash_command
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.storage.record_store import RecordStore
@@ -133,10 +133,10 @@ class StateCheck:
             if self.reason or self.rebuilding:
                 self._handle_own_corruption(now)
 
-    def heard(self, sender: int, frame: bytes) -> None:
+    def on_report(self, sender: int, frame: bytes) -> None:
         """Handle another member's hash report."""
-        if word := decode_word(frame[1:]):
-            self._loop.call_soon(self._judge, sender, word)
+        if word := decode_report(frame[1:]):
+            self._loop.call_soon(self._compare_report, sender, word)
 
     def _compare(self, now: float) -> None:
         """Propose a hash command if this member is the leader and one is due."""
@@ -154,7 +154,7 @@ class StateCheck:
         self._summary_at = now + min(_SUMMARY_S, self._interval_s)
         if wants_records:
             self._records_at = now + self._interval_s
-        replica.submit(CommandKind.NOTE_STATE, encode_note(self._place, records=wants_records), _Unanswered())
+        replica.submit(CommandKind.NOTE_STATE, encode_hash_command(self._place, records=wants_records), _Unanswered())
 
     def _note(self, noted: NotedState) -> None:
         """Handle an applied hash command in a later loop iteration, so that a bug here cannot fail the entry."""
@@ -163,7 +163,7 @@ class StateCheck:
     def _noted(self, noted: NotedState) -> None:
         self._noted_index = noted.entry_index
         if not self._interval_s:
-            forget_note(noted)
+            discard_digest(noted)
             return
         if noted.records is not None:
             if self._records is not None:
@@ -187,7 +187,7 @@ class StateCheck:
     def _set_report(self, word: Word) -> None:
         self._report = word
         self._broadcast_at = 0.0
-        self._judge(self._replica.member_id, word)
+        self._compare_report(self._replica.member_id, word)
 
     def _broadcast(self) -> None:
         self._broadcast_at = self._loop.time() + _REPEAT_S
@@ -197,7 +197,7 @@ class StateCheck:
                 replica.transport.send(member.id, frame)
         replica.transport.flush()
 
-    def _judge(self, member: int, word: Word) -> None:
+    def _compare_report(self, member: int, word: Word) -> None:
         replica, votes = self._replica, self._votes
         conf = replica.raft.conf
         if conf.joint:

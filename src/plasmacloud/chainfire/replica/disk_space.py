@@ -123,7 +123,7 @@ class DiskSpace:
             self._others[sender] = (space, self._loop.time())
         self._decide()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Update and broadcast this member's status. Call this every few ticks."""
         own = self._judge(self.quota.exceeded)
         if own is Space.ENOUGH and self.own is own and not self._others and not self.lags:

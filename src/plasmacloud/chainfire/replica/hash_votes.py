@@ -34,7 +34,7 @@ class Word(NamedTuple):
         return _WORD.pack(_SCHEME, self.corrupt, *self.summary_at, self.summary, *self.records_at, self.records)
 
 
-def decode_word(data: bytes) -> Word | None:
+def decode_report(data: bytes) -> Word | None:
     """Decode a hash report, or return None if it uses another digest scheme."""
     if len(data) != _WORD.size or data[0] != _SCHEME:
         return None

@@ -21,7 +21,7 @@ from plasmacloud.chainfire.membership.policy import (
     ReportBack,
     ReportDead,
 )
-from plasmacloud.chainfire.membership.view import ACTIVE_S, MembershipView, look
+from plasmacloud.chainfire.membership.view import ACTIVE_S, MembershipView, build_view
 from plasmacloud.chainfire.replica.auto_compaction import RECORD_BYTES, HistoryLimit
 from plasmacloud.chainfire.replica.election_timeout import ElectionTiming
 from plasmacloud.chainfire.replica.version_tasks import releases
@@ -134,7 +134,7 @@ class LeaderTasks:
     def view(self) -> MembershipView:
         """Return this member's current view of the cluster."""
         config, raft = self._config, self._raft
-        return look(
+        return build_view(
             self._machine.cluster,
             raft.status(),
             tick_s=config.tick_s,
@@ -149,7 +149,7 @@ class LeaderTasks:
         """Return the progress of each learner. The result is empty unless this member is the leader."""
         return self._policy.progress(self.view()) if self._host.is_leader else {}
 
-    def look_after_timing(self, disk: WalMetrics) -> None:
+    def adjust_timing(self, disk: WalMetrics) -> None:
         """Adapt the election timeout to network and disk latency. Call this every `beat_s` on every member."""
         config, raft, timing = self._config, self._raft, self._timing
         before, voters = timing.factor, raft.conf.all_voters()
@@ -171,11 +171,13 @@ class LeaderTasks:
         raft.set_timeouts(round(config.election_ticks * factor), config.heartbeat_ticks)
         self._policy.set_round(self.election_timeout_s)
 
-    def look_after_history(self) -> None:
+    def check_history(self) -> None:
         """Compact the history if it exceeds its limit. Call this every `beat_s` on every member."""
         host, store = self._host, self._machine.store
         records = store.records
-        revision = self._history.look(records.added_bytes + RECORD_BYTES * records.added_count, store.revision)
+        revision = self._history.compaction_target(
+            records.added_bytes + RECORD_BYTES * records.added_count, store.revision
+        )
         if revision <= max(store.compact_revision, 0) or not host.is_leader or host.stopping:
             return
         if self._compacting is None or self._compacting.over:
@@ -183,7 +185,7 @@ class LeaderTasks:
             body = CompactionRequest(revision=revision).SerializeToString()
             host.submit(CommandKind.COMPACT, body, self._compacting)
 
-    def look_after_members(self) -> None:
+    def check_members(self) -> None:
         """Run the membership policy. Call this every `beat_s` on every member."""
         host = self._host
         if host.stopping:

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Protocol
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.chainfire.leases.forwarding import (
-    Answer,
-    LeaseQuestions,
-    Question,
+    LeaseAnswer,
+    LeaseQueries,
+    LeaseQuery,
     decode_answers,
-    decode_questions,
+    decode_queries,
     encode_answers,
-    encode_questions,
+    encode_queries,
 )
 from plasmacloud.chainfire.leases.lessor import LeaseClock, Lessor
 from plasmacloud.chainfire.mvcc.lease_table import Lease
@@ -55,12 +55,12 @@ class LeaseTasks:
         self._replica = replica
         self._table = replica.machine.store.leases
         self._loop = asyncio.get_running_loop()
-        self._questions: LeaseQuestions[LeaseWaiter] = LeaseQuestions(first_number=first_number)
+        self._queries: LeaseQueries[LeaseWaiter] = LeaseQueries(first_number=first_number)
         self._clock = LeaseClock(tick_s, self._loop.time())
         self._lessor: Lessor | None = None  # only while this member is the leader
         self._lessor_term = 0
         # Renewals of leases that are being expired, by forwarding member and query number.
-        self._held: dict[tuple[int, int], Question] = {}
+        self._held: dict[tuple[int, int], LeaseQuery] = {}
 
     # For the services
 
@@ -69,11 +69,11 @@ class LeaseTasks:
         replica = self._replica
         if replica.stopping or replica.leaderless:
             waiter.fail(StatusCode.UNAVAILABLE, STOPPING if replica.stopping else NO_LEADER)
-        elif len(self._questions) >= replica.config.max_inflight_commands:
+        elif len(self._queries) >= replica.config.max_inflight_commands:
             waiter.fail(StatusCode.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
         else:
             deadline = self._loop.time() + replica.config.request_timeout_s
-            self._questions.submit(lease_id, waiter, deadline, renew=renew)
+            self._queries.submit(lease_id, waiter, deadline, renew=renew)
             replica.wake()
 
     # For the replica
@@ -81,26 +81,26 @@ class LeaseTasks:
     def leader_changed(self) -> None:
         """Resend all pending queries to the new leader, and drop renewals held for an earlier expiry."""
         self._held.clear()
-        self._questions.ask_anew()
+        self._queries.resend_all()
 
     def send(self) -> None:
         """Send due queries to the leader. Call this once per run of the pump, before read rounds are started."""
-        if not len(self._questions):
+        if not len(self._queries):
             return
         now = self._loop.time()
-        if not self._questions.is_due(now):
+        if not self._queries.is_due(now):
             return
         leader = self._replica.leader_id
         if leader == self._replica.member_id:
-            self._take(leader, self._questions.due(now))
+            self._take(leader, self._queries.due(now))
         elif leader and self._replica.transport.is_connected(leader):
-            self._replica.transport.send(leader, frames.LEASE_QUESTIONS + encode_questions(self._questions.due(now)))
+            self._replica.transport.send(leader, frames.LEASE_QUERIES + encode_queries(self._queries.due(now)))
 
-    def asked(self, sender: int, frame: bytes) -> None:
+    def on_queries(self, sender: int, frame: bytes) -> None:
         """Handle lease queries that another member forwarded. Raises `BadLeaseFrame` if they are malformed."""
-        self._take(sender, decode_questions(frame))
+        self._take(sender, decode_queries(frame))
 
-    def told(self, frame: bytes) -> None:
+    def on_answers(self, frame: bytes) -> None:
         """Handle the leader's answers. Raises `BadLeaseFrame` if they are malformed."""
         self._pass_on(decode_answers(frame))
 
@@ -114,11 +114,11 @@ class LeaseTasks:
         for (sender, _), question in held.items():
             self._answer(sender, [question])
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Expire overdue leases, and fail queries that have timed out."""
         time = self._clock.tick(now)
         replica = self._replica
-        for waiter in self._questions.abandon() if replica.leaderless else self._questions.expire(now):
+        for waiter in self._queries.abandon() if replica.leaderless else self._queries.expire(now):
             waiter.fail(StatusCode.UNAVAILABLE, NO_LEADER if replica.leaderless else TIMED_OUT)
         if not replica.is_leader:
             self._lessor = None
@@ -134,17 +134,17 @@ class LeaseTasks:
     @property
     def waits(self) -> bool:
         """Whether a query has to be sent now."""
-        return self._questions.is_due(self._loop.time())
+        return self._queries.is_due(self._loop.time())
 
     def close(self) -> None:
         """Fail all pending queries because the member is stopping."""
         self._held.clear()
-        for waiter in self._questions.abandon():
+        for waiter in self._queries.abandon():
             waiter.fail(StatusCode.UNAVAILABLE, STOPPING)
 
     def pending(self) -> int:
         """Return the number of unanswered lease queries of this member's clients."""
-        return len(self._questions)
+        return len(self._queries)
 
     # On the leader
 
@@ -156,7 +156,7 @@ class LeaseTasks:
             self._held.clear()  # they were waiting for an expiry of an earlier term
         return self._lessor
 
-    def _take(self, sender: int, questions: list[Question]) -> None:
+    def _take(self, sender: int, questions: list[LeaseQuery]) -> None:
         """Accept queries on the leader. Other members drop them, and their senders retry."""
         replica = self._replica
         if not replica.is_leader:
@@ -168,7 +168,7 @@ class LeaseTasks:
                 lessor.renew(question.lease_id, time)
         replica.confirm(_Confirmation(self, replica.raft.term, sender, questions))
 
-    def confirmed(self, term: int, sender: int, questions: list[Question]) -> None:
+    def confirmed(self, term: int, sender: int, questions: list[LeaseQuery]) -> None:
         """Answer queries once the state includes everything that was committed before they arrived.
 
         The quorum confirmed this member's leadership only if it is still the leader in the same term.
@@ -176,19 +176,19 @@ class LeaseTasks:
         if self._replica.is_leader and self._replica.raft.term == term:
             self._answer(sender, questions)
 
-    def _answer(self, sender: int, questions: list[Question]) -> None:
+    def _answer(self, sender: int, questions: list[LeaseQuery]) -> None:
         time = self._clock.read(self._loop.time())
         lessor = self._current_lessor(time)
-        answers: list[Answer] = []
+        answers: list[LeaseAnswer] = []
         for question in questions:
             lease = self._table.get(question.lease_id)
             if lease is None:
-                answers.append(Answer(question.number, 0, 0))
+                answers.append(LeaseAnswer(question.number, 0, 0))
             elif question.renew and lessor.is_ending(lease.id):
                 self._held[sender, question.number] = question
             else:
                 remaining_ms = int(1000 * lessor.remaining_s(lease.id, time))
-                answers.append(Answer(question.number, lease.ttl_s, remaining_ms))
+                answers.append(LeaseAnswer(question.number, lease.ttl_s, remaining_ms))
         if sender == self._replica.member_id:
             self._pass_on(answers)
         elif answers:
@@ -196,9 +196,9 @@ class LeaseTasks:
 
     # On the member that was asked
 
-    def _pass_on(self, answers: Iterable[Answer]) -> None:
+    def _pass_on(self, answers: Iterable[LeaseAnswer]) -> None:
         for number, ttl_s, remaining_ms in answers:
-            waiter = self._questions.answered(number)
+            waiter = self._queries.answered(number)
             if waiter is not None:
                 waiter.answer(ttl_s, remaining_ms / 1000)
 
@@ -206,14 +206,14 @@ class LeaseTasks:
 class _Confirmation:
     """Lease queries that wait for confirmation that this member was the leader when they arrived."""
 
-    def __init__(self, tasks: LeaseTasks, term: int, sender: int, questions: list[Question]) -> None:
+    def __init__(self, tasks: LeaseTasks, term: int, sender: int, questions: list[LeaseQuery]) -> None:
         self._tasks = tasks
         self._term = term
         self._sender = sender
-        self._questions = questions
+        self._queries = questions
 
     def run(self) -> None:
-        self._tasks.confirmed(self._term, self._sender, self._questions)
+        self._tasks.confirmed(self._term, self._sender, self._queries)
 
     def fail(self, _code: StatusCode, _message: str) -> None:
         """Do nothing; the sender retries or times out."""
@@ -234,4 +234,4 @@ class _Ending:
     def fail(self, code: StatusCode, message: str) -> None:
         log.debug("lease expiry command failed", lease=f"{self._lease.id:x}", code=code.name, reason=message)
         if message in NOT_EXECUTED:
-            self._lessor.not_ended(self._lease)
+            self._lessor.cancel_expiry(self._lease)

@@ -89,7 +89,7 @@ class PeerAddresses:
             return
         self._transport.send(member_id, frames.ADDRESS + str(self._listens).encode())
 
-    def told(self, member_id: int, address: bytes) -> None:
+    def on_address(self, member_id: int, address: bytes) -> None:
         """Record the address that a member reports for itself."""
         try:
             self._reported[member_id] = parse_address(address.decode(errors="replace"))
@@ -100,7 +100,7 @@ class PeerAddresses:
                 reason=str(error),
             )
 
-    def look(self, cluster: ClusterState, now: float) -> None:
+    def poll(self, cluster: ClusterState, now: float) -> None:
         """Try the other address of members that connect to us but are unreachable. Call this periodically."""
         if not self._reported or now - self._looked_at < _LOOK_S:
             return

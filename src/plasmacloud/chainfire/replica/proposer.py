@@ -89,7 +89,9 @@ class Proposer:
         self._stopwatch = stopwatch  # the loop's clock may count in milliseconds
         self._alarm = alarms(self._ring)
         self._alarm_set = False
-        self._asked: deque[bytes] = deque()  # membership commands, own and others', each for an entry of its own
+        self._queued_changes: deque[bytes] = (
+            deque()
+        )  # membership commands, own and others', each for an entry of its own
 
     def forwarded(self, sender: int, batch: bytes) -> None:
         """Queue a batch of writes that another member forwarded. Raises `CommandError` if it is malformed."""
@@ -97,10 +99,10 @@ class Proposer:
         self._forwarded.append(batch)
         self._forwarders.append(sender)
 
-    def asked(self, batch: bytes) -> None:
+    def on_forwarded_change(self, batch: bytes) -> None:
         """Queue a membership command that another member forwarded. Raises `CommandError` if it is malformed."""
         check_batch(batch)
-        self._asked.append(batch)
+        self._queued_changes.append(batch)
 
     def applied(self, answered: int) -> None:
         """Record that entries were applied, which answered ``answered`` writes of this member's clients."""
@@ -123,7 +125,7 @@ class Proposer:
         # This member is no longer the leader; the senders will resend these.
         self._forwarded.clear()
         self._forwarders.clear()
-        self._asked.clear()
+        self._queued_changes.clear()
         if leader == 0 or not self._transport.is_connected(leader):
             return
         for session_queue, kind in ((self._writes, frames.COMMANDS), (self._changes, frames.CHANGE)):
@@ -150,8 +152,8 @@ class Proposer:
             self._forwarders.clear()
         elif not self._waits_for_more():
             self._propose_writes()
-        self._asked.extend(self._due(self._changes))
-        if self._asked and not self._raft.membership_pending:
+        self._queued_changes.extend(self._due(self._changes))
+        if self._queued_changes and not self._raft.membership_pending:
             self._propose_change()
 
     def _waiting_bytes(self) -> int:
@@ -225,7 +227,7 @@ class Proposer:
 
     def _propose_change(self) -> None:
         """Propose the next membership command if it is due. `view.admit` may replace it with a refusal."""
-        ((origin, incarnation, seq, ((kind, body),)),) = decode(self._asked.popleft())
+        ((origin, incarnation, seq, ((kind, body),)),) = decode(self._queued_changes.popleft())
         if self._is_done(origin, incarnation, seq):
             self._host.wake()
             return

@@ -88,7 +88,7 @@ class ReadQueue(Generic[W]):
         self._rounds = kept
         return ready
 
-    def ask_again(self, now: float, *, all_of_them: bool = False) -> list[int]:
+    def due_for_retry(self, now: float, *, all_of_them: bool = False) -> list[int]:
         """Return the contexts of the rounds to retry now. ``all_of_them`` retries every open round for a new leader."""
         due = [r for r in self._rounds if r.index is None and (all_of_them or r.again_at <= now)]
         for round_ in due:

@@ -23,7 +23,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.precise_timer import AlarmFactory
 from plasmacloud.chainfire.config import ServerConfig
 from plasmacloud.chainfire.datadir import DataDir
-from plasmacloud.chainfire.membership.peer_identity import Forgotten, forgotten
+from plasmacloud.chainfire.membership.peer_identity import Forgotten, rejection_error
 from plasmacloud.chainfire.membership.policy import JoinProgress
 from plasmacloud.chainfire.membership.view import MembershipView, min_match_index
 from plasmacloud.chainfire.replica import frames
@@ -253,9 +253,9 @@ class Replica:
         """The membership as of the local state."""
         return self.machine.cluster
 
-    async def when_whole(self, work: Callable[[], T]) -> T:
-        """Call ``work`` when no entry is partly applied and return its result (`Applier.when_whole`)."""
-        return await self._applier.when_whole(work)
+    async def at_entry_boundary(self, work: Callable[[], T]) -> T:
+        """Call ``work`` when no entry is partly applied and return its result (`Applier.at_entry_boundary`)."""
+        return await self._applier.at_entry_boundary(work)
 
     def membership_view(self) -> MembershipView:
         """Return this member's current view of the cluster."""
@@ -339,25 +339,25 @@ class Replica:
         if kind == frames.COMMANDS:
             self._proposer.forwarded(sender, frame[1:])
         elif kind == frames.CHANGE:
-            self._proposer.asked(frame[1:])
+            self._proposer.on_forwarded_change(frame[1:])
         elif kind == frames.SNAPSHOT:
             if self.snapshots is not None:
                 self.snapshots.on_frame(sender, frame[1:])
-        elif kind == frames.LEASE_QUESTIONS:
-            self.leases.asked(sender, frame[1:])
+        elif kind == frames.LEASE_QUERIES:
+            self.leases.on_queries(sender, frame[1:])
         elif kind == frames.LEASE_ANSWERS:
-            self.leases.told(frame[1:])
+            self.leases.on_answers(frame[1:])
         elif kind == frames.SPACE:
             self.space.heard(sender, frame)
         elif kind == frames.ADDRESS:
-            self._peer_addresses.told(sender, frame[1:])
+            self._peer_addresses.on_address(sender, frame[1:])
         elif kind == frames.FLOOR:
             self.min_match_index = frames.read_index(frame)
         elif kind == frames.STATE:
-            self.state_check.heard(sender, frame)
+            self.state_check.on_report(sender, frame)
         elif kind == frames.REBUILD:
             if self.snapshots is not None and self.is_leader:
-                self.snapshots.wanted(sender, frames.read_index(frame))
+                self.snapshots.request(sender, frames.read_index(frame))
         else:
             raise PlasmaError(f"unknown frame type {kind!r}")
 
@@ -371,7 +371,7 @@ class Replica:
         if self._running and refusal.code is RefusalCode.AMNESIA:
             self._data.withdraw()
         member = self.cluster.get(accuser)
-        self._fail(forgotten(member.name if member else format_id(accuser), self.member_id, refusal))
+        self._fail(rejection_error(member.name if member else format_id(accuser), self.member_id, refusal))
 
     def _on_peer_connected(self, member_id: int) -> None:
         self._peer_addresses.introduce(member_id, self.cluster)
@@ -406,16 +406,16 @@ class Replica:
             self.wake()
 
     def _expire(self, now: float) -> None:
-        self.space.look()
-        self._peer_addresses.look(self.cluster, now)
+        self.space.poll()
+        self._peer_addresses.poll(self.cluster, now)
         if self.raft.leader_id != 0:
             self._leader_known_at = now
         # Requests wait out a failover, but fail at once in a cluster that has lost its quorum.
         self._leaderless = now - self._leader_known_at > max(_LEADERLESS_S, 3 * self.config.election_timeout_s)
         self.requests.expire(now, leaderless=self._leaderless)
-        self.leases.look(now)
+        self.leases.poll(now)
         if self.raft.leader_id != 0:
-            self._repeat_questions(self._reads.ask_again(now))
+            self._retry_read_rounds(self._reads.due_for_retry(now))
 
     # The pump
 
@@ -499,7 +499,7 @@ class Replica:
                     member=self.cluster.name_of(message.to),
                     log_begins=self._wal.first_index(),
                 )
-                self.snapshots.wanted(message.to)
+                self.snapshots.request(message.to)
             elif not self.transport.send(message.to, frames.RAFT + encode_message(message)):
                 self.raft.peer_unreachable(message.to)
 
@@ -511,13 +511,13 @@ class Replica:
             self._leader_known_at, self._leaderless = self._loop.time(), False
             self.requests.send_again_soon()
             self.leases.leader_changed()
-            self._repeat_questions(self._reads.ask_again(self._loop.time(), all_of_them=True))
+            self._retry_read_rounds(self._reads.due_for_retry(self._loop.time(), all_of_them=True))
 
     def _ask_reads(self) -> None:
         while self._reads.has_waiting and self.raft.leader_id != 0:
             self.raft.read_index(self._reads.start_round(self._loop.time()))
 
-    def _repeat_questions(self, contexts: list[int]) -> None:
+    def _retry_read_rounds(self, contexts: list[int]) -> None:
         for context in contexts:
             self.raft.read_index(context)
 
@@ -556,7 +556,7 @@ class Replica:
         return self.transport.send(member_id, frames.SNAPSHOT + frame)
 
     def share_min_match_index(self) -> None:
-        """On the leader: tell every member up to which index all of them have the log (`min_match_index`)."""
+        """On the leader, broadcast the index up to which all members have the log (`min_match_index`)."""
         if not self.is_leader:
             return
         self.min_match_index = min_match_index(self.membership_view())

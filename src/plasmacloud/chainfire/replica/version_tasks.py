@@ -66,7 +66,7 @@ class VersionTasks:
         self._machine = machine
         self._newest_version = newest_version
 
-    def look_after_version(self) -> None:
+    def check_version(self) -> None:
         """Raise the cluster version if all members are ready. Call this every `LeaderTasks.beat_s` on every member."""
         host = self._host
         if host.stopping or not host.is_leader or self._machine.cluster.version >= self._newest_version:

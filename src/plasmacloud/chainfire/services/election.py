@@ -11,7 +11,7 @@ from plasmacloud.base.keys import prefix_end
 from plasmacloud.chainfire.mvcc.events import Selection
 from plasmacloud.chainfire.mvcc.range_query import range_end
 from plasmacloud.chainfire.services.cluster import parse
-from plasmacloud.chainfire.services.key_queue import Caller, KeyQueues, created_in, delete, in_etcds_code
+from plasmacloud.chainfire.services.key_queue import Caller, KeyQueues, as_etcd_error, created_in, delete
 from plasmacloud.rpc.proto.election_pb2 import (
     CampaignRequest,
     CampaignResponse,
@@ -57,7 +57,7 @@ class ElectionService:
         try:
             place = await self._queues.wait_for_turn(caller, request.name, request.lease, request.value)
         except RpcError as error:
-            raise in_etcds_code(error) from None
+            raise as_etcd_error(error) from None
         if place is None:
             raise RpcError(StatusCode.UNKNOWN, NOT_LEADER)
         leader = LeaderKey(name=request.name, key=place.key, rev=place.created, lease=place.lease)
@@ -83,7 +83,7 @@ class ElectionService:
         try:
             header, leader = await self._queues.caller(call).first(request.name + b"/")
         except RpcError as error:
-            raise in_etcds_code(error) from None
+            raise as_etcd_error(error) from None
         if leader is None:
             raise RpcError(StatusCode.UNKNOWN, NO_LEADER)
         return LeaderResponse(header=header, kv=leader).SerializeToString()
@@ -99,7 +99,7 @@ class ElectionService:
             async for said in self._proclamations(self._queues.caller(call), request.name + b"/"):
                 await call.send(said.SerializeToString())
         except RpcError as error:
-            raise in_etcds_code(error) from None
+            raise as_etcd_error(error) from None
 
     async def _as_leader(self, call: Call, request: ProclaimRequest | ResignRequest, change: RequestOp) -> TxnResponse:
         """Apply ``change`` if the leadership named in the request still holds."""
@@ -109,7 +109,7 @@ class ElectionService:
         try:
             return await self._queues.caller(call).txn([change], when=[still])
         except RpcError as error:
-            raise in_etcds_code(error) from None
+            raise as_etcd_error(error) from None
 
     async def _proclamations(self, caller: Caller, prefix: bytes) -> AsyncIterator[LeaderResponse]:
         """Yield each proclamation. When a leadership ends, look up the successor at that same revision."""

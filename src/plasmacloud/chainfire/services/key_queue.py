@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.services.local_watch import LocalWatches
-from plasmacloud.chainfire.services.queue_order import QueueTurns
+from plasmacloud.chainfire.services.queue_order import QueueOrder
 from plasmacloud.rpc.gateway.local_call import call_locally
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.proto.kv_pb2 import KeyValue
@@ -46,14 +46,14 @@ _RETRYABLE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED, S
 M = TypeVar("M", bound=Message)
 
 
-def in_etcds_code(error: RpcError) -> RpcError:
+def as_etcd_error(error: RpcError) -> RpcError:
     """Convert an error to the code UNKNOWN, as etcd does in these services. Retryable errors keep their code."""
     if error.code in _RETRYABLE:
         return error
     return RpcError(StatusCode.UNKNOWN, error.message)
 
 
-class Place(msgspec.Struct):
+class QueueEntry(msgspec.Struct):
     """A caller's key in a queue."""
 
     prefix: bytes
@@ -151,7 +151,7 @@ class KeyQueues:
         """Create the queues. ``table`` holds the member's services."""
         self.watches = watches
         self._store = store
-        self._turns: dict[bytes, QueueTurns] = {}  # by the prefix of the queue
+        self._turns: dict[bytes, QueueOrder] = {}  # by the prefix of the queue
         self._table = table
         self._leaving: set[asyncio.Task[None]] = set()
 
@@ -159,7 +159,7 @@ class KeyQueues:
         """Return a proxy with the credentials of this call."""
         return Caller(self._table, call)
 
-    async def wait_for_turn(self, caller: Caller, name: bytes, lease: int, value: bytes | None) -> Place | None:
+    async def wait_for_turn(self, caller: Caller, name: bytes, lease: int, value: bytes | None) -> QueueEntry | None:
         """Enter the queue and wait until the caller's key is first. Return None if the key or its lease is gone.
 
         An existing key of this lease keeps its position, and a ``value`` of None keeps its value. A caller that cancels
@@ -178,7 +178,7 @@ class KeyQueues:
                 self._in_background(self._leave(caller, entering, granted=not lease))
             raise
 
-    async def _enter(self, caller: Caller, name: bytes, lease: int, value: bytes | None) -> Place:
+    async def _enter(self, caller: Caller, name: bytes, lease: int, value: bytes | None) -> QueueEntry:
         prefix, granted = name + b"/", 0
         if not lease:
             lease = granted = await caller.grant()
@@ -194,16 +194,16 @@ class KeyQueues:
             raise
         revision = entered.header.revision
         if entered.succeeded:
-            return Place(prefix, key, lease, value or b"", revision, revision, entered.header)
+            return QueueEntry(prefix, key, lease, value or b"", revision, revision, entered.header)
         there = entered.responses[0].response_range.kvs[0]
-        place = Place(
+        place = QueueEntry(
             prefix, key, lease, there.value if value is None else value, there.create_revision, 0, entered.header
         )
         if place.value != there.value:
             await self._write(caller, place)
         return place
 
-    async def _write(self, caller: Caller, place: Place) -> None:
+    async def _write(self, caller: Caller, place: QueueEntry) -> None:
         """Put the key again, so that this call owns it.
 
         Only the last call to put a key removes it on giving up, not an earlier call whose client has since reconnected.
@@ -212,14 +212,14 @@ class KeyQueues:
         written = await caller.txn([put], when=[created_in(place.key, place.created)])
         place.written = written.header.revision if written.succeeded else 0
 
-    async def _until_first(self, caller: Caller, place: Place) -> bool:
+    async def _until_first(self, caller: Caller, place: QueueEntry) -> bool:
         if not place.written:
             _, first = await caller.first(place.prefix, local=True)
             if first is None or first.key != place.key:
                 await self._write(caller, place)
         turns = self._turns.get(place.prefix)
         if turns is None:
-            turns = self._turns[place.prefix] = QueueTurns(self._store, self.watches, place.prefix)
+            turns = self._turns[place.prefix] = QueueOrder(self._store, self.watches, place.prefix)
         try:
             since = await turns.wait(place.key, place.created)
         finally:
@@ -228,7 +228,7 @@ class KeyQueues:
         place.first_since = since or 0
         return since is not None
 
-    async def _leave(self, caller: Caller, entering: "asyncio.Task[Place]", *, granted: bool) -> None:
+    async def _leave(self, caller: Caller, entering: "asyncio.Task[QueueEntry]", *, granted: bool) -> None:
         """Remove the key that an abandoned call has put."""
         with suppress(RpcError):  # then the key ends with its lease
             place = await entering

@@ -24,7 +24,7 @@ class LinearizableRead:
             self._serve()
         except RpcRefusal as refusal:
             self._call.fail(refusal.code, refusal.message)
-        except Exception as error:  # noqa: BLE001 - the one call fails, the replica goes on
+        except Exception as error:  # noqa: BLE001 - fail only this call, not the replica
             self._call.fail_with(error)
 
     def fail(self, code: StatusCode, message: str) -> None:

@@ -5,7 +5,7 @@ told at once. etcd tells it only when its turn would have come.
 """
 
 from plasmacloud.chainfire.services.cluster import parse
-from plasmacloud.chainfire.services.key_queue import KeyQueues, in_etcds_code
+from plasmacloud.chainfire.services.key_queue import KeyQueues, as_etcd_error
 from plasmacloud.rpc.proto import lock_pb2, rpc_pb2
 from plasmacloud.rpc.server.routes import Call
 from plasmacloud.rpc.server.service import ServiceTable
@@ -30,7 +30,7 @@ class LockService:
         try:
             place = await self._queues.wait_for_turn(self._queues.caller(call), request.name, request.lease, None)
         except RpcError as error:
-            raise in_etcds_code(error) from None
+            raise as_etcd_error(error) from None
         if place is None:
             raise RpcError(StatusCode.UNKNOWN, SESSION_EXPIRED)
         reply = lock_pb2.LockResponse(header=place.header, key=place.key)
@@ -44,5 +44,5 @@ class LockService:
         try:
             done = await self._queues.caller(call).ask(path, request, rpc_pb2.DeleteRangeResponse)
         except RpcError as error:
-            raise in_etcds_code(error) from None
+            raise as_etcd_error(error) from None
         return lock_pb2.UnlockResponse(header=done.header).SerializeToString()

@@ -17,7 +17,7 @@ from plasmacloud.rpc.server.routes import Call
 from plasmacloud.rpc.status import StatusCode
 
 BUDGET_S = 0.005
-PATIENCE_S = 5.0
+PARK_TIMEOUT_S = 5.0
 """How long a read may wait for its client to consume earlier large replies. It pins its revision meanwhile."""
 _POLL_S = 0.01
 ADVANCING = 8
@@ -96,7 +96,7 @@ class LongReads:
     def _park(self, call: Call, work: LongRead) -> None:
         if not self._parked:
             self._loop.call_later(_POLL_S, self._poll_parked)
-        self._parked.append((self._loop.time() + PATIENCE_S, call, work))
+        self._parked.append((self._loop.time() + PARK_TIMEOUT_S, call, work))
 
     def _poll_parked(self) -> None:
         """Resume the parked reads that can continue, and fail those that have timed out."""
@@ -133,7 +133,7 @@ class LongReads:
         except RpcRefusal as refusal:
             call.on_cancel = None
             call.fail(refusal.code, refusal.message)
-        except Exception as error:  # noqa: BLE001 - the one call fails, the replica goes on
+        except Exception as error:  # noqa: BLE001 - fail only this call, not the replica
             call.on_cancel = None
             call.fail_with(error)
         else:

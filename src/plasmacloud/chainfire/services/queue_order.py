@@ -30,7 +30,7 @@ class QueuedCaller(NamedTuple):
     turn: "asyncio.Future[int | None]"
 
 
-class QueueTurns:
+class QueueOrder:
     """The order of one queue, tracked while it has waiters on this member."""
 
     def __init__(self, store: MvccStore, watches: LocalWatches, prefix: bytes) -> None:

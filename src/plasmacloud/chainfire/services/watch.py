@@ -16,7 +16,7 @@ from plasmacloud.chainfire.services.auth_check import Access
 from plasmacloud.chainfire.services.auth_watch import WatchRights
 from plasmacloud.chainfire.services.cluster import parse
 from plasmacloud.chainfire.services.local_watch import LocalWatch, LocalWatches
-from plasmacloud.chainfire.services.watch_stream import Allowance, ClientWatch, WatchLimits, WatchStream
+from plasmacloud.chainfire.services.watch_stream import ClientWatch, WatchCounter, WatchLimits, WatchStream
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.server.service import ServiceTable, StreamCall, status_of
 from plasmacloud.rpc.status import RpcError, StatusCode
@@ -52,7 +52,7 @@ class WatchService:
         self._hub.wake = self._wake
         self._loop = asyncio.get_running_loop()
         self.local = LocalWatches(self._hub, self._wake)
-        self._allowance = Allowance(limits or WatchLimits())
+        self._allowance = WatchCounter(limits or WatchLimits())
         self._progress_s = progress_s * random.uniform(1.0, 1.1)  # jitter between members
         self._progress_at = 0.0
         self._streams: dict[WatchStream, None] = {}
@@ -153,7 +153,7 @@ class WatchService:
             batch = self._hub.read(watch)
             if batch is not None:
                 stream.deliver(watch, batch)
-        except Exception as error:  # noqa: BLE001 - one stream fails, the others go on
+        except Exception as error:  # noqa: BLE001 - fail only this stream
             stream.end(status_of(error, stream.call.path))
 
     # -- time ------------------------------------------------------------------------------------------------------

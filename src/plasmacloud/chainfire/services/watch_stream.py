@@ -47,7 +47,7 @@ class WatchLimits(msgspec.Struct, frozen=True):
     """How long a client may stop reading while it has pending events."""
 
 
-class Allowance:
+class WatchCounter:
     """The watch counts per connection and per member, checked against `WatchLimits`."""
 
     def __init__(self, limits: WatchLimits) -> None:
@@ -94,7 +94,7 @@ def frame(pieces: Iterable[bytes]) -> bytes:
     return PREFIX.pack(0, len(body)) + body
 
 
-class Outlet:
+class SendQueue:
     """An ordered send queue to one client. Under backpressure messages wait, and ``on_room`` is called after."""
 
     def __init__(self, call: StreamCall, stall_s: float, on_room: Callable[[], None]) -> None:
@@ -169,7 +169,7 @@ class WatchStream:
         self,
         call: StreamCall,
         store: MvccStore,
-        allowance: Allowance,
+        allowance: WatchCounter,
         rights: WatchRights,
         wake: Callable[[], None],
         *,
@@ -179,7 +179,7 @@ class WatchStream:
         self.needs_leader = needs_leader
         self.watches: dict[int, ClientWatch] = {}
         self.held: list[ClientWatch] = []
-        self.outlet = Outlet(call, allowance.limits.stall_s, self._on_room)
+        self.outlet = SendQueue(call, allowance.limits.stall_s, self._on_room)
         self._store = store
         self._hub = store.watches
         self._allowance = allowance

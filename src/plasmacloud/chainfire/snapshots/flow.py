@@ -128,7 +128,7 @@ class SnapshotFlow:
         """Return the progress of each outgoing transfer, by member ID."""
         return {member: sender.percent for member, sender in self._senders.items()}
 
-    def wanted(self, member: int, least_index: int = 0) -> None:
+    def request(self, member: int, least_index: int = 0) -> None:
         """Send a snapshot to a member that the log cannot catch up, or that asked for one.
 
         The snapshot's index must be at least ``least_index``.

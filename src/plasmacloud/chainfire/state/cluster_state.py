@@ -54,7 +54,7 @@ TOO_MANY_VOTERS = RefusalKind(StatusCode.FAILED_PRECONDITION, f"chainfire: a clu
 CHANGE_UNDER_WAY = RefusalKind(
     StatusCode.UNAVAILABLE, "chainfire: not executed: another membership change is being completed"
 )
-OTHER_BIRTH = RefusalKind(
+STORE_ID_MISMATCH = RefusalKind(
     StatusCode.FAILED_PRECONDITION,
     "chainfire: the member's data directory is not the one it joined with; remove the member and add it again",
 )
@@ -257,7 +257,7 @@ class ClusterState:
         if member is None:
             raise MEMBER_NOT_FOUND()
         if member.store_id and publication.store_id and member.store_id != publication.store_id:
-            raise OTHER_BIRTH()
+            raise STORE_ID_MISMATCH()
         self._members[member.id] = msgspec.structs.replace(
             member,
             name=publication.name or member.name,

@@ -42,18 +42,18 @@ class NotedState(NamedTuple):
     records: StateHash | None
 
 
-def forget_note(noted: NotedState) -> None:
+def discard_digest(noted: NotedState) -> None:
     """Discard the result of a hash command, on a member that does not compare states."""
     if noted.records is not None:
         noted.records.close()
 
 
-def encode_note(place: Place, *, records: bool) -> bytes:
+def encode_hash_command(place: Place, *, records: bool) -> bytes:
     """Encode the body of a NOTE_STATE command."""
     return _BODY.pack(*place, records)
 
 
-def note_state(
+def execute_hash_command(
     body: bytes, index: int, store: "MvccStore", sessions: Mapping[int, tuple[int, int]], users_revision: int
 ) -> NotedState | None:
     """Execute the hash command of entry ``index``. Return None if this release does not understand its body."""

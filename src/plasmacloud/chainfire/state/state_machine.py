@@ -33,7 +33,7 @@ from plasmacloud.chainfire.state.auth_commands import AUTH_KINDS, admit_command,
 from plasmacloud.chainfire.state.cluster_state import CHANGE_UNDER_WAY, ClusterState
 from plasmacloud.chainfire.state.cluster_version import LEASES, NO_LEASES_YET, NO_USERS_YET, USERS, state_format
 from plasmacloud.chainfire.state.commands import CommandBatch, decode
-from plasmacloud.chainfire.state.hash_command import NotedState, forget_note, note_state
+from plasmacloud.chainfire.state.hash_command import NotedState, discard_digest, execute_hash_command
 from plasmacloud.chainfire.state.lease_commands import expired_lease
 from plasmacloud.chainfire.state.member_commands import (
     MEMBERSHIP_KINDS,
@@ -117,7 +117,7 @@ class StateMachine:
         self.applied_index = 0
         self.applied_term = 0
         self.peer_scheme = "http"  # for peer URLs in membership replies, see `chainfire.security`
-        self.on_noted: Callable[[NotedState], None] = forget_note
+        self.on_noted: Callable[[NotedState], None] = discard_digest
         self._slice_keys = SLICE_KEYS
         self._entry_index = 0  # of the entry being applied
         self._steps_left = 0  # configuration changes that this entry may still make
@@ -320,7 +320,9 @@ class StateMachine:
                 reply = change_users(self.users, self._entry_index, kind, body)
                 return Applied(self.store.header.field(self.store.revision) + reply)
             if kind == CommandKind.NOTE_STATE:
-                if noted := note_state(body, self._entry_index, self.store, self.sessions, self.users.revision):
+                if noted := execute_hash_command(
+                    body, self._entry_index, self.store, self.sessions, self.users.revision
+                ):
                     self.on_noted(noted)
                 return Applied(b"")
             return self._execute_for_members(kind, body, want_reply)

@@ -87,14 +87,14 @@ def import_etcd(
     Exit codes: 0 if both hold the same data; 1 if they differ, or --dry-run found something to do; 3 if the cluster has
     other data and nothing was written; 8 if SOURCE is not an etcd database.
     """
-    order = _Options(source, follow, dry_run, replace, prefix.encode(), not skip_leased)
+    options = _Options(source, follow, dry_run, replace, prefix.encode(), not skip_leased)
     if _is_file(source):
-        same = _import_file(settings, order)
+        same = _import_file(settings, options)
     else:
         login = None
         if source_user:
             login = (source_user, source_password or click.prompt("etcd password", hide_input=True, err=True))
-        same = _import_store(settings, order, (source_cert, source_key, source_cacert), login)
+        same = _import_store(settings, options, (source_cert, source_key, source_cacert), login)
     if not same:
         click.get_current_context().exit(ExitCode.FAILED)
 
@@ -111,23 +111,23 @@ def _is_file(source: str) -> bool:
     return False
 
 
-def _import_file(settings: Settings, order: "_Options") -> bool:
+def _import_file(settings: Settings, options: "_Options") -> bool:
     from plasmacloud.client.transfer.etcd_file import EtcdFile
     from plasmacloud.client.transfer.source import FileOrigin
 
-    if order.follow:
+    if options.follow:
         raise ConfigError(
             "--follow cannot be used with a file", hint="omit --follow, or give the URL of a running etcd"
         )
-    with EtcdFile(Path(order.source)) as file:
+    with EtcdFile(Path(options.source)) as file:
         if file.has_users:
             errors.say("etcd's users and roles are not copied; to create them, see `plasma chainfire user --help`")
-        return settings.run(lambda client: _Import(order, FileOrigin(file), client, settings.output).run())
+        return settings.run(lambda client: _Import(options, FileOrigin(file), client, settings.output).run())
 
 
 def _import_store(
     settings: Settings,
-    order: "_Options",
+    options: "_Options",
     tls: tuple[Path | None, Path | None, Path | None],
     login: tuple[str, str] | None,
 ) -> bool:
@@ -137,11 +137,11 @@ def _import_store(
     from plasmacloud.client.transfer.source import StoreOrigin
 
     files = ClientTls(TlsFiles(*tls)) if any(tls) else None
-    urls = [text.strip() for text in order.source.split(",") if text.strip()]
+    urls = [text.strip() for text in options.source.split(",") if text.strip()]
 
     async def work(target: Client) -> bool:
         async with Client(urls, timeout=max(settings.timeout_s, _MIN_TIMEOUT_S), tls=files, user=login) as client:
-            return await _Import(order, StoreOrigin(client), target, settings.output).run()
+            return await _Import(options, StoreOrigin(client), target, settings.output).run()
 
     return settings.run(work)
 
@@ -161,8 +161,8 @@ class _Options:
 class _Import:
     """One run of the import command."""
 
-    def __init__(self, order: _Options, origin: "Origin", target: "Client", output: str) -> None:
-        self._order = order
+    def __init__(self, options: _Options, origin: "Origin", target: "Client", output: str) -> None:
+        self._options = options
         self._origin = origin
         self._target = target
         self._output = output
@@ -172,22 +172,22 @@ class _Import:
         """Run the import and return whether both stores hold the same data afterwards."""
         from plasmacloud.client.transfer.store_copy import StoreCopy
 
-        order = self._order
+        options = self._options
         await self._refuse_itself()
         copy = StoreCopy(
-            self._origin, self._target, prefix=order.prefix, leased=order.leased, on_progress=self._on_progress
+            self._origin, self._target, prefix=options.prefix, leased=options.leased, on_progress=self._on_progress
         )
-        if order.dry_run:
+        if options.dry_run:
             return self._report_difference(await copy.compare())
-        if not order.replace:
+        if not options.replace:
             await self._refuse_to_replace(copy)
         async with copy:
             done = await copy.copy()
             errors.say(f"copied: {_amount(done)}, as of revision {done.revision}")
-            if not order.follow:
+            if not options.follow:
                 checked = await copy.compare(done.revision)
                 return self._report_result(copy, checked, await self._origin.revision() - checked.revision)
-            checked, further = await copy.hand_over(self._on_caught_up, _enter)
+            checked, further = await copy.hand_over(self._on_caught_up, _wait_for_enter)
             return self._report_result(copy, checked, further)
 
     async def _refuse_itself(self) -> None:
@@ -198,7 +198,7 @@ class _Import:
             ours, theirs = await asyncio.gather(self._target.get(key), self._origin.client.get(key))
             if ours.header.cluster_id == theirs.header.cluster_id:
                 raise ConfigError(
-                    f"{self._order.source} and --endpoints are the same cluster",
+                    f"{self._options.source} and --endpoints are the same cluster",
                     hint="set --endpoints to the destination cluster",
                 )
 
@@ -206,7 +206,7 @@ class _Import:
         """Raise `NotExecuted` unless the cluster is empty or holds an identical subset of etcd's keys."""
         from plasmacloud.client import NotExecuted
 
-        present = await self._target.get(self._order.prefix, prefix=True, count_only=True)
+        present = await self._target.get(self._options.prefix, prefix=True, count_only=True)
         if not present.count:
             return
         found = await copy.compare()
@@ -233,7 +233,7 @@ class _Import:
         too_large = found.largest_bytes > MAX_KEY_BYTES
         self._emit(found, same=found.is_same, dry_run=True)
         if self._output == "table":
-            click.echo(f"{self._order.source}: {_amount(found)}, as of revision {found.revision}")
+            click.echo(f"{self._options.source}: {_amount(found)}, as of revision {found.revision}")
             click.echo(
                 f"missing in the cluster: {found.missing}, different: {found.changed}, not in etcd: {found.extra}"
             )
@@ -244,7 +244,7 @@ class _Import:
         return found.is_same
 
     def _report_result(self, copy: "StoreCopy", found: "Comparison", further: int) -> bool:
-        same = found.is_same and not (further and self._order.follow)
+        same = found.is_same and not (further and self._options.follow)
         self._emit(found, same=same, leases=copy.leases.count, further_revisions=further)
         if not found.is_same:
             differing = found.missing + found.changed + found.extra
@@ -257,7 +257,7 @@ class _Import:
             errors.say(
                 f"etcd has advanced by {further} revisions, so its clients are still writing. Stop them and import "
                 "again with --replace",
-                color="red" if self._order.follow else None,
+                color="red" if self._options.follow else None,
             )
         elif same:
             errors.say("start the clients with the cluster's endpoints; further writes to etcd are not copied")
@@ -268,7 +268,7 @@ class _Import:
     def _emit(self, found: "Comparison", **more: Any) -> None:
         if self._output != "table":
             body = {
-                "source": self._order.source,
+                "source": self._options.source,
                 "revision": found.revision,
                 "keys": found.keys,
                 "size_bytes": found.size_bytes,
@@ -291,7 +291,7 @@ def _examples(found: "Comparison") -> str:
     return ", ".join(printable(key) for key in found.examples)
 
 
-async def _enter() -> None:
+async def _wait_for_enter() -> None:
     """Wait for a line on standard input, or for its end."""
     loop = asyncio.get_running_loop()
     entered = loop.create_future()

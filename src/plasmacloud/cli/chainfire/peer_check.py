@@ -23,7 +23,7 @@ DEADLINE_S = 1.5
 """The timeout for each address."""
 
 
-class Other(msgspec.Struct, frozen=True):
+class PeerStatus(msgspec.Struct, frozen=True):
     """The result of probing another member. ``found`` describes it for the operator."""
 
     id: int
@@ -32,25 +32,25 @@ class Other(msgspec.Struct, frozen=True):
     found: str
 
 
-async def ask_others(client: "Client", others: Iterable["Member"], cluster_id: int) -> list[Other]:
+async def probe_peers(client: "Client", others: Iterable["Member"], cluster_id: int) -> list[PeerStatus]:
     """Probe all members concurrently. Takes at most twice `DEADLINE_S`."""
     return list(await asyncio.gather(*(_ask(client, member, cluster_id) for member in others)))
 
 
-async def _ask(client: "Client", member: "Member", cluster_id: int) -> Other:
+async def _ask(client: "Client", member: "Member", cluster_id: int) -> PeerStatus:
     name = member.name or f"{member.id:x}"
     places = [url.partition("://")[2] or url for url in member.client_urls]
     for place, answer in zip(places, await asyncio.gather(*(_who(client, place) for place in places)), strict=True):
         if answer == (cluster_id, member.id):
-            return Other(member.id, name, True, f"serves clients at {place}")
+            return PeerStatus(member.id, name, True, f"serves clients at {place}")
         if answer is not None:
-            return Other(member.id, name, False, f"a different member or cluster answers at {place}")
+            return PeerStatus(member.id, name, False, f"a different member or cluster answers at {place}")
     for peer, listens in zip(member.peers, await asyncio.gather(*map(_listens, member.peers)), strict=True):
         if listens:
-            return Other(member.id, name, True, f"a process is listening on its peer address {peer}")
+            return PeerStatus(member.id, name, True, f"a process is listening on its peer address {peer}")
     asked = ", ".join([*places, *map(str, member.peers)])
     found = f"no answer at {asked} within {format_duration(DEADLINE_S)}" if asked else "its address is not known"
-    return Other(member.id, name, False, found)
+    return PeerStatus(member.id, name, False, found)
 
 
 async def _who(client: "Client", place: str) -> tuple[int, int] | None:

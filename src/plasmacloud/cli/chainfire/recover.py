@@ -14,7 +14,7 @@ from plasmacloud.cli.common.settings import DEFAULT_ENDPOINTS, Settings, cluster
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.recovery import Findings, RecoveryPlan, Survivor
-    from plasmacloud.cli.chainfire.peer_check import Other
+    from plasmacloud.cli.chainfire.peer_check import PeerStatus
 
 
 @click.command(
@@ -103,15 +103,15 @@ def recover(
         click.echo("DIR is the member's certificate directory. Omit --client-auth if clients use no certificates.")
 
 
-def _ask_others(settings: Settings, survivor: "Survivor") -> "list[Other]":
-    from plasmacloud.cli.chainfire.peer_check import ask_others
+def _ask_others(settings: Settings, survivor: "Survivor") -> "list[PeerStatus]":
+    from plasmacloud.cli.chainfire.peer_check import probe_peers
 
     own = survivor.owner.identity
     members = sorted((m for m in survivor.members if m.id != own.member_id), key=lambda member: member.name)
-    return settings.run(lambda client: ask_others(client, members, own.cluster_id))
+    return settings.run(lambda client: probe_peers(client, members, own.cluster_id))
 
 
-def _majority_lives(survivor: "Survivor", others: "list[Other]") -> ConfigError | None:
+def _majority_lives(survivor: "Survivor", others: "list[PeerStatus]") -> ConfigError | None:
     """Return the error to raise if a quorum is still reachable, otherwise None."""
     alive = [other for other in others if other.alive]
     if survivor.findings.alone_already or not alive or not survivor.could_lead_with([other.id for other in alive]):
@@ -151,7 +151,7 @@ def _report_finished(settings: Settings, data_dir: Path) -> None:
     click.echo(f"Completed an interrupted recovery: {owner.name} is now in cluster {owner.cluster_id}.")
 
 
-def _show(findings: "Findings", plan: "RecoveryPlan", others: "list[Other]", dry_run: bool) -> None:
+def _show(findings: "Findings", plan: "RecoveryPlan", others: "list[PeerStatus]", dry_run: bool) -> None:
     rows = [
         ("data directory", findings.data_dir),
         ("member", f"{findings.remains}, of cluster {findings.cluster_id}"),
@@ -195,7 +195,7 @@ def _warnings(findings: "Findings") -> list[str]:
 
 
 def _plain(
-    findings: "Findings", plan: "RecoveryPlan", others: "list[Other]", commands: list[str], *, done: bool
+    findings: "Findings", plan: "RecoveryPlan", others: "list[PeerStatus]", commands: list[str], *, done: bool
 ) -> dict[str, Any]:
     from plasmacloud.chainfire.recovery import Findings
 
