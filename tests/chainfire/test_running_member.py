@@ -122,7 +122,7 @@ def test_a_member_stops_when_one_of_its_tasks_fails(tmp_path: Path, monkeypatch:
             raise ValueError("nobody foresaw this")
 
         member, _ = await started(settings(tmp_path / "n1"), environment())
-        monkeypatch.setattr(member.replica.leader_tasks, "look_after_members", fail)
+        monkeypatch.setattr(member.replica.leader_tasks, "check_members", fail)
         with pytest.raises(ReplicaFailed, match="nobody foresaw this"):
             await member.run(asyncio.Event())
         await member.close()

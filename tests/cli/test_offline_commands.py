@@ -119,8 +119,8 @@ def test_recover_refuses_a_running_member_and_foreign_directories(
 
 def test_recover_says_whom_it_asked(plasma: Plasma, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--dry-run")
-    assert "asked n2  no answer at 127.0.0.1:12 within 1.50s" in result.stdout
-    assert "asked n3  no answer at 127.0.0.1:13" in result.stdout
+    assert "probed n2  no answer at 127.0.0.1:12 within 1.50s" in result.stdout
+    assert "probed n3  no answer at 127.0.0.1:13" in result.stdout
     body = json.loads(plasma("chainfire", "recover", "--data-dir", str(survivor), "--dry-run", "-o", "json").stdout)
     assert [(other["name"], other["alive"]) for other in body["others"]] == [("n2", False), ("n3", False)]
 
@@ -134,7 +134,7 @@ def test_recover_refuses_while_a_majority_could_serve(plasma: Plasma, tmp_path: 
         refused = plasma(*command, "--yes")
         assert refused.exit_code == ExitCode.CONFIG
         assert "the majority is not lost: n2 answered, and with n1 that is a majority" in refused.stderr
-        assert "start n1 as always" in refused.stderr
+        assert "start n1 normally" in refused.stderr
         assert "probed n2  a process is listening on its peer address" in refused.stdout
         shown = plasma(*command, "--dry-run")
         assert shown.exit_code == 0

@@ -95,7 +95,7 @@ def test_the_version_rises_one_at_a_time() -> None:
     raised(state, 2)
     again = ClusterState.decode(state.encode())
     assert (again.version, again.founding_version, again.at_start().version) == (2, 1, 1)
-    with pytest.raises(RpcRefusal, match="one at a time"):
+    with pytest.raises(RpcRefusal, match="can only be raised by one"):
         raised(state, 2)
     with pytest.raises(UnsupportedFormat, match="entry 9 of the log gives the cluster version 3"):
         raised(state, 3)

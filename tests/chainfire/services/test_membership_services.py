@@ -244,7 +244,7 @@ def test_admin_adds_by_name_and_replaces(three: MembershipServer) -> None:
     with SyncClient([three.endpoint]) as client:
         new = client.add_member(["http://127.0.0.1:3000"], name="n4", replaces=names["n3"])
         assert (new.name, new.role, new.promote, new.replaces) == ("n4", "learner", True, names["n3"])
-        with pytest.raises(RequestRefused, match="is called n4 already"):
+        with pytest.raises(RequestRefused, match="is already named n4"):
             client.add_member(["http://127.0.0.1:3001"], name="n4")
         with pytest.raises(RequestRefused, match="given member URLs are invalid"):
             client.add_member(["127.0.0.1:3001"], name="n5")

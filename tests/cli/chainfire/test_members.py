@@ -50,7 +50,7 @@ def test_the_way_of_a_new_member(run: Plasma, host: MembershipServer) -> None:
     added = run("chainfire", "member", "add", "n4", "127.0.0.1:3000")
     assert added.exit_code == 0, added.output
     (new,) = host.cluster.conf.learners
-    assert f"member n4 ({new:x}) added, a learner for now" in added.stdout
+    assert f"member n4 ({new:x}) added as a learner for now" in added.stdout
     assert "serve --name n4 --data-dir n4 --listen-peer 127.0.0.1:3000 --join 127.0.0.1" in added.stdout
     assert "It is promoted to voter automatically" in added.stdout
 
@@ -107,14 +107,14 @@ def test_output_for_programs(run: Plasma) -> None:
     ("args", "code", "words"),
     [
         (["add", "n9", "nonsense"], ExitCode.CONFIG, "is not of the form host:port"),
-        (["add", "n1", "127.0.0.1:3000"], ExitCode.NOT_EXECUTED, "is called n1 already"),
+        (["add", "n1", "127.0.0.1:3000"], ExitCode.NOT_EXECUTED, "is already named n1"),
         (["add", "n9", "127.0.0.1:2381"], ExitCode.NOT_EXECUTED, "Peer URLs already exists"),
         (
             ["add", "n9", "127.0.0.1:3000", "--replace", "n7"],
             ExitCode.USAGE,
             "there is no member 'n7'; the members are",
         ),
-        (["add", "n9", "127.0.0.1:3000", "--learner", "--replace", "n3"], ExitCode.USAGE, "contradict"),
+        (["add", "n9", "127.0.0.1:3000", "--learner", "--replace", "n3"], ExitCode.USAGE, "mutually exclusive"),
         (["remove", "n7"], ExitCode.USAGE, "n1 ("),
         (["promote", "n2"], ExitCode.NOT_EXECUTED, "can only promote a learner member"),
         (["update", "n2", "127.0.0.1:2382"], ExitCode.NOT_EXECUTED, "Peer URLs already exists"),
