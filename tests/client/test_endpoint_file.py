@@ -7,11 +7,11 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client
-from plasmacloud.client.endpoint_file import EndpointFile, FollowingPool
+from plasmacloud.client.endpoint_file import EndpointFile, FileEndpointPool
 from plasmacloud.client.endpoints import parse_endpoint
 
 
-def names(pool: FollowingPool, now: float) -> set[str]:
+def names(pool: FileEndpointPool, now: float) -> set[str]:
     return {str(endpoint) for endpoint in pool.order(now)}
 
 
@@ -19,7 +19,7 @@ def test_a_pool_follows_its_file_and_remembers_those_that_stay(tmp_path: Path) -
     path = tmp_path / "endpoints"
     path.write_text("10.0.0.1:2379\n")
     file = EndpointFile(path, parse_endpoint)
-    pool = FollowingPool(file.read(), random.Random(1), backoff_first=100.0, backoff_max=100.0, file=file)
+    pool = FileEndpointPool(file.read(), random.Random(1), backoff_first=100.0, backoff_max=100.0, file=file)
     assert names(pool, 0.0) == {"10.0.0.1:2379"}
     pool.broke(parse_endpoint("10.0.0.1:2379"), 0.0, "unreachable")
 

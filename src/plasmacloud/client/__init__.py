@@ -1,4 +1,4 @@
-"""The client of ChainFire and etcd that every service, the command line and the lab use.
+"""Python client for ChainFire and etcd, also used by every service, the command line and the lab.
 
 ::
 
@@ -7,7 +7,7 @@
         answer = await client.get("greeting")
         done = await client.txn(Txn().when(missing("lock")).then(put("lock", "me")).otherwise(get("lock")))
 
-`errors` says what a failure proves, `outcome` why.
+`errors` describes what a caller may conclude from each failure; `outcome` explains how failures are classified.
 """
 
 from plasmacloud.base.errors import ConfigError

@@ -1,6 +1,6 @@
-"""Users, roles and what they permit: etcd's Auth API, the same for ChainFire and etcd.
+"""Users, roles and permissions: etcd's Auth API, which works the same on ChainFire and etcd.
 
-Changes need the user ``root``, as soon as users are on.
+Once authentication is enabled, changes require the ``root`` user.
 """
 
 from enum import Enum
@@ -21,7 +21,7 @@ M = TypeVar("M", bound=Message)
 
 
 class Access(Enum):
-    """What a permission is about."""
+    """The kind of access that a permission grants."""
 
     READ = "read"
     WRITE = "write"
@@ -36,7 +36,7 @@ _TYPES: Final = {
 
 
 class Permission(msgspec.Struct, frozen=True):
-    """``range_end`` as in the API: empty is the one key, ``\\0`` to the end of the key space."""
+    """Access to a key range. An empty ``range_end`` means the single key; ``\\0`` means all keys from ``key`` on."""
 
     access: Access
     key: bytes
@@ -44,7 +44,7 @@ class Permission(msgspec.Struct, frozen=True):
 
 
 class AuthStatus(msgspec.Struct, frozen=True):
-    """``enabled``: whether requests need a user. ``revision`` grows with every change of users and roles."""
+    """Whether authentication is enabled. ``revision`` increases with every change to users or roles."""
 
     header: types.Header
     enabled: bool
@@ -52,12 +52,12 @@ class AuthStatus(msgspec.Struct, frozen=True):
 
 
 def login(caller: Caller, name: str, password: str) -> Login:
-    """For `Caller.login`: this user sends the requests."""
+    """Return a `Login` that authenticates with a user name and password, for `Caller.login`."""
     return Login(partial(_authenticate, caller, name, password))
 
 
 async def _authenticate(caller: Caller, name: str, password: str, timeout_s: float) -> str:
-    """A token. Raises `ClientError`."""
+    """Exchange a user name and password for a token. Raises `ClientError`."""
     body = await caller.call(
         "/etcdserverpb.Auth/Authenticate",
         rpc_pb2.AuthenticateRequest(name=name, password=password).SerializeToString(),
@@ -70,7 +70,7 @@ async def _authenticate(caller: Caller, name: str, password: str, timeout_s: flo
 
 
 class Auth:
-    """Of one `Client`: ``client.auth``. Everything raises `ClientError`."""
+    """User and role management, available as ``client.auth``. Every method can raise `ClientError`."""
 
     def __init__(self, caller: Caller, timeout_s: float) -> None:
         self._caller = caller
@@ -89,76 +89,76 @@ class Auth:
         return answer.FromString(body)
 
     async def enable(self, *, timeout: float | None = None) -> None:
-        """From now on every request needs a user. There must be a user ``root`` with the role ``root``."""
+        """Enable authentication. A user ``root`` with the role ``root`` must exist."""
         await self._call("AuthEnable", rpc_pb2.AuthEnableRequest(), rpc_pb2.AuthEnableResponse, timeout)
 
     async def disable(self, *, timeout: float | None = None) -> None:
-        """Everybody may do everything. Users and roles stay."""
+        """Disable authentication, which gives every client full access. Users and roles are kept."""
         await self._call("AuthDisable", rpc_pb2.AuthDisableRequest(), rpc_pb2.AuthDisableResponse, timeout)
 
     async def status(self, *, timeout: float | None = None) -> AuthStatus:
-        """Whether users are on."""
+        """Return whether authentication is enabled, and the auth revision."""
         answer = await self._call(
             "AuthStatus", rpc_pb2.AuthStatusRequest(), rpc_pb2.AuthStatusResponse, timeout, Effect.READ
         )
         return AuthStatus(types.header(answer.header), answer.enabled, answer.authRevision)
 
     async def user_add(self, name: str, password: str | None, *, timeout: float | None = None) -> None:
-        """``password`` None: he never logs in with one, but shows a certificate with his name."""
+        """Add a user. If ``password`` is None, the user authenticates with a client certificate instead."""
         options = auth_pb2.UserAddOptions(no_password=password is None)
         request = rpc_pb2.AuthUserAddRequest(name=name, password=password or "", options=options)
         await self._call("UserAdd", request, rpc_pb2.AuthUserAddResponse, timeout)
 
     async def user_delete(self, name: str, *, timeout: float | None = None) -> None:
-        """His tokens end with him."""
+        """Delete a user and invalidate their tokens."""
         request = rpc_pb2.AuthUserDeleteRequest(name=name)
         await self._call("UserDelete", request, rpc_pb2.AuthUserDeleteResponse, timeout)
 
     async def user_change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
-        """Whoever is logged in as this user has to log in again."""
+        """Change a user's password. Clients logged in as this user must log in again."""
         request = rpc_pb2.AuthUserChangePasswordRequest(name=name, password=password)
         await self._call("UserChangePassword", request, rpc_pb2.AuthUserChangePasswordResponse, timeout)
 
     async def user_grant_role(self, name: str, role: str, *, timeout: float | None = None) -> None:
-        """He may do what the role permits, too. The role ``root`` permits everything."""
+        """Grant a role to a user. The role ``root`` permits everything."""
         request = rpc_pb2.AuthUserGrantRoleRequest(user=name, role=role)
         await self._call("UserGrantRole", request, rpc_pb2.AuthUserGrantRoleResponse, timeout)
 
     async def user_revoke_role(self, name: str, role: str, *, timeout: float | None = None) -> None:
-        """From the next request on."""
+        """Revoke a role from a user, effective from the next request."""
         request = rpc_pb2.AuthUserRevokeRoleRequest(name=name, role=role)
         await self._call("UserRevokeRole", request, rpc_pb2.AuthUserRevokeRoleResponse, timeout)
 
     async def user_list(self, *, timeout: float | None = None) -> tuple[str, ...]:
-        """The names of all users."""
+        """Return the names of all users."""
         request = rpc_pb2.AuthUserListRequest()
         answer = await self._call("UserList", request, rpc_pb2.AuthUserListResponse, timeout, Effect.READ)
         return tuple(answer.users)
 
     async def user_get(self, name: str, *, timeout: float | None = None) -> tuple[str, ...]:
-        """The names of a user's roles."""
+        """Return the names of a user's roles."""
         request = rpc_pb2.AuthUserGetRequest(name=name)
         answer = await self._call("UserGet", request, rpc_pb2.AuthUserGetResponse, timeout, Effect.READ)
         return tuple(answer.roles)
 
     async def role_add(self, role: str, *, timeout: float | None = None) -> None:
-        """A role that permits nothing yet."""
+        """Add a role without any permissions."""
         request = rpc_pb2.AuthRoleAddRequest(name=role)
         await self._call("RoleAdd", request, rpc_pb2.AuthRoleAddResponse, timeout)
 
     async def role_delete(self, role: str, *, timeout: float | None = None) -> None:
-        """Nobody has it any more."""
+        """Delete a role and revoke it from all users."""
         request = rpc_pb2.AuthRoleDeleteRequest(role=role)
         await self._call("RoleDelete", request, rpc_pb2.AuthRoleDeleteResponse, timeout)
 
     async def role_list(self, *, timeout: float | None = None) -> tuple[str, ...]:
-        """The names of all roles."""
+        """Return the names of all roles."""
         request = rpc_pb2.AuthRoleListRequest()
         answer = await self._call("RoleList", request, rpc_pb2.AuthRoleListResponse, timeout, Effect.READ)
         return tuple(answer.roles)
 
     async def role_get(self, role: str, *, timeout: float | None = None) -> tuple[Permission, ...]:
-        """What a role permits."""
+        """Return the permissions of a role."""
         request = rpc_pb2.AuthRoleGetRequest(role=role)
         answer = await self._call("RoleGet", request, rpc_pb2.AuthRoleGetResponse, timeout, Effect.READ)
         kinds = {number: access for access, number in _TYPES.items()}
@@ -175,7 +175,7 @@ class Auth:
         from_key: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Permit something with a key or a range. What the role permitted with the same one is replaced."""
+        """Grant a role access to a key or range, replacing its existing permission for the same key or range."""
         start, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
         permission = auth_pb2.Permission(permType=_TYPES[access], key=start, range_end=end)
         request = rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=permission)
@@ -191,7 +191,7 @@ class Auth:
         from_key: bool = False,
         timeout: float | None = None,
     ) -> None:
-        """Take back what was permitted with exactly this key or range."""
+        """Revoke the role's permission for exactly this key or range."""
         start, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
         request = rpc_pb2.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end)
         await self._call("RoleRevokePermission", request, rpc_pb2.AuthRoleRevokePermissionResponse, timeout)

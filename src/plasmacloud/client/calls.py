@@ -1,13 +1,13 @@
-"""One request, as many attempts as are safe, one deadline over all of them.
+"""Request retries and endpoint failover under a single deadline.
 
-A round asks the endpoints one after the other. An attempt that certainly was not executed leads to the next endpoint,
-and after the last one to a short pause and another round. The first verdict *refused* or *outcome unknown* ends the
-request. While endpoints remain to be tried, one may use only its share of the time that is left: a read gives up on a
-silent endpoint then; a write, which must not be repeated once it was sent, bounds only the connecting.
+A round tries the endpoints in order. If an attempt was certainly not executed, the next endpoint is tried; after the
+last one, a short pause precedes the next round. The first verdict of *refused* or *outcome unknown* ends the request.
+While other endpoints remain, an attempt may use only its share of the remaining time. A read then gives up on an
+unresponsive endpoint. A write must not be repeated once sent, so its share limits only the time to connect.
 
-Rounds go on until the deadline as long as somebody answers ("no leader yet"). When nobody can even be reached, the
-request fails after a few rounds: waiting for a cluster that is down is the caller's decision, and safe to make, since
-the error says that nothing was executed.
+Rounds continue until the deadline as long as some member responds (for example with "no leader"). If no endpoint is
+reachable, the request fails after a few rounds. Waiting for a cluster that is down is left to the caller, who can retry
+safely because the error says that nothing was executed.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ import msgspec
 
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.base.units import format_duration
-from plasmacloud.client.endpoint_file import EndpointFile, FollowingPool
+from plasmacloud.client.endpoint_file import EndpointFile, FileEndpointPool
 from plasmacloud.client.endpoints import Endpoint, EndpointPool
 from plasmacloud.client.errors import (
     Attempt,
@@ -40,15 +40,15 @@ from plasmacloud.client.outcome import Effect, Verdict, judge
 from plasmacloud.rpc.status import Execution, Metadata, RpcError, StatusCode
 
 REQUIRE_LEADER: Metadata = (("hasleader", "true"),)
-"""Asks a member without a leader to say so at once, in place of holding the request until its own time limit."""
+"""Metadata that makes a member without a leader fail the request at once instead of holding it until a timeout."""
 
 
 class RetryPolicy(msgspec.Struct, frozen=True):
-    """How persistent a client is. Times in seconds.
+    """Retry settings of a client. Times are in seconds.
 
-    ``enabled`` False: one attempt at one endpoint. ``unreachable_rounds``: rounds in which no endpoint could be
-    reached before the request fails; 0: go on until the deadline. The pauses between rounds grow slowly, so that an
-    election of some tens of milliseconds costs little more than itself.
+    If ``enabled`` is False, each request makes one attempt at one endpoint. ``unreachable_rounds`` is the number of
+    rounds without a reachable endpoint after which a request fails; 0 retries until the deadline. The pause between
+    rounds grows slowly, so that a leader election of a few tens of milliseconds adds little extra delay.
     """
 
     enabled: bool = True
@@ -68,7 +68,7 @@ NO_RETRY = RetryPolicy(enabled=False)
 
 
 class _Request:
-    """One request on its way, with the record of its attempts."""
+    """An in-flight request and its failed attempts."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class _Request:
         self.effect = effect
         self.metadata = metadata
         self.deadline = deadline  # loop time
-        self.timeout = timeout  # seconds, as asked for
+        self.timeout = timeout  # seconds, as requested
         self.login = login
         self.attempts: list[Attempt] = []
 
@@ -95,7 +95,7 @@ class _Request:
 
 
 class Caller:
-    """Sends requests to the endpoints of one cluster. Lives on one event loop."""
+    """Sends requests to the endpoints of one cluster. Must be used on a single event loop."""
 
     def __init__(
         self,
@@ -105,23 +105,23 @@ class Caller:
         tls: ClientTls | None = None,
         file: EndpointFile | None = None,
     ) -> None:
-        """``file``: where ``endpoints`` come from; it is followed."""
+        """If ``endpoints`` were read from ``file``, that file is reloaded when it changes."""
         self.policy = policy
         self._rng = rng
         self._tls = tls
         self._links: dict[Endpoint, Link] = {}
         self._closed = False
         self.login: Login | None = None
-        """Whose requests these are."""
+        """The credentials sent with each request."""
         first, longest = policy.endpoint_backoff_first, policy.endpoint_backoff_max
         self.pool = (
             EndpointPool(endpoints, rng, backoff_first=first, backoff_max=longest)
             if file is None
-            else FollowingPool(endpoints, rng, backoff_first=first, backoff_max=longest, file=file)
+            else FileEndpointPool(endpoints, rng, backoff_first=first, backoff_max=longest, file=file)
         )
 
     def _link(self, endpoint: Endpoint) -> Link:
-        """The one to that endpoint, made when it is first needed."""
+        """Return the link to ``endpoint``, creating it on first use."""
         if (link := self._links.get(endpoint)) is not None:
             return link
         tls = None
@@ -131,11 +131,11 @@ class Caller:
         return link
 
     def connected(self, endpoint: Endpoint) -> bool:
-        """Whether a connection with that endpoint is open."""
+        """Return whether a connection to ``endpoint`` is open."""
         return endpoint in self._links and self._links[endpoint].connected
 
     async def close(self) -> None:
-        """Close all connections. Requests under way fail with what is known about them."""
+        """Close all connections. In-flight requests fail with an error that reflects their known outcome."""
         self._closed = True
         await asyncio.gather(*(link.close() for link in self._links.values()))
 
@@ -150,9 +150,9 @@ class Caller:
         endpoint: Endpoint | None = None,
         anonymous: bool = False,
     ) -> bytes:
-        """The answer's bytes. With ``endpoint``: there and nowhere else, once. ``anonymous``: without the user.
+        """Send a unary request and return the serialized response. Raises `ClientError`.
 
-        Raises `ClientError`.
+        With ``endpoint``, make a single attempt at that endpoint. With ``anonymous``, send no credentials.
         """
         deadline = asyncio.get_running_loop().time() + timeout
         metadata = REQUIRE_LEADER if require_leader else ()
@@ -162,12 +162,12 @@ class Caller:
             return await self._call_once(request, endpoint)
         if not self.policy.enabled:
             return await self._call_once(request, self.pool.order(self._now())[0])
-        return await self._call_persistently(request)
+        return await self._call_with_retries(request)
 
     async def stream(self, path: str, body: bytes, endpoint: Endpoint, timeout: float) -> AsyncIterator[bytes]:
-        """The messages that one endpoint answers with, to a request that only reads. Raises `ClientError`.
+        """Send a read-only request to one endpoint and yield its response messages. Raises `ClientError`.
 
-        ``timeout``: seconds for connecting, and for each message.
+        ``timeout`` applies to connecting and to each message, in seconds.
         """
         link = self._link(endpoint)
         try:
@@ -191,7 +191,7 @@ class Caller:
             raise Unavailable(text, attempts=attempts) from error
 
     async def open(self, path: str, endpoint: Endpoint, *, connect_within: float) -> LinkStream:
-        """A call of many messages in both directions, at a member that has a leader. Raises `RpcError`."""
+        """Open a bidirectional stream to a member that has a leader. Raises `RpcError`."""
         if self._closed:
             raise NotExecuted("the client is closed")
         credentials = await self.credentials(connect_within)
@@ -200,7 +200,7 @@ class Caller:
         )
 
     async def credentials(self, timeout: float) -> Metadata:
-        """What says in a call whose it is. Raises `RpcError`: as if the call itself had failed."""
+        """Return the authentication metadata for a call. A failed login raises `RpcError`, like a failed call."""
         if self.login is None:
             return ()
         try:
@@ -211,7 +211,7 @@ class Caller:
             raise RpcError(StatusCode.UNAVAILABLE, str(error), executed=Execution.NOT_EXECUTED) from error
 
     def failed(self, endpoint: Endpoint, error: RpcError) -> Attempt:
-        """Remember why a stream of `open` ended, so that others ask elsewhere."""
+        """Record why a stream from `open` failed, so that other requests prefer other endpoints."""
         self._remember(endpoint, error)
         return Attempt(str(endpoint), _problem(error, endpoint))
 
@@ -225,7 +225,7 @@ class Caller:
         kind = Unavailable if outcome.code is StatusCode.UNAVAILABLE else NotExecuted
         raise kind(f"{endpoint}: {outcome.message}", attempts=request.tried)
 
-    async def _call_persistently(self, request: _Request) -> bytes:
+    async def _call_with_retries(self, request: _Request) -> bytes:
         unreachable_rounds = 0
         pause = self.policy.pause_first
         while True:
@@ -240,13 +240,13 @@ class Caller:
                 reached = reached or outcome.executed is not Execution.NOT_EXECUTED
             unreachable_rounds = 0 if reached else unreachable_rounds + 1
             if unreachable_rounds == self.policy.unreachable_rounds > 0:
-                raise _nobody_there(request, self.pool)
+                raise _unreachable_error(request, self.pool)
             await asyncio.sleep(min(pause * self._rng.uniform(0.5, 1.0), self._left(request)))
             self._check_deadline(request)
             pause = min(pause * self.policy.pause_factor, self.policy.pause_max)
 
     async def _attempt(self, request: _Request, endpoint: Endpoint, share: float) -> bytes | RpcError:
-        """The answer, or the error of an attempt that was certainly not executed. Raises what ends the request."""
+        """Return the response, or the error if the attempt was certainly not executed. Other errors are raised."""
         if request.login is None:
             return await self._attempt_with(request, endpoint, share, ())
         tries = 0
@@ -287,12 +287,12 @@ class Caller:
         if error.executed is not Execution.ANSWERED:
             self.pool.broke(endpoint, self._now(), error.message)
         elif error.code not in (StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED):
-            self.pool.worked(endpoint)  # it serves, and said no
+            self.pool.worked(endpoint)  # the endpoint is healthy; it rejected the request
         else:
             self.pool.declined(endpoint, error.message)
 
     def _final(self, verdict: Verdict, error: RpcError, request: _Request, endpoint: Endpoint) -> ClientError:
-        """The error that ends a request."""
+        """Build the error for a request that was refused or whose outcome is unknown."""
         tried = request.tried
         if verdict is Verdict.REFUSED:
             return refusal(error, tried)
@@ -311,17 +311,17 @@ class Caller:
         )
 
     def _check_deadline(self, request: _Request) -> None:
-        """Give up on a request that was not executed when its time is over."""
+        """Raise `DeadlineNotExecuted` if the deadline has passed."""
         if self._now() < request.deadline:
             return
         raise DeadlineNotExecuted(
-            f"not executed within {format_duration(request.timeout)}: {_summary(request.tried)}",
+            f"request not executed within {format_duration(request.timeout)}: {_summary(request.tried)}",
             attempts=request.tried,
-            hint="see `plasma chainfire status` for what each member says",
+            hint="check the state of each member with `plasma chainfire status`",
         )
 
     def _left(self, request: _Request) -> float:
-        """Seconds until the deadline. For a first attempt all of them, to the digit: the encoded value is cached."""
+        """Return the seconds left. The first attempt gets the exact timeout, because its encoded form is cached."""
         return max(0.0, request.deadline - self._now()) if request.attempts else request.timeout
 
     @staticmethod
@@ -329,7 +329,7 @@ class Caller:
         return asyncio.get_running_loop().time()
 
 
-def _nobody_there(request: _Request, pool: EndpointPool) -> Unavailable:
+def _unreachable_error(request: _Request, pool: EndpointPool) -> Unavailable:
     if len(pool) == 1:
         message = f"{pool.states[0].endpoint} cannot be reached: {request.attempts[-1].problem}"
     else:
@@ -337,12 +337,12 @@ def _nobody_there(request: _Request, pool: EndpointPool) -> Unavailable:
     return Unavailable(
         message,
         attempts=request.tried,
-        hint="start a cluster with `plasma up`, or name one with --endpoints",
+        hint="start a cluster with `plasma up`, or select one with --endpoints",
     )
 
 
 def _summary(attempts: tuple[Attempt, ...]) -> str:
-    """The last problem of each endpoint."""
+    """Format the last error of each endpoint."""
     last = {attempt.endpoint: attempt.problem for attempt in attempts}
     if not last:
         return "no attempt was made"
@@ -350,14 +350,14 @@ def _summary(attempts: tuple[Attempt, ...]) -> str:
 
 
 def _problem(error: RpcError, endpoint: Endpoint) -> str:
-    """The error in words for people, without the endpoint, which is named beside it."""
+    """Return a readable error text without the endpoint, which the caller adds."""
     text = error.message.removeprefix(f"{endpoint} is unreachable: ")
     refused = _ERRNO.match(text)
     return os.strerror(int(refused[1])).lower() if refused else text
 
 
 def refusal(error: RpcError, attempts: tuple[Attempt, ...] = ()) -> RequestRefused:
-    """The server's no as the error that callers may look for."""
+    """Convert a server's rejection into the matching `RequestRefused` subclass."""
     kind = RequestRefused
     if error.code is StatusCode.OUT_OF_RANGE and error.message.endswith("has been compacted"):
         kind = Compacted
@@ -365,11 +365,9 @@ def refusal(error: RpcError, attempts: tuple[Attempt, ...] = ()) -> RequestRefus
         kind = LeaseNotFound
     hint = None
     if error.message in NO_USER:
-        hint = (
-            "the cluster has users: name one with --user, or Client(user=…); with --iam there, `plasma login` will do"
-        )
+        hint = "authentication is enabled: pass --user or Client(user=…); if members run with --iam, use `plasma login`"
     elif error.message in NOT_KNOWN:
-        hint = "its members take tokens of `plasma login` with --iam only; else name a user with --user"
+        hint = "members accept `plasma login` tokens only when started with --iam; otherwise pass --user"
     elif error.message == _NO_SPACE:
-        hint = "the store has a full disk, or has exceeded its quota: see `plasma chainfire members`"
+        hint = "a member's disk is full or the store has exceeded its quota; check `plasma chainfire members`"
     return kind(error.message, code=error.code, reason=error.message, attempts=attempts, hint=hint)

@@ -1,8 +1,8 @@
-"""The client: the etcd v3 API as Python calls, over several endpoints, with honest errors.
+"""Asynchronous client for the etcd v3 API, with failover between endpoints.
 
-It speaks to ChainFire and to etcd alike. Every call has a deadline that covers all its attempts, and fails only with
-the errors of `plasmacloud.client.errors`; a cancelled call leaves nothing behind but, for a write, the question
-whether it was executed.
+It works with both ChainFire and etcd. Every call has one deadline that covers all of its attempts, and raises only the
+errors in `plasmacloud.client.errors`. Cancelling a call is safe, but a cancelled write may or may not have been
+executed.
 """
 
 import random
@@ -61,7 +61,7 @@ _HEALTH = "/grpc.health.v1.Health/Check"
 
 
 class EndpointHealth(msgspec.Struct, frozen=True):
-    """What this client knows of an endpoint. ``last_error`` is empty when its last call went well."""
+    """The client's view of one endpoint. ``last_error`` is empty if the last call to it succeeded."""
 
     endpoint: str
     connected: bool
@@ -70,15 +70,17 @@ class EndpointHealth(msgspec.Struct, frozen=True):
 
 
 class Client:
-    """An asynchronous client of one cluster. Use it on one event loop; close it, or use ``async with``.
+    """An asynchronous client for one cluster. Use it on a single event loop, and close it or use ``async with``.
 
-    ``endpoints``: ``host:port``, ``http://host:port`` or ``host`` (port 2379) of members of one cluster; several in one
-    text are separated by commas. ``@FILE`` in place of them: see `endpoint_file`. ``timeout``: seconds that a call may
-    take over all its attempts, unless it is given its own. ``tls``: certificates; with them, or behind ``https://``,
-    connections use TLS. Raises `ConfigError` for an unusable endpoint.
+    ``endpoints`` lists cluster members as ``host:port``, ``http://host:port`` or ``host`` (port 2379), in a sequence or
+    a comma-separated string. ``@FILE`` reads them from a file instead; see `endpoint_file`. An invalid endpoint raises
+    `ConfigError`.
 
-    ``user``: name and password, where the cluster has users. The client logs in when it first asks for something, and
-    again whenever that is necessary; where users are off it does without.
+    ``timeout`` is the default time limit of a call in seconds, including retries. Connections use TLS if ``tls`` is
+    given or the endpoint starts with ``https://``.
+
+    ``user`` is a (name, password) pair. The client logs in on its first request and again whenever necessary. If
+    authentication is disabled on the cluster, it proceeds without logging in.
     """
 
     def __init__(
@@ -92,21 +94,23 @@ class Client:
         user: tuple[str, str] | None = None,
         token: Callable[[float], Awaitable[str]] | None = None,
     ) -> None:
-        """``user``: name and password. ``token``: gets one of the identity service within so many seconds. It is asked
-        for when the store wants to know who calls, and again when the last one is good no more.
+        """Create the client without connecting.
+
+        ``token`` is an alternative to ``user``: a function that takes a timeout in seconds and fetches a token from the
+        identity service. It is called when the store requires authentication, and again when the token is rejected.
         """
         self._secure = tls is not None
         texts = [text.strip() for text in (endpoints.split(",") if isinstance(endpoints, str) else endpoints)]
         file = None
         if any(text.startswith(SIGN) for text in texts):
             if len(texts) > 1:
-                raise ConfigError(f"a file of endpoints stands alone: {', '.join(texts)}")
+                raise ConfigError(f"@FILE cannot be combined with other endpoints: {', '.join(texts)}")
             file = EndpointFile(Path(texts[0].removeprefix(SIGN)), self._parse)
         found = file.read() if file is not None else tuple(dict.fromkeys(self._parse(text) for text in texts))
         self._timeout = timeout
         self._caller = Caller(found, retry or RetryPolicy(), rng or random.Random(), tls, file)
         self.auth = Auth(self._caller, timeout)
-        """Users, roles, and what they may do."""
+        """User, role and permission management."""
         if user is not None:
             self._caller.login = login(self._caller, *user)
         elif token is not None:
@@ -124,16 +128,16 @@ class Client:
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. A call under way fails."""
+        """Close all connections. In-flight calls fail."""
         await self._caller.close()
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where this client asks, as ``host:port``."""
+        """The current endpoints, as ``host:port``."""
         return tuple(str(state.endpoint) for state in self._caller.pool.states)
 
     def endpoint_health(self) -> list[EndpointHealth]:
-        """What the last calls taught about each endpoint."""
+        """Return the health of each endpoint, as observed by recent calls."""
         return [
             EndpointHealth(
                 str(state.endpoint), self._caller.connected(state.endpoint), state.failures, state.last_error
@@ -177,7 +181,7 @@ class Client:
         max_create_revision: int = 0,
         timeout: float | None = None,
     ) -> types.RangeResult:
-        """Read one key or a range in one answer; for big ranges use `scan`. See `ops.get`."""
+        """Read a key or a range in a single response. Use `scan` for large ranges. See `ops.get` for the options."""
         op = ops.get(
             key,
             range_end=range_end,
@@ -198,19 +202,19 @@ class Client:
         return await self._range(op, timeout)
 
     async def get_columns(self, op: ops.Get, *, timeout: float | None = None) -> columns.Columns:
-        """A range as lists, which costs a fraction of `get` for many keys."""
+        """Read a range as parallel lists, which is much cheaper than `get` for many keys."""
         data = op.message().SerializeToString()
         return columns.range_columns(await self._read(_RANGE, data, timeout, require_leader=not op.serializable))
 
     async def get_columns_if(
         self, compares: Iterable[ops.Compare], op: ops.Get, *, timeout: float | None = None
     ) -> columns.Columns | None:
-        """The same if all comparisons hold at that revision, else None."""
+        """Read a range like `get_columns` if all comparisons hold at that revision; otherwise return None."""
         data = Txn(tuple(compares), (op,)).message().SerializeToString()
         return columns.guarded_columns(await self._read(_TXN, data, timeout, require_leader=not op.serializable))
 
     async def get_each(self, keys: Iterable[bytes], *, timeout: float | None = None) -> columns.Columns:
-        """Those of up to 128 keys that exist, all at one revision."""
+        """Read up to 128 keys at one revision. Keys that do not exist are omitted."""
         return columns.txn_columns(await self._read(_TXN, columns.reading_txn(keys), timeout, require_leader=True))
 
     async def scan(
@@ -226,10 +230,10 @@ class Client:
         keys_only: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[types.KeyValue]:
-        """Every key of a range in key order, fetched ``page`` at a time, all at one revision.
+        """Yield every key of a range in key order, fetching ``page`` keys at a time, all at one revision.
 
-        Without a range: the whole key space. ``timeout`` is for each page. Raises `Compacted` when the history of that
-        revision is compacted away before the last page is fetched.
+        Without a range, scan the whole key space. ``timeout`` applies to each page. Raises `Compacted` if that revision
+        is compacted before the last page is fetched.
         """
         assert page > 0
         everything = key == b"" or key == ""
@@ -271,7 +275,7 @@ class Client:
         return types.delete_result(rpc_pb2.DeleteRangeResponse.FromString(body))
 
     async def txn(self, txn: Txn, *, timeout: float | None = None) -> types.TxnResult:
-        """Run a transaction. One that can only read is retried as a read is."""
+        """Run a transaction. A read-only transaction is retried like a read."""
         data = txn.message().SerializeToString()
         if txn.read_only:
             body = await self._read(_TXN, data, timeout, require_leader=not txn.serializable)
@@ -282,7 +286,7 @@ class Client:
     async def compact(
         self, revision: int, *, physical: bool = False, timeout: float | None = None
     ) -> types.CompactResult:
-        """Forget all history before ``revision``. ``physical``: return only when the space is released."""
+        """Discard all history before ``revision``. With ``physical``, wait until the space has been released."""
         request = rpc_pb2.CompactionRequest(revision=revision, physical=physical)
         body = await self._write(_COMPACT, request.SerializeToString(), timeout)
         return types.CompactResult(types.header(rpc_pb2.CompactionResponse.FromString(body).header))
@@ -299,34 +303,35 @@ class Client:
         progress: bool = False,
         timeout: float | None = None,
     ) -> Watch:
-        """What happens to a key or a range, revision by revision, for an ``async for``. See `Watch`.
+        """Return a `Watch` that yields the changes to a key or a range in revision order, for ``async for``.
 
-        ``start_revision`` 0: from now on, which is when the first answer is asked for. ``prev_kv``: with what was there
-        before. ``progress``: also batches without events, which say how far the watch is.
+        If ``start_revision`` is 0, the watch starts at the revision that is current when it is first awaited.
+        ``prev_kv`` adds the previous key-value pair to each event. ``progress`` also yields empty batches that report
+        the revision the watch has reached.
         """
         start, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
         return Watch(self._caller, start, end, start_revision, prev_kv, progress, self._seconds(timeout))
 
     def mirror(self, prefixes: Sequence[Key]) -> Mirror:
-        """The keys under these prefixes in memory, kept up to date during an ``async with``. See `Mirror`."""
+        """Return a `Mirror`: an in-memory copy of the keys under ``prefixes``, kept current inside ``async with``."""
         return Mirror(self, prefixes)
 
     def election(self, name: Key) -> Election:
-        """An election by its name; the same as `etcdctl elect NAME` takes part in. See `Election.lead`."""
+        """Return the election called ``name``, compatible with `etcdctl elect NAME`. See `Election.lead`."""
         return Election(self, name)
 
     def lock(self, name: Key, *, ttl_s: int = 3, value: Key = b"", timeout: float | None = None) -> Lock:
-        """A lock for an ``async with``, by its name; the same as `etcdctl lock NAME` takes. See `Lock`."""
+        """Return the `Lock` called ``name``, for use with ``async with``. It is compatible with `etcdctl lock NAME`."""
         return Lock(self, name, ttl_s, value, timeout)
 
     def lease(self, ttl_s: int, *, renew_every_s: float | None = None) -> Lease:
-        """A lease for an ``async with``: kept alive as long as that lasts, and revoked at its end. See `Lease`."""
+        """Return a `Lease` that is kept alive inside an ``async with`` block and revoked on exit."""
         return Lease(self, self._caller, ttl_s, renew_every_s, self._timeout)
 
     async def lease_grant(self, ttl_s: int, lease_id: int = 0, *, timeout: float | None = None) -> types.LeaseGranted:
-        """A lease that ends by itself after ``ttl_s`` seconds. ``lease_id`` 0: the store chooses one.
+        """Grant a lease that expires after ``ttl_s`` seconds. If ``lease_id`` is 0, the store chooses the ID.
 
-        That is repeated as a read is: a lease that nobody knows of does nothing, and ends.
+        With a store-chosen ID the request is retried like a read: a duplicate lease is unused and simply expires.
         """
         data = rpc_pb2.LeaseGrantRequest(TTL=ttl_s, ID=lease_id).SerializeToString()
         if lease_id:
@@ -336,9 +341,9 @@ class Client:
         return types.lease_granted(rpc_pb2.LeaseGrantResponse.FromString(body))
 
     async def lease_revoke(self, lease_id: int, *, timeout: float | None = None) -> types.Header:
-        """End a lease and delete its keys. Raises `LeaseNotFound`.
+        """Revoke a lease and delete its keys. Raises `LeaseNotFound` if the lease does not exist.
 
-        It is asked for until somebody answers, as a read is; so that error may also come after this call has ended it.
+        The request is retried like a read, so `LeaseNotFound` may also mean that an earlier attempt succeeded.
         """
         data = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()
         body = await self._read(_LEASE_REVOKE, data, timeout, require_leader=True)
@@ -347,8 +352,8 @@ class Client:
     async def lease_keep_alive(
         self, lease_id: int, *, endpoint: str | None = None, timeout: float | None = None
     ) -> types.LeaseAlive:
-        """Renew a lease once. With ``endpoint``: asked there only. Raises `LeaseNotFound` when it is over."""
-        # A stream in the API. One request on a stream that we end there is answered once, as a call is.
+        """Renew a lease once, at ``endpoint`` only if one is given. Raises `LeaseNotFound` if the lease has ended."""
+        # The API defines a stream, but one request followed by a half-close gets one response, like a unary call.
         body = await self._caller.call(
             _LEASE_KEEP_ALIVE,
             rpc_pb2.LeaseKeepAliveRequest(ID=lease_id).SerializeToString(),
@@ -365,7 +370,7 @@ class Client:
     async def lease_time_to_live(
         self, lease_id: int, keys: bool = False, *, timeout: float | None = None
     ) -> types.LeaseTimeToLive:
-        """How long a lease still lasts. ``keys``: and which keys end with it. Raises `LeaseNotFound`."""
+        """Return a lease's remaining TTL and, with ``keys``, its attached keys. Raises `LeaseNotFound`."""
         data = rpc_pb2.LeaseTimeToLiveRequest(ID=lease_id, keys=keys).SerializeToString()
         body = await self._read(_LEASE_TIME_TO_LIVE, data, timeout, require_leader=True)
         answer = types.lease_time_to_live(rpc_pb2.LeaseTimeToLiveResponse.FromString(body))
@@ -374,12 +379,12 @@ class Client:
         return answer
 
     async def leases(self, *, timeout: float | None = None) -> tuple[int, ...]:
-        """The ids of all leases."""
+        """Return the IDs of all leases."""
         body = await self._read(_LEASE_LEASES, b"", timeout, require_leader=True)
         return tuple(lease.ID for lease in rpc_pb2.LeaseLeasesResponse.FromString(body).leases)
 
     async def member_list(self, *, linearizable: bool = True, timeout: float | None = None) -> types.MemberList:
-        """The members. Not linearizable: as the member that answers knows them, without a quorum."""
+        """List the members. With ``linearizable=False``, return one member's local view, which needs no quorum."""
         data = rpc_pb2.MemberListRequest(linearizable=linearizable).SerializeToString()
         body = await self._read(_MEMBER_LIST, data, timeout, require_leader=linearizable)
         return types.member_list(rpc_pb2.MemberListResponse.FromString(body))
@@ -387,30 +392,31 @@ class Client:
     async def member_add(
         self, peer_urls: Sequence[str], *, learner: bool = False, timeout: float | None = None
     ) -> types.MemberAdded:
-        """Add a member. ChainFire adds a learner in any case; unless ``learner``, it is promoted when it caught up.
+        """Add a member to the cluster.
 
-        etcd adds a voter at once, which counts in the quorum from then on, whether or not it is ever started.
+        ChainFire always adds a learner and, unless ``learner`` is set, promotes it once it has caught up. etcd adds a
+        voter at once, which counts toward the quorum even if it is never started.
         """
         data = rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=learner).SerializeToString()
         body = await self._write(_MEMBER_ADD, data, timeout)
         return types.member_added(rpc_pb2.MemberAddResponse.FromString(body))
 
     async def member_remove(self, member_id: int, *, timeout: float | None = None) -> types.MemberList:
-        """Remove a member for good; returns the others."""
+        """Remove a member permanently and return the remaining members."""
         data = rpc_pb2.MemberRemoveRequest(ID=member_id).SerializeToString()
-        return _members_left(await self._write(_MEMBER_REMOVE, data, timeout))
+        return _parse_member_list(await self._write(_MEMBER_REMOVE, data, timeout))
 
     async def member_update(
         self, member_id: int, peer_urls: Sequence[str], *, timeout: float | None = None
     ) -> types.MemberList:
-        """Tell the others where a member is reached from now on; returns all members."""
+        """Change a member's peer URLs and return all members."""
         data = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=peer_urls).SerializeToString()
-        return _members_left(await self._write(_MEMBER_UPDATE, data, timeout))
+        return _parse_member_list(await self._write(_MEMBER_UPDATE, data, timeout))
 
     async def member_promote(self, member_id: int, *, timeout: float | None = None) -> types.MemberList:
-        """Make a learner a voter; refused while it lags. Returns all members."""
+        """Promote a learner to a voter and return all members. The request is refused while the learner lags."""
         data = rpc_pb2.MemberPromoteRequest(ID=member_id).SerializeToString()
-        return _members_left(await self._write(_MEMBER_PROMOTE, data, timeout))
+        return _parse_member_list(await self._write(_MEMBER_PROMOTE, data, timeout))
 
     async def add_member(
         self,
@@ -421,13 +427,15 @@ class Client:
         replaces: int = 0,
         timeout: float | None = None,
     ) -> types.MemberProgress:
-        """ChainFire only: `member_add` with a name, and with the member whose place the new one takes, if any."""
+        """Add a member like `member_add`, with a name and optionally the ID of a member to replace (ChainFire only)."""
         request = admin_pb2.AddMemberRequest(peer_urls=peer_urls, name=name, learner=learner, replaces=replaces)
         body = await self._write(_ADMIN_ADD_MEMBER, request.SerializeToString(), timeout)
         return types.member_progress(admin_pb2.AddMemberResponse.FromString(body).member)
 
     async def rebuild_member(self, endpoint: str, *, timeout: float | None = None) -> None:
-        """ChainFire only: let the member at ``endpoint`` replace its data by that of the others. Returns at once."""
+        """Start rebuilding the member at ``endpoint`` from the other members' data, without waiting (ChainFire
+        only).
+        """
         await self._caller.call(
             _ADMIN_REBUILD,
             b"",
@@ -437,10 +445,10 @@ class Client:
         )
 
     async def cluster_view(self, endpoint: str | None = None, *, timeout: float | None = None) -> types.ClusterView:
-        """ChainFire only: the members and how far each one is.
+        """Return the members and their replication progress (ChainFire only; etcd responds with UNIMPLEMENTED).
 
-        As the leader sees it where it can be asked, else as whoever answers does. With ``endpoint``: asked there only.
-        etcd refuses with UNIMPLEMENTED.
+        The result is the leader's view if the leader is reachable, and otherwise that of the responding member. With
+        ``endpoint``, only that member is queried.
         """
         if endpoint is not None:
             body = await self._ask(endpoint, _ADMIN_MEMBERS, b"", timeout)
@@ -457,24 +465,24 @@ class Client:
         return seen
 
     async def hash_kv(self, endpoint: str, *, revision: int = 0, timeout: float | None = None) -> types.HashKv:
-        """One member's hash of all keys as of ``revision`` (0: its newest). Compare it with the other members'."""
+        """Return one member's hash of all keys at ``revision`` (0 for its latest), to compare with other members."""
         data = rpc_pb2.HashKVRequest(revision=revision).SerializeToString()
         answer = rpc_pb2.HashKVResponse.FromString(await self._ask(endpoint, _HASH_KV, data, timeout))
         return types.HashKv(types.header(answer.header), answer.hash, answer.compact_revision)
 
     async def snapshot(self, endpoint: str, *, timeout: float | None = None) -> AsyncIterator[types.SnapshotChunk]:
-        """A snapshot of one member, chunk by chunk. ``timeout`` is for connecting and for each chunk."""
+        """Yield a snapshot of one member in chunks. ``timeout`` applies to connecting and to each chunk."""
         async for body in self._caller.stream(_SNAPSHOT, b"", self._parse(endpoint), self._seconds(timeout)):
             chunk = rpc_pb2.SnapshotResponse.FromString(body)
             yield types.SnapshotChunk(chunk.remaining_bytes, chunk.blob)
 
     async def status(self, endpoint: str, *, timeout: float | None = None) -> types.Status:
-        """One member's own view. Asked once, there and nowhere else."""
+        """Return the status of the member at ``endpoint``. The request is not retried."""
         body = await self._ask(endpoint, _STATUS, b"", timeout)
         return types.status(rpc_pb2.StatusResponse.FromString(body))
 
     async def health(self, endpoint: str, *, service: str = "", timeout: float | None = None) -> types.Health:
-        """The gRPC health check of one server, asked once. An endpoint that cannot be asked raises."""
+        """Run the gRPC health check on one server, without retries. Raises `ClientError` if it is unreachable."""
         data = health_pb2.HealthCheckRequest(service=service).SerializeToString()
         body = await self._ask(endpoint, _HEALTH, data, timeout)
         answer = health_pb2.HealthCheckResponse.FromString(body).status
@@ -484,19 +492,19 @@ class Client:
         }.get(answer, types.Health.UNKNOWN)
 
     async def authenticate(self, name: str, password: str, *, timeout: float | None = None) -> None:
-        """Log in now, for all that this client asks for from now on; refused where users are off."""
+        """Log in now and send all later requests as this user. Refused if authentication is disabled."""
         as_user = login(self._caller, name, password)
         await as_user.credentials(self._seconds(timeout), must=True)
         self._caller.login = as_user
 
     async def alarms(self, *, timeout: float | None = None) -> tuple[types.Alarm, ...]:
-        """The alarms that are on. (etcd sends the question through the log: it needs a quorum.)"""
+        """Return the active alarms. On etcd this request goes through the Raft log and needs a quorum."""
         data = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET).SerializeToString()
         body = await self._read(_ALARM, data, timeout, require_leader=True)
         return types.alarms(rpc_pb2.AlarmResponse.FromString(body))
 
     async def move_leader(self, target_id: int, endpoint: str, *, timeout: float | None = None) -> types.Header:
-        """Hand leadership to a voting member. ``endpoint`` must be the leader's. Returns when it is done."""
+        """Transfer leadership to a voting member and wait for completion. ``endpoint`` must be the current leader."""
         data = rpc_pb2.MoveLeaderRequest(targetID=target_id).SerializeToString()
         body = await self._caller.call(
             _MOVE_LEADER,
@@ -535,6 +543,6 @@ class Client:
         return self._timeout if timeout is None else timeout
 
 
-def _members_left(body: bytes) -> types.MemberList:
-    """The replies to removals, updates and promotions are the same message: a header and the members."""
+def _parse_member_list(body: bytes) -> types.MemberList:
+    """Parse a member remove, update or promote response; all three have the layout of MemberListResponse."""
     return types.member_list(rpc_pb2.MemberListResponse.FromString(body))

@@ -1,4 +1,4 @@
-"""Many keys as lists, for readers to whom an object for each key costs too much. See ``rpc/proto/columns.proto``."""
+"""Range results as parallel lists, which avoids creating one object per key. See ``rpc/proto/columns.proto``."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -7,7 +7,10 @@ from plasmacloud.rpc.proto import columns_pb2, kv_pb2, rpc_pb2
 
 
 class Columns(NamedTuple):
-    """The keys that exist, as of ``revision`` unless another was asked for. ``more``: a limit has cut them."""
+    """The keys found, with their values and modification revisions, as parallel lists.
+
+    The data is as of ``revision`` unless the request named another. ``more`` is True if a limit truncated the result.
+    """
 
     revision: int
     keys: list[bytes]
@@ -17,7 +20,7 @@ class Columns(NamedTuple):
 
 
 def range_columns(body: bytes) -> Columns:
-    """Of a RangeResponse."""
+    """Decode a serialized RangeResponse."""
     answer = columns_pb2.RangeColumns.FromString(body)
     values = answer.kvs.values[:]
     if len(values) < len(answer.kvs.keys):
@@ -26,7 +29,7 @@ def range_columns(body: bytes) -> Columns:
 
 
 def reading_txn(keys: Iterable[bytes]) -> bytes:
-    """A TxnRequest that reads each of them."""
+    """Return a serialized TxnRequest that reads each key."""
     request = rpc_pb2.TxnRequest()
     add = request.success.add
     for key in keys:
@@ -35,12 +38,12 @@ def reading_txn(keys: Iterable[bytes]) -> bytes:
 
 
 def txn_columns(body: bytes) -> Columns:
-    """Of its TxnResponse."""
+    """Decode the serialized TxnResponse to a `reading_txn` request."""
     return _of_txn(columns_pb2.TxnColumns.FromString(body), body)
 
 
 def guarded_columns(body: bytes) -> Columns | None:
-    """Of a TxnResponse that has one range if it has succeeded, and else nothing."""
+    """Decode a TxnResponse that holds one range on success. Return None if the comparisons failed."""
     answer = columns_pb2.TxnColumns.FromString(body)
     return _of_txn(answer, body) if answer.HasField("responses") else None
 

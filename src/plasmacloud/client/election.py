@@ -1,7 +1,7 @@
-"""An election in the store: the same as `etcdctl elect` and etcd's client libraries take part in. See `key_queue`.
+"""Leader election in the store, compatible with `etcdctl elect` and etcd's client libraries. See `key_queue`.
 
-No leader can be certain that it still leads while it acts: its process may have been frozen. What counts is the
-`Leadership.fence`, a comparison in the very transaction that writes.
+A leader can never be sure that it still leads while it acts, because its process may have been paused. Writes are safe
+only if their transaction includes the `Leadership.fence` comparison.
 """
 
 from collections.abc import AsyncIterator
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 class Leader(NamedTuple):
-    """Who leads. ``token`` grows with each leadership."""
+    """The current leader of an election. ``token`` increases with each new leadership."""
 
     value: bytes
     token: int
 
 
 class Leadership(Turn):
-    """What a leader has. Made by `Election.lead`."""
+    """The handle that an elected leader holds. Created by `Election.lead`."""
 
     def __init__(self, client: "Client", lease: Lease, turn: Turn, value: bytes) -> None:
         super().__init__(lease, turn.key, turn.token, turn.won_at)
@@ -37,30 +37,31 @@ class Leadership(Turn):
 
     @property
     def fence(self) -> Compare:
-        """For the comparisons of a transaction: holds only while this leadership lasts."""
+        """A transaction comparison that holds only while this leadership lasts."""
         return mod_revision(self.key) == self._fence_revision
 
     def resign(self, why: str = "resigned") -> None:
-        """Stop leading: `lost` is set now, and the next one leads when the block is left."""
+        """Stop leading. `lost` is set at once; the next candidate takes over when the ``async with`` block exits."""
         self._lease.give_up(why)
 
     async def change_fence(self) -> int:
-        """From now on only transactions with a new `fence` are executed; returns the revision of that.
+        """Invalidate the current `fence` and return the revision at which the new one takes effect.
 
-        After a write whose outcome is unknown: it has been executed before that revision, or never will be. Raises
-        `LeadershipLost`, and any other `ClientError` when the store was not to be had: call it again then.
+        Use this after a fenced write with an unknown outcome: that write was either executed before the returned
+        revision or never will be. Raises `LeadershipLost` if the leader key is gone. Any other `ClientError` means that
+        the store was unavailable; call the method again.
         """
         txn = Txn().when(create_revision(self.key) == self.token).then(put(self.key, self._value, ignore_lease=True))
         done = await self._client.txn(txn, timeout=self._lease.ttl_s / 2)
         if not done.succeeded:
-            self.resign("the leader's key is gone")
-            raise LeadershipLost(f"the key of this leadership is gone: {self.key!r}")
+            self.resign("the leader key no longer exists")
+            raise LeadershipLost(f"leadership lost: the leader key {self.key!r} no longer exists")
         self._fence_revision = done.header.revision
         return self._fence_revision
 
 
 class Election:
-    """An election by its name. Made by `Client.election`."""
+    """A named leader election. Created by `Client.election`."""
 
     def __init__(self, client: "Client", name: Key) -> None:
         self._client = client
@@ -70,20 +71,20 @@ class Election:
     async def lead(
         self, value: Key = b"", ttl_s: int = 3, *, renew_every_s: float | None = None
     ) -> AsyncIterator[Leadership]:
-        """Wait for the turn, and lead as long as the block lasts; leaving it resigns.
+        """Wait to be elected, then lead until the ``async with`` block exits.
 
-        ``value``: what others see of the leader. ``ttl_s``: after so long without a sign of life another one leads.
-        Raises `ClientError` when no lease was to be had; being cancelled leaves no key behind.
+        ``value`` is published as the leader's value. Another candidate takes over if the lease is not renewed for
+        ``ttl_s`` seconds. Raises `ClientError` if no lease could be granted. Cancellation leaves no key behind.
         """
         async with self._queue.turn(encode(value), ttl_s, renew_every_s=renew_every_s) as (lease, turn):
             yield Leadership(self._client, lease, turn, encode(value))
 
     async def leader(self, *, timeout: float | None = None) -> Leader | None:
-        """Who leads now."""
+        """Return the current leader, or None if there is none."""
         return _leader(await self._queue.first(timeout=timeout))
 
     async def observe(self) -> AsyncIterator[Leader | None]:
-        """Who leads, now and whenever that changes; None while nobody does."""
+        """Yield the current leader and then every change of leader. None means that there is no leader."""
         async with self._client.mirror([self._queue.prefix]) as mirror:
             last: Leader | None = None
             first = True

@@ -1,8 +1,7 @@
-"""Endpoints that stand in a file: ``@/var/lib/plasma/endpoints`` in place of ``host:port``.
+"""Endpoints read from a file, given as ``@/var/lib/plasma/endpoints`` instead of ``host:port``.
 
-Members come and go while a client runs. Who knows them writes the file anew, one endpoint a line, and every client that
-was given its name asks the new ones from then on, as with certificates that are replaced. A file that cannot be read or
-has no endpoints changes nothing.
+Cluster membership can change while a client runs. When the file is rewritten, with one endpoint per line, every client
+that uses it switches to the new list. An update that is unreadable or empty is ignored.
 """
 
 import random
@@ -14,8 +13,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client.endpoints import Endpoint, EndpointPool
 
 SIGN = "@"
-"""Before the name of such a file."""
-_LOOK_EVERY_S = 1.0
+"""The prefix that marks an endpoint argument as a file name."""
+_CHECK_INTERVAL_S = 1.0
 
 log = get_logger("client")
 
@@ -23,7 +22,7 @@ Parse = Callable[[str], Endpoint]
 
 
 class EndpointFile:
-    """One file. ``parse`` reads one endpoint and raises `ConfigError`."""
+    """A file that lists endpoints. ``parse`` parses one endpoint or raises `ConfigError`."""
 
     def __init__(self, path: Path, parse: Parse) -> None:
         self._path = path
@@ -31,35 +30,35 @@ class EndpointFile:
         self._stamp: tuple[int, int, int] | None = None
 
     def read(self) -> tuple[Endpoint, ...]:
-        """What stands there now, at least one. Raises `ConfigError`."""
+        """Return the endpoints in the file. Raises `ConfigError` if it is unreadable, invalid or empty."""
         try:
             status = self._path.stat()
             text = self._path.read_text()
         except (OSError, UnicodeError) as error:
             raise ConfigError(
                 f"cannot read the endpoints in {self._path}: {getattr(error, 'strerror', None) or error}",
-                hint="root may, on a machine where `plasma server` has run; --endpoints names another cluster",
+                hint="run as root on a host where `plasma server` has run, or select a cluster with --endpoints",
             ) from error
         self._stamp = (status.st_mtime_ns, status.st_ino, status.st_size)
         found = tuple(dict.fromkeys(self._parse(line) for line in text.split()))
         if not found:
-            raise ConfigError(f"{self._path} names no endpoints", hint="one host:port a line")
+            raise ConfigError(f"{self._path} lists no endpoints", hint="write one host:port per line")
         return found
 
-    def news(self) -> tuple[Endpoint, ...]:
-        """What stands there, if the file has been replaced since it was read; else nothing."""
+    def read_if_changed(self) -> tuple[Endpoint, ...]:
+        """Return the endpoints if the file has changed since the last read and is valid, otherwise an empty tuple."""
         try:
             status = self._path.stat()
             if self._stamp == (status.st_mtime_ns, status.st_ino, status.st_size):
                 return ()
             return self.read()
         except (OSError, ConfigError) as error:
-            log.warning("the new list of endpoints cannot be used, the old one stays", reason=str(error))
+            log.warning("cannot reload the endpoints file; keeping the previous endpoints", reason=str(error))
             return ()
 
 
-class FollowingPool(EndpointPool):
-    """The endpoints of a file, as it is now."""
+class FileEndpointPool(EndpointPool):
+    """An endpoint pool that reloads its endpoints from a file."""
 
     def __init__(
         self,
@@ -72,12 +71,12 @@ class FollowingPool(EndpointPool):
     ) -> None:
         super().__init__(endpoints, rng, backoff_first=backoff_first, backoff_max=backoff_max)
         self._file = file
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
 
     def order(self, now: float) -> list[Endpoint]:
-        """As of any pool; looks at the file once a second."""
-        if now - self._looked_at >= _LOOK_EVERY_S:
-            self._looked_at = now
-            if found := self._file.news():
+        """Return the endpoints to try, checking the file for changes at most once a second."""
+        if now - self._checked_at >= _CHECK_INTERVAL_S:
+            self._checked_at = now
+            if found := self._file.read_if_changed():
                 self.replace(found)
         return super().order(now)

@@ -1,8 +1,8 @@
-"""Which endpoint to ask next. Pure: time and randomness are handed in.
+"""Endpoint parsing and selection. The code is pure: time and randomness are passed in.
 
-No endpoint is preferred by its place in the list: a client starts at a random one, so that many clients spread, and
-then stays with the one that last answered, for its connection is warm. One that failed is left alone for a while,
-twice as long each time; if all of them are in that state, all are tried, the one whose time is up first first.
+List order gives no priority. A client starts at a random endpoint to spread the load, then stays with the one that last
+responded, because that connection is already open. A failed endpoint is skipped with exponential backoff. If all
+endpoints are in backoff, all are tried, in the order in which their backoff ends.
 """
 
 import random
@@ -16,7 +16,7 @@ DEFAULT_PORT = 2379
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """Where a server listens for clients, and whether it speaks TLS there."""
+    """A server's client address, and whether it uses TLS."""
 
     host: str
     port: int
@@ -27,15 +27,15 @@ class Endpoint(msgspec.Struct, frozen=True):
 
     @property
     def url(self) -> str:
-        """With its scheme: `parse_endpoint` makes the same endpoint of it."""
+        """The endpoint with its scheme, in a form that `parse_endpoint` accepts."""
         return f"{'https' if self.secure else 'http'}://{self}"
 
 
 def parse_endpoint(text: str, *, secure: bool = False) -> Endpoint:
-    """From ``host:port``, ``host``, ``[v6]:port`` or the same behind ``http://`` or ``https://``.
+    """Parse ``host:port``, ``host`` or ``[v6]:port``, optionally prefixed with ``http://`` or ``https://``.
 
-    ``secure``: the caller brings certificates, so TLS is meant where nothing is said, and ``http://`` is a
-    contradiction. Raises `ConfigError`.
+    ``secure`` means that the caller has certificates: TLS is then the default and ``http://`` is an error. Raises
+    `ConfigError` for an invalid endpoint.
     """
     hint = "write host:port, such as 127.0.0.1:2379"
     rest = text.strip()
@@ -45,14 +45,15 @@ def parse_endpoint(text: str, *, secure: bool = False) -> Endpoint:
             raise ConfigError(f"endpoint {text!r}: unknown scheme {scheme!r}", hint=hint)
         if scheme == "http" and secure:
             raise ConfigError(
-                f"endpoint {text!r} is not to use TLS, and certificates are given", hint="write https://, or neither"
+                f"endpoint {text!r} does not use TLS, but certificates are given",
+                hint="use https://, or omit the certificates",
             )
         secure = scheme == "https"
         rest = behind.removesuffix("/")
     if rest.startswith("["):
         host, bracket, port_text = rest[1:].partition("]")
         if not bracket or (port_text and not port_text.startswith(":")):
-            raise ConfigError(f"endpoint {text!r} is not an address", hint=hint)
+            raise ConfigError(f"endpoint {text!r} is not a valid address", hint=hint)
         port_text = port_text[1:]
     elif rest.count(":") > 1:
         raise ConfigError(f"endpoint {text!r}: an IPv6 address needs brackets", hint="write [::1]:2379")
@@ -68,7 +69,7 @@ def parse_endpoint(text: str, *, secure: bool = False) -> Endpoint:
 
 
 class EndpointState(msgspec.Struct):
-    """What the last calls taught about one endpoint. ``retry_at``: loop time before which others are asked."""
+    """The observed health of one endpoint. ``retry_at`` is the loop time at which its backoff ends."""
 
     endpoint: Endpoint
     failures: int = 0
@@ -77,13 +78,13 @@ class EndpointState(msgspec.Struct):
 
 
 class EndpointPool:
-    """The order in which to ask, and the memory of what happened. What happens at others is not remembered."""
+    """Tracks endpoint failures and decides the order of attempts. Reports about unknown endpoints are ignored."""
 
     def __init__(
         self, endpoints: Sequence[Endpoint], rng: random.Random, *, backoff_first: float, backoff_max: float
     ) -> None:
         if not endpoints:
-            raise ConfigError("no endpoints given", hint="name at least one host:port")
+            raise ConfigError("no endpoints given", hint="specify at least one host:port")
         self._states = {endpoint: EndpointState(endpoint) for endpoint in endpoints}
         self._ring = list(self._states)
         self._next = rng.randrange(len(self._ring))
@@ -96,11 +97,11 @@ class EndpointPool:
 
     @property
     def states(self) -> list[EndpointState]:
-        """One for each endpoint, in the order they were given."""
+        """The state of each endpoint, in the order given."""
         return list(self._states.values())
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
-        """From now on these, at least one. What is known of those that stay is kept."""
+        """Replace the endpoints with a non-empty list, keeping the state of those that remain."""
         assert endpoints
         current = self._ring[self._next]
         self._states = {endpoint: self._states.get(endpoint) or EndpointState(endpoint) for endpoint in endpoints}
@@ -108,27 +109,27 @@ class EndpointPool:
         self._next = self._ring.index(current) if current in self._states else self._rng.randrange(len(self._ring))
 
     def order(self, now: float) -> list[Endpoint]:
-        """Whom to ask, in turn. Never empty. Endpoints in backoff are left out unless all of them are."""
+        """Return the endpoints to try, in order; never empty. Those in backoff are omitted unless all are."""
         ring = self._ring[self._next :] + self._ring[: self._next]
         ready = [endpoint for endpoint in ring if self._states[endpoint].retry_at <= now]
         return ready or sorted(ring, key=lambda endpoint: self._states[endpoint].retry_at)
 
     def worked(self, endpoint: Endpoint) -> None:
-        """It answered: forget its failures, and ask it first from now on."""
+        """Record a response: clear the endpoint's failures and try it first from now on."""
         if (state := self._states.get(endpoint)) is None:
             return
         state.failures, state.retry_at, state.last_error = 0, 0.0, ""
         self._next = self._ring.index(endpoint)
 
     def declined(self, endpoint: Endpoint, problem: str) -> None:
-        """It answered, but cannot serve at the moment: ask the one after it next."""
+        """Record that the endpoint responded but cannot serve requests now, and move on to the next one."""
         if (state := self._states.get(endpoint)) is None:
             return
         state.last_error = problem
         self._next = (self._ring.index(endpoint) + 1) % len(self._ring)
 
     def broke(self, endpoint: Endpoint, now: float, problem: str) -> None:
-        """It could not be reached, or went silent: leave it alone for a while."""
+        """Record that the endpoint was unreachable or unresponsive, and put it in backoff."""
         if (state := self._states.get(endpoint)) is None:
             return
         state.failures += 1

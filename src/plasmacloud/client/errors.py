@@ -1,14 +1,13 @@
-"""What a caller may conclude when a request failed.
+"""Client errors, classified by what the caller may conclude about the failed request.
 
-There are three answers, and they must never be mixed up:
+There are three classes, which must never be confused:
 
-- `NotExecuted`: the request certainly changed nothing. Repeating it is safe. `Unavailable` is the case where the reason
-  is that nobody could take it: no endpoint answers, or the cluster has no leader.
-- `OutcomeUnknown`: it may have been executed, may still be, or may never be. Only reading the data back tells.
-- `RequestRefused`: the server understood and said no. It changed nothing, and repeating it brings the same answer.
+- `NotExecuted`: the request certainly changed nothing and is safe to retry. Its subclass `Unavailable` means that no
+  endpoint responded or the cluster has no leader.
+- `OutcomeUnknown`: the request may have been executed, or may still be. Only reading the data back can tell.
+- `RequestRefused`: the server rejected the request. Nothing changed, and a retry gets the same response.
 
-A deadline that passed is one of the first two, and says which: `DeadlineExceeded` is the common base for those who
-only care about time.
+A timeout always belongs to one of the first two classes. Catch `DeadlineExceeded` to handle both kinds of timeout.
 """
 
 import contextlib
@@ -21,14 +20,14 @@ from plasmacloud.rpc.status import StatusCode
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """One try at one endpoint, and how it failed."""
+    """One failed attempt at one endpoint."""
 
     endpoint: str
     problem: str
 
 
 class ClientError(PlasmaError):
-    """Base of everything a request can end with. ``attempts``: each try in order, the last one last."""
+    """Base class of all request errors. ``attempts`` lists the failed attempts, oldest first."""
 
     def __init__(self, message: str, *, attempts: tuple[Attempt, ...] = (), hint: str | None = None) -> None:
         super().__init__(message, hint=hint)
@@ -42,13 +41,13 @@ class NotExecuted(ClientError):
 
 
 class Unavailable(NotExecuted):
-    """Nobody could take the request: no endpoint answers, or there is no leader. It changed nothing."""
+    """No endpoint responded, or the cluster has no leader. The request changed nothing."""
 
     exit_code = ExitCode.UNAVAILABLE
 
 
 class LeadershipLost(NotExecuted):
-    """Somebody else leads, or may lead by now."""
+    """The caller is no longer the leader; another candidate may have taken over."""
 
 
 class OutcomeUnknown(ClientError):
@@ -58,7 +57,7 @@ class OutcomeUnknown(ClientError):
 
 
 class RequestRefused(ClientError):
-    """The server's answer is no. ``code`` and ``reason`` are its own."""
+    """The server rejected the request. ``code`` and ``reason`` are the server's status code and message."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
@@ -77,16 +76,16 @@ class RequestRefused(ClientError):
 
 
 class Compacted(RequestRefused):
-    """The revision asked for has been compacted away.
+    """The requested revision has been compacted.
 
-    ``revision``: the oldest that is left, where the server says it (to a watch): go on from there, or read anew.
+    For a watch, ``revision`` is the oldest revision still available: resume from there, or read the data again.
     """
 
     revision = 0
 
 
 class LeaseNotFound(RequestRefused):
-    """There is no such lease: it has run out, was revoked, or never was."""
+    """The lease has expired, was revoked, or never existed."""
 
 
 class DeadlineExceeded(ClientError, TimeoutError):
@@ -106,15 +105,17 @@ class DeadlineOutcomeUnknown(DeadlineExceeded, OutcomeUnknown):
 
 
 class LockHeld(DeadlineExceeded, NotExecuted):
-    """Somebody else has held the lock for as long as one was ready to wait."""
+    """The timeout expired while another client held the lock."""
 
     exit_code = ExitCode.FAILED
 
 
 @contextlib.contextmanager
 def still_unknown(unknown: OutcomeUnknown | None) -> Iterator[None]:
-    """For what is tried after an answer was lost: how that fails says nothing about the attempt before it. None: no
-    answer was lost."""
+    """Re-raise ``unknown`` in place of any `ClientError` from the block; do nothing if it is None.
+
+    Wrap the retry of a request whose response was lost: a failed retry says nothing about the earlier attempt.
+    """
     try:
         yield
     except ClientError:

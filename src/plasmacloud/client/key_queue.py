@@ -1,9 +1,8 @@
-"""A queue of keys in the store: etcd's own recipe for locks and elections, so that its client libraries, `etcdctl lock`
-and `etcdctl elect` can take part.
+"""A queue of keys: etcd's recipe for locks and elections, compatible with `etcdctl` and etcd's client libraries.
 
-Everybody puts one key ``NAME/LEASE`` (the lease's id in hexadecimal) under a lease that is kept alive. The key that
-was created first has its turn; everybody else waits until the keys before its own are gone. So a turn ends with its
-lease, and creation revisions grow from one turn to the next.
+Each participant creates the key ``NAME/LEASE`` (the lease ID in hexadecimal) under a lease that it keeps alive. The
+oldest key holds the turn; the others wait until all keys created before their own are gone. A turn therefore ends with
+its lease, and creation revisions increase from one turn to the next.
 """
 
 import asyncio
@@ -29,39 +28,39 @@ log = get_logger("client")
 
 
 class Turn:
-    """What belongs to whoever is the first in a queue."""
+    """The handle of a lock holder or election leader, whose key is first in the queue."""
 
     def __init__(self, lease: Lease, key: bytes, token: int, revision: int) -> None:
         self.key = key
         self.token = token
-        """Revision that created the key: grows from one holder to the next."""
+        """The fencing token: the revision that created the key. It increases from one holder to the next."""
         self.won_at = revision
-        """The store's revision when this turn began: no holder before it can write anything after that."""
+        """The store revision at which this turn began. No earlier holder's fenced write can succeed after it."""
         self.lost = lease.lost
-        """Set when it is certainly over."""
+        """An event that is set once the turn is known to have ended."""
         self._lease = lease
 
     @property
     def fence(self) -> Compare:
-        """For the comparisons of a transaction: holds only while this turn lasts."""
+        """A transaction comparison that holds only while this turn lasts."""
         return create_revision(self.key) == self.token
 
     @property
     def lost_because(self) -> str:
-        """Why it was over before the block was left; empty: it was not."""
+        """The reason why the turn ended before its block exited, or an empty string."""
         return self._lease.lost_because
 
     def valid_until(self) -> float:
-        """Until when nobody else can have its turn, as `boottime_s` counts."""
+        """Return the `boottime_s` time until which no other client can take the turn."""
         return self._lease.valid_until()
 
     async def during(self, work: Coroutine[Any, Any, T]) -> T | None:
-        """Do this as long as the turn lasts; it is cancelled, and the answer None, when that is lost."""
+        """Run ``work`` and return its result. If the turn is lost first, cancel it and return None."""
         return await self._lease.during(work)
 
 
 class KeyQueue:
-    """A queue by its name."""
+    """A named queue of lock or election participants."""
 
     def __init__(self, client: "Client", name: Key) -> None:
         self.prefix = encode(name) + b"/"
@@ -70,15 +69,15 @@ class KeyQueue:
 
     @asynccontextmanager
     async def turn(
-        self, value: bytes, ttl_s: int, *, renew_every_s: float | None = None, patience_s: float | None = None
+        self, value: bytes, ttl_s: int, *, renew_every_s: float | None = None, timeout_s: float | None = None
     ) -> AsyncIterator[tuple[Lease, Turn]]:
-        """Wait for the turn, and have it as long as the block lasts.
+        """Wait until this client is first in the queue, and hold the turn until the block exits.
 
-        ``patience_s``: how long to wait for others; then `LockHeld` is raised. Raises `ClientError` when no lease was
-        to be had; being cancelled leaves no key behind.
+        Raises `LockHeld` after waiting ``timeout_s`` seconds for other holders, and `ClientError` if no lease could be
+        granted. Cancellation leaves no key behind.
         """
         loop = asyncio.get_running_loop()
-        until = None if patience_s is None else loop.time() + patience_s
+        until = None if timeout_s is None else loop.time() + timeout_s
         while True:
             async with self._client.lease(ttl_s, renew_every_s=renew_every_s) as lease:
                 try:
@@ -86,7 +85,7 @@ class KeyQueue:
                 except LeaseNotFound:
                     turn = None
                 if turn is None:
-                    continue  # the lease was lost, and the place with it: stand anew
+                    continue  # the queue position was lost with the lease: enqueue again
                 watching = loop.create_task(self._watch_own_key(turn.key, lease))
                 try:
                     yield lease, turn
@@ -95,10 +94,10 @@ class KeyQueue:
                     watching.cancel()
 
     async def _wait(self, lease: Lease, value: bytes, until: float | None) -> Turn | None:
-        """Stand in the queue until no key is before ours. None: ours is gone."""
+        """Enqueue and wait until no key precedes ours. Return None if our key was deleted."""
         key = self.prefix + f"{lease.id:x}".encode()
         enter = Txn().when(missing(key)).then(put(key, value, lease=lease.id), get(key)).otherwise(get(key))
-        entered = await self._persistently(enter, lease)
+        entered = await self._txn_with_retries(enter, lease)
         mine = _found(entered, -1)
         while mine is not None:
             before = get(
@@ -109,7 +108,7 @@ class KeyQueue:
                 order=Order.DESCEND,
                 limit=1,
             )
-            seen = await self._persistently(Txn().then(get(key), before), lease)
+            seen = await self._txn_with_retries(Txn().then(get(key), before), lease)
             mine, predecessor = _found(seen, 0), _found(seen, 1)
             if mine is not None and predecessor is None:
                 return Turn(lease, key, mine.create_revision, seen.header.revision)
@@ -119,11 +118,11 @@ class KeyQueue:
                         await self._until_gone(predecessor.key)
                 except TimeoutError:
                     raise self._still_held(await self.first()) from None
-        lease.give_up("somebody has deleted its key")
+        lease.give_up("its lock or election key was deleted")
         return None
 
     async def first(self, *, timeout: float | None = None) -> KeyValue | None:
-        """The key of whoever has its turn now."""
+        """Return the key of the current holder, if any."""
         answer = await self._client.get(
             self.prefix, prefix=True, sort_by=SortBy.CREATE, order=Order.ASCEND, limit=1, timeout=timeout
         )
@@ -132,25 +131,25 @@ class KeyQueue:
     def _still_held(self, holder: KeyValue | None) -> LockHeld:
         said = "" if holder is None or not holder.value else f" by {holder.value.decode(errors='backslashreplace')}"
         lease = "" if holder is None else f" (lease {holder.lease:x})"
-        return LockHeld(f"the lock {self.name!r} is held{said or ' by somebody else'}{lease}")
+        return LockHeld(f"the lock {self.name!r} is held{said or ' by another client'}{lease}")
 
-    async def _persistently(self, txn: Txn, lease: Lease) -> TxnResult:
-        """Ask until there is an answer. The transaction may be executed more than once."""
+    async def _txn_with_retries(self, txn: Txn, lease: Lease) -> TxnResult:
+        """Retry a transaction until the store responds. It may be executed more than once."""
         while True:
             try:
                 return await self._client.txn(txn, timeout=lease.ttl_s / 2)
             except RequestRefused:
                 raise
             except ClientError as error:
-                log.debug("a queue waits for the store", queue=self.name, problem=str(error))
+                log.debug("lock or election request failed; retrying", queue=self.name, problem=str(error))
                 await asyncio.sleep(_PAUSE_S)
 
     async def _watch_own_key(self, key: bytes, lease: Lease) -> None:
         await self._until_gone(key)
-        lease.give_up("somebody has deleted its key")
+        lease.give_up("its lock or election key was deleted")
 
     async def _until_gone(self, key: bytes) -> None:
-        """Return when this key does not exist. No key comes back: its name has the id of its lease."""
+        """Wait until ``key`` does not exist. Keys are never recreated, because their names contain the lease ID."""
         while True:
             try:
                 answer = await self._client.get(key)
@@ -165,12 +164,12 @@ class KeyQueue:
             except RequestRefused:
                 raise
             except ClientError as error:
-                log.debug("a queue waits for the store", queue=self.name, problem=str(error))
+                log.debug("lock or election request failed; retrying", queue=self.name, problem=str(error))
                 await asyncio.sleep(_PAUSE_S)
 
 
 def _found(answer: TxnResult, at: int) -> KeyValue | None:
-    """The key that this operation of a transaction has read."""
+    """Return the key read by the transaction's operation at index ``at``."""
     response = answer.responses[at]
     assert isinstance(response, RangeResult)
     return response.first

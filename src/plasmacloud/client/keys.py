@@ -1,4 +1,4 @@
-"""The arithmetic of keys, for users of the client; see `plasmacloud.base.keys`."""
+"""Key and key range helpers, re-exported from `plasmacloud.base.keys`."""
 
 from plasmacloud.base.keys import FIRST_KEY, TO_THE_END, Key, after, encode, key_range, prefix_end
 

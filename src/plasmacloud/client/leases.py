@@ -1,12 +1,12 @@
-"""A lease that is kept alive in the background, and a holder that knows how long it can count on it.
+"""A lease that is renewed in the background and tracks how long its holder can rely on it.
 
-The store ends a lease ``ttl`` seconds after it has *processed* the last renewal. The holder cannot know when that was,
-only that it was not before the renewal was *sent*. So it counts from there, and always gives up before the store does.
-It counts on the clock that goes on while the machine sleeps (``CLOCK_BOOTTIME``).
+The store expires a lease ``ttl`` seconds after it *processed* the last renewal. The holder knows only that this was not
+before the renewal was *sent*, so it counts from the send time and always gives up before the store does. It uses
+``CLOCK_BOOTTIME``, which keeps running while the machine is suspended.
 
-A renewal is sent at every interval, whether or not the one before was answered, and then to another endpoint: a frozen
-member keeps its connections open and says nothing, and costs one interval. Whichever answer comes counts from the time
-when its own renewal was sent.
+A renewal is sent at every interval. If the previous one is still unanswered, the next goes to another endpoint, so a
+frozen member that keeps its connections open costs only one interval. Each response extends the lease from the time its
+own renewal was sent.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _RENEWALS_PER_TTL: Final = 6
 _ANSWER_WITHIN: Final = 1 / 3
-"""Of the TTL: how long a renewal may take before its connection counts as silent."""
+"""The timeout of one renewal, as a fraction of the TTL. After it, the connection counts as unresponsive."""
 
 T = TypeVar("T")
 
@@ -34,22 +34,22 @@ log = get_logger("client")
 
 
 def boottime_s() -> float:
-    """Seconds since this machine was started, its sleep included: what `Lease.valid_until` is measured in."""
+    """Return the seconds since boot, including time spent suspended. This is the clock of `Lease.valid_until`."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def lease_not_found(lease_id: int) -> LeaseNotFound:
-    """For the answers that say it with a number."""
-    text = f"lease {lease_id:x} is over, or never was"
+    """Build the error for responses that report a missing lease through their TTL field."""
+    text = f"lease {lease_id:x} has expired or does not exist"
     return LeaseNotFound(text, code=StatusCode.NOT_FOUND, reason=text)
 
 
 class Lease:
-    """Granted when its ``async with`` begins, renewed every ``renew_every_s`` seconds, revoked at the end.
+    """A lease that ``async with`` grants on entry, renews every ``renew_every_s`` seconds and revokes on exit.
 
-    ``lost`` is set when it is certainly over: the store says so, or no renewal was answered in time. It does not come
-    back. Whoever must not act without the lease compares `valid_until` with `boottime_s` before it acts: a process that
-    was frozen learns of nothing else in time.
+    The ``lost`` event is set, permanently, when the store reports that the lease has ended or no renewal was answered
+    in time. Code that must not act without the lease should compare `valid_until` with `boottime_s` first: a process
+    that was paused does not see ``lost`` in time.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class Lease:
     ) -> None:
         assert ttl_s > 0
         self.id = 0
-        self.ttl_s = ttl_s  # as asked for; from the grant on: as granted
+        self.ttl_s = ttl_s  # the requested TTL, later replaced by the granted one
         self.lost = asyncio.Event()
         self.lost_because = ""
         self._client = client
@@ -65,13 +65,13 @@ class Lease:
         self._renew_every_s = renew_every_s or ttl_s / _RENEWALS_PER_TTL
         self._timeout_s = timeout_s
         self._valid_until_s = 0.0
-        self._unanswered: dict[Endpoint, float] = {}  # when the last renewal was sent there
-        self._ended = False  # by the store, or it will be without our doing
+        self._unanswered: dict[Endpoint, float] = {}  # send time of each endpoint's pending renewal
+        self._ended = False  # expired in the store, or about to: no need to revoke it
         self._failed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def valid_until(self) -> float:
-        """Until when nobody else can have what the lease protects, as `boottime_s` counts."""
+        """Return the `boottime_s` time before which the lease cannot expire in the store."""
         return self._valid_until_s
 
     async def __aenter__(self) -> Self:
@@ -93,18 +93,18 @@ class Lease:
             try:
                 await self._client.lease_revoke(self.id, timeout=min(self.ttl_s, self._timeout_s))
             except ClientError as problem:
-                log.debug("a lease was not revoked and runs out", lease=f"{self.id:x}", problem=str(problem))
+                log.debug("lease revocation failed; it will expire", lease=f"{self.id:x}", problem=str(problem))
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def give_up(self, why: str) -> None:
-        """Stop counting on it: `lost` is set, and the lease is revoked at the end of its block."""
+        """Stop relying on the lease: set `lost` now. The lease is revoked when its block exits."""
         if not self.lost.is_set():
-            log.warning("a lease is given up", lease=f"{self.id:x}", why=why)
+            log.warning("giving up lease", lease=f"{self.id:x}", why=why)
             self.lost_because = why
             self.lost.set()
 
     async def during(self, work: Coroutine[Any, Any, T]) -> T | None:
-        """Do this as long as the lease lasts; it is cancelled, and the answer None, when the lease is lost."""
+        """Run ``work`` and return its result. If the lease is lost first, cancel it and return None."""
         loop = asyncio.get_running_loop()
         working, losing = loop.create_task(work), loop.create_task(self.lost.wait())
         try:
@@ -116,12 +116,12 @@ class Lease:
             await asyncio.wait({working, losing})
 
     async def _keep_alive(self, sent_s: float) -> None:
-        """Send renewals, and notice the end."""
+        """Send renewals until the lease is lost."""
         while not self.lost.is_set():
             now_s = boottime_s()
             if now_s >= self._valid_until_s:
                 self._ended = True
-                self.give_up("no renewal was answered in time")
+                self.give_up("no lease renewal was answered in time")
                 return
             if now_s >= sent_s + self._renew_every_s or self._failed.is_set():
                 self._failed.clear()
@@ -136,7 +136,7 @@ class Lease:
                 pass
 
     def _next_endpoint(self) -> Endpoint:
-        """The one that is asked first by others, unless it owes an answer; else the one that has owed it longest."""
+        """Return the preferred endpoint without a pending renewal, or else the one whose renewal is oldest."""
         order = self._caller.pool.order(asyncio.get_running_loop().time())
         return min(order, key=lambda endpoint: self._unanswered.get(endpoint, 0.0))
 
@@ -148,9 +148,9 @@ class Lease:
             )
         except LeaseNotFound:
             self._ended = True
-            self.give_up("the store has ended it")
+            self.give_up("the lease expired or was revoked")
         except ClientError as error:
-            log.debug("a lease was not renewed", lease=f"{self.id:x}", problem=str(error))
+            log.debug("lease renewal failed", lease=f"{self.id:x}", problem=str(error))
             self._failed.set()
         else:
             if not self.lost.is_set():

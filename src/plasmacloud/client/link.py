@@ -1,10 +1,10 @@
-"""The connection to one endpoint: opened when needed, and replaced when it went silent.
+"""The connection to one endpoint, opened on demand and replaced when it stops responding.
 
-A frozen server keeps its connections open and never answers. A call that finds out costs its whole time, and for a
-write the knowledge of its outcome; so once a call timed out on a connection that gave no sign of life since the call
-began, the connection is *retired*: calls on it may finish, new ones open another. Opening one includes the server's
-half of the HTTP/2 handshake, which a frozen server does not send, so the next call learns within the time limit for
-connecting that nobody is there, and that it was not executed.
+A frozen server keeps its connections open but never responds. A call on such a connection uses up its timeout, and a
+write is left with an unknown outcome. So when a call times out and nothing was received on the connection since the
+call began, the connection is *retired*: existing calls may finish, and new calls open another one. Opening waits for
+the server's half of the HTTP/2 handshake, which a frozen server does not send. The next call therefore fails within the
+connect timeout, and is known not to have been executed.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from plasmacloud.rpc.status import Execution, Metadata, RpcError, StatusCode
 
 
 class _Wire:
-    """One channel and who is using it."""
+    """A channel and the number of calls that use it."""
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
@@ -28,7 +28,7 @@ class _Wire:
 
 
 class Link:
-    """Calls to one endpoint."""
+    """Makes calls to one endpoint."""
 
     def __init__(self, endpoint: Endpoint, *, connect_timeout: float, tls: ClientTls | None = None) -> None:
         self.endpoint = endpoint
@@ -39,11 +39,11 @@ class Link:
 
     @property
     def connected(self) -> bool:
-        """Whether a call would leave at once."""
+        """Whether the connection is open."""
         return self._wire.channel.connected
 
     async def call(self, path: str, body: bytes, *, connect_within: float, timeout: float, metadata: Metadata) -> bytes:
-        """One unary call. Times in seconds from now; ``timeout`` includes connecting. Raises `RpcError`."""
+        """Make a unary call. Times are in seconds, and ``timeout`` includes connecting. Raises `RpcError`."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         wire = self._wire
@@ -55,7 +55,7 @@ class Link:
                 if timeout <= 0:
                     raise RpcError(
                         StatusCode.DEADLINE_EXCEEDED,
-                        f"no connection to {self.endpoint} in time",
+                        f"timed out connecting to {self.endpoint}",
                         executed=Execution.NOT_EXECUTED,
                     )
             answer = await wire.channel.unary(path, body, timeout=timeout, metadata=metadata)
@@ -71,7 +71,7 @@ class Link:
             self._release(wire)
 
     async def stream(self, path: str, body: bytes, *, timeout: float, metadata: Metadata = ()) -> AsyncIterator[bytes]:
-        """One call that is answered by many messages; ``timeout`` seconds for each. Raises `RpcError`."""
+        """Make a server-streaming call, waiting up to ``timeout`` seconds for each message. Raises `RpcError`."""
         call = await self.open(path, connect_within=timeout, metadata=metadata)
         try:
             await call.send(body)
@@ -82,7 +82,7 @@ class Link:
             call.close()
 
     async def open(self, path: str, *, connect_within: float, metadata: Metadata = ()) -> "LinkStream":
-        """A call of many messages in both directions; close it. Raises `RpcError`."""
+        """Open a bidirectional stream, which the caller must close. Raises `RpcError`."""
         wire = self._wire
         wire.calls += 1
         try:
@@ -96,7 +96,7 @@ class Link:
             raise
 
     async def close(self) -> None:
-        """Close the connection; calls under way fail."""
+        """Close the connection. In-flight calls fail."""
         await asyncio.gather(self._wire.channel.close(), *self._closing)
 
     def _new_wire(self) -> _Wire:
@@ -108,7 +108,7 @@ class Link:
             self._wire = self._new_wire()
 
     def _release(self, wire: _Wire) -> None:
-        """One call less uses it."""
+        """Count a call as finished, and close a retired channel after its last call."""
         wire.calls -= 1
         if wire.retired and wire.calls == 0:
             self._close_soon(wire)
@@ -120,7 +120,7 @@ class Link:
 
 
 class LinkStream:
-    """A call of many messages in both directions, until `close`. All of it raises `RpcError`."""
+    """A bidirectional stream, open until `close`. Its methods raise `RpcError`."""
 
     def __init__(self, link: Link, wire: _Wire, call: ClientStream) -> None:
         self._link = link
@@ -129,15 +129,15 @@ class LinkStream:
         self._closed = False
 
     async def send(self, body: bytes) -> None:
-        """One message; waits while the server is slower than we are."""
+        """Send one message, waiting for flow control if necessary."""
         await self._call.send(body)
 
     def done_sending(self) -> None:
-        """No further message follows."""
+        """Half-close the stream."""
         self._call.done_sending()
 
     async def receive(self, within: float) -> bytes | None:
-        """The next message; None when the server has ended the call well. Silence raises DEADLINE_EXCEEDED."""
+        """Return the next message, or None if the stream ended normally. A timeout raises DEADLINE_EXCEEDED."""
         try:
             async with asyncio.timeout(within):
                 message = await anext(self._call)
@@ -147,22 +147,22 @@ class LinkStream:
             return None
         except TimeoutError:
             raise RpcError(
-                StatusCode.DEADLINE_EXCEEDED, "silent in the middle of an answer", executed=Execution.UNKNOWN
+                StatusCode.DEADLINE_EXCEEDED, "timed out waiting for the next message", executed=Execution.UNKNOWN
             ) from None
 
     async def ask(self, path: str, body: bytes, *, within: float, metadata: Metadata = ()) -> bytes:
-        """A unary call on the same connection: an answer proves that it lives."""
+        """Make a unary call on the stream's connection, to check that the connection is alive."""
         answer = await self._wire.channel.unary(path, body, timeout=within, metadata=metadata)
         self._wire.heard_at = asyncio.get_running_loop().time()
         return answer
 
     @property
     def heard_at(self) -> float:
-        """Loop time of the last answer on this connection, to whichever call."""
+        """The loop time of the last response to any call on this connection."""
         return self._wire.heard_at
 
     def close(self, *, silent: bool = False) -> None:
-        """End the call. ``silent``: the connection gave no sign of life; new calls open another."""
+        """End the call. ``silent`` marks the connection as unresponsive, so that new calls open another."""
         if self._closed:
             return
         self._closed = True

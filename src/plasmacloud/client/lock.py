@@ -1,7 +1,7 @@
-"""A lock in the store, held by one at a time: also by `etcdctl lock` and etcd's client libraries. See `key_queue`.
+"""A distributed lock, compatible with `etcdctl lock` and etcd's client libraries. See `key_queue`.
 
-No holder can be certain that it still holds the lock while it acts: its process may have been frozen. What counts is
-the fence, a comparison in the very transaction that writes; or the token, for systems that can refuse older ones.
+A holder can never be sure that it still holds the lock while it acts, because its process may have been paused. Include
+`Turn.fence` in each writing transaction, or pass `Turn.token` to systems that can reject older tokens.
 """
 
 from contextlib import AsyncExitStack
@@ -17,12 +17,14 @@ if TYPE_CHECKING:
 
 
 class Lock:
-    """Made by `Client.lock`. Held as long as an ``async with`` lasts, which gives a `Turn`."""
+    """A lock that is held inside an ``async with`` block, which yields a `Turn`. Created by `Client.lock`."""
 
     def __init__(self, client: "Client", name: Key, ttl_s: int, value: Key, timeout: float | None) -> None:
-        """``ttl_s``: after so long without a sign of life of its holder somebody else gets the lock. ``value``: what
-        others see of the holder. ``timeout``: how many seconds to wait while others have it, 0 being not at all; then
-        `LockHeld` is raised."""
+        """Create the lock without acquiring it.
+
+        The lock is released if its lease is not renewed for ``ttl_s`` seconds. ``value`` is published as the holder's
+        value. Acquiring raises `LockHeld` after waiting ``timeout`` seconds for other holders; 0 means do not wait.
+        """
         self._queue = KeyQueue(client, name)
         self._ttl_s = ttl_s
         self._value = encode(value)
@@ -30,7 +32,7 @@ class Lock:
         self._held = AsyncExitStack()
 
     async def __aenter__(self) -> Turn:
-        turn = self._queue.turn(self._value, self._ttl_s, patience_s=self._timeout_s)
+        turn = self._queue.turn(self._value, self._ttl_s, timeout_s=self._timeout_s)
         _, held = await self._held.enter_async_context(turn)
         return held
 
@@ -40,5 +42,5 @@ class Lock:
         await self._held.aclose()
 
     async def holder(self, *, timeout: float | None = None) -> KeyValue | None:
-        """The key of whoever holds the lock now. Its value says who, if the holder has said so."""
+        """Return the current holder's key-value pair, or None if the lock is free."""
         return await self._queue.first(timeout=timeout)

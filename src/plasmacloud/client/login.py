@@ -1,8 +1,8 @@
-"""A name and a password, or whatever else proves who asks, and the token that it was last exchanged for.
+"""Caching and renewal of a client's authentication token.
 
-Servers forget tokens: when nobody has used them for a while, when they start anew, when the password is changed; signed
-ones count no more when anything about the users has changed. They say so in place of executing a request. So it may be
-repeated, with a new token, whatever it does.
+Servers drop a token when it has been idle for a while, when they restart, and when the password changes. A signed token
+becomes invalid on any change to the users. A server rejects such a token without executing the request, so any request
+can safely be retried with a new token.
 """
 
 import asyncio
@@ -19,16 +19,16 @@ NOT_KNOWN: Final = ("etcdserver: invalid auth token", "auth: invalid auth token"
 OUTDATED: Final = (
     *_OLD_REVISION,
     *NOT_KNOWN,
-    *NO_USER,  # there was no token: users were off when this client logged in
+    *NO_USER,  # no token was sent: authentication was disabled when this client logged in
 )
-"""What servers say whose users do not know the request's."""
-_MOST_TRIES: Final = 5
+"""Server errors that mean that the request's token is missing or no longer valid."""
+_MAX_TRIES: Final = 5
 
 
 class Login:
-    """Of one client. ``authenticate(timeout_s)`` gets a token, an empty one where there is none, or raises an error.
+    """The token of one client. ``authenticate(timeout_s)`` returns a new token, or an empty string if there is none.
 
-    ``at_once`` False: only when a server asks who calls.
+    If ``at_once`` is False, no token is fetched until a server requires one.
     """
 
     def __init__(self, authenticate: Callable[[float], Awaitable[str]], *, at_once: bool = True) -> None:
@@ -37,7 +37,10 @@ class Login:
         self._credentials: Metadata | None = None if at_once else ()
 
     async def credentials(self, timeout_s: float, *, must: bool = False) -> Metadata:
-        """What goes with a request: nothing where users are off. Raises `ClientError`; with ``must``, also there."""
+        """Return the authentication metadata for a request, logging in if necessary. Raises `ClientError`.
+
+        If authentication is disabled, return empty metadata or, with ``must``, raise.
+        """
         if self._credentials is None:
             async with self._lock:  # all requests wait for the same token
                 if self._credentials is None:
@@ -54,25 +57,25 @@ class Login:
             return ()
 
     def may_open_again(self, reason: str, tries: int) -> bool:
-        """Whether a watch that was refused, or ended, with these words is worth another try, with a new token.
+        """Return whether a watch that failed with ``reason`` should be retried, and if so discard the token.
 
-        etcd before 3.5.6 says "permission denied" for an outdated token, too.
+        etcd before 3.5.6 also reports an outdated token as "permission denied".
         """
-        again = tries < (_MOST_TRIES if reason.endswith(OUTDATED) else reason.endswith("permission denied"))
+        again = tries < (_MAX_TRIES if reason.endswith(OUTDATED) else reason.endswith("permission denied"))
         if again:
             self._credentials = None
         return again
 
     def renew(self, used: Metadata) -> None:
-        """These credentials are outdated."""
+        """Discard the credentials ``used``, unless they have already been replaced."""
         if self._credentials is used:
             self._credentials = None
 
     def may_repeat(self, reason: str, used: Metadata, tries: int) -> bool:
-        """Whether a request that was refused with these words is worth another try."""
-        if not reason.endswith(OUTDATED) or tries >= _MOST_TRIES:
+        """Return whether a request that was refused with ``reason`` should be retried."""
+        if not reason.endswith(OUTDATED) or tries >= _MAX_TRIES:
             return False
-        # The users have changed while the request was under way. Only a signed token has to be a new one then.
+        # If the users changed while the request was in flight, only a signed token has to be renewed.
         if not (reason.endswith(_OLD_REVISION) and used and str(used[0][1]).count(".") == 1):
             self.renew(used)
         return True

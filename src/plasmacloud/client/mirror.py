@@ -1,8 +1,8 @@
-"""A part of the store, kept in memory and up to date.
+"""An in-memory copy of part of the store, kept current by a watch.
 
-It is read once, all at one revision, and then follows a watch. When the watch's past is compacted away it is read anew.
-All its prefixes are watched as one range, from the first key to the last, so that a view never shows half of a
-transaction: prefixes that lie close together cost least.
+The keys are read once at a single revision and then updated from a watch. If the watch falls behind a compaction, they
+are read again. All prefixes are watched as one range, so that a view never shows half of a transaction; prefixes that
+sort close together are therefore cheapest.
 """
 
 import asyncio
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 
 _PAUSE_S: Final = 0.2
 _SOON_S: Final = 0.05
-"""How long an event may take to come before the store is asked whether there is one."""
+"""How long `Mirror.reached` waits for an event before it polls the store."""
 
 log = get_logger("client")
 
 
 class Mirror:
-    """The keys under some prefixes. Use it with ``async with``, which returns when all of them have been read.
+    """An in-memory copy of the keys under some prefixes. Entering ``async with`` waits for the initial read.
 
-    After that it copes with whatever breaks, and `age_s` tells how long it has not heard from the store.
+    After that, the mirror recovers from errors by itself; `age_s` shows how long it has been out of contact.
     """
 
     def __init__(self, client: "Client", prefixes: Sequence[Key]) -> None:
-        assert prefixes, "a mirror has a prefix; the empty one is the whole store"
+        assert prefixes, "a mirror needs at least one prefix; use an empty prefix for the whole store"
         self._client = client
         self._prefixes = _without_covered(map(encode, prefixes))
         self._range = _spanning(self._prefixes)
@@ -44,14 +44,14 @@ class Mirror:
         self._changed_at = 0  # revision of the last change
         self._heard_at = 0.0  # loop time
         self._watch: Watch | None = None
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     @property
     def view(self) -> Mapping[str, KeyValue]:
-        """The keys with their values as of `revision`, in the order of the keys. It does not change any more.
+        """An immutable mapping of the keys as of `revision`, in key order.
 
-        Bytes of a key that are not UTF-8 are escaped as file names are (``surrogateescape``).
+        Key bytes that are not valid UTF-8 are decoded with ``surrogateescape``.
         """
         if self._view is None:
             self._records = dict(sorted(self._records.items()))
@@ -67,16 +67,16 @@ class Mirror:
 
     @property
     def age_s(self) -> float:
-        """Seconds since the store was last heard of: the view is at least as new as what that member had then."""
+        """Seconds since the last response from the store. The view is at least as new as that member was then."""
         heard_at = self._heard_at if self._watch is None else max(self._heard_at, self._watch.heard_at)
         return asyncio.get_running_loop().time() - heard_at
 
     async def changed(self, after_revision: int, timeout: float | None = None) -> bool:
-        """Wait until the view shows a change that came after this revision. False: ``timeout`` seconds are over."""
+        """Wait until the view includes a change after ``after_revision``. Return False on timeout."""
         return await self._wait(lambda: self._changed_at > after_revision, timeout)
 
     async def reached(self, revision: int, timeout: float | None = None) -> bool:
-        """Wait until the view shows all that this revision did, also when that is nothing here. False: too late."""
+        """Wait until the view reaches ``revision``, even if it changed no mirrored key. Return False on timeout."""
         deadline_s = None if timeout is None else asyncio.get_running_loop().time() + timeout
         while not await self._wait(lambda: self._revision >= revision, _SOON_S):
             if deadline_s is not None and asyncio.get_running_loop().time() >= deadline_s:
@@ -84,7 +84,7 @@ class Mirror:
             try:
                 await self._compare()
             except ClientError as error:
-                log.debug("a mirror waits for the store", problem=str(error))
+                log.debug("mirror cannot poll the store; retrying", problem=str(error))
                 await asyncio.sleep(_SOON_S)
         return True
 
@@ -104,24 +104,25 @@ class Mirror:
         try:
             async with asyncio.timeout(timeout):
                 while not condition():
-                    await self._news.wait()
+                    await self._updated.wait()
         except TimeoutError:
             return condition()
         return True
 
     def _show(self, revision: int, *, changed: bool) -> None:
-        """The records are those of this revision: tell all who wait now."""
+        """Publish the records as ``revision`` and wake all waiters."""
         self._revision = revision
         if changed:
             self._view, self._changed_at = None, revision
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        updated, self._updated = self._updated, asyncio.Event()
+        updated.set()
 
     # Reading and following
 
     async def _read(self) -> None:
-        """All keys, as of one revision."""
-        answer = await self._client.get(self._range[0], count_only=True)  # a key that it may read
+        """Load all keys at one revision."""
+        # use a key that this user is permitted to read
+        answer = await self._client.get(self._range[0], count_only=True)
         revision = answer.header.revision
         records: dict[bytes, KeyValue] = {}
         for prefix in self._prefixes:
@@ -132,7 +133,7 @@ class Mirror:
         self._show(revision, changed=True)
 
     async def _follow(self) -> None:
-        """Keep up, for ever."""
+        """Apply changes until cancelled, retrying after errors."""
         compacted, problem = False, ""
         while True:
             try:
@@ -141,16 +142,16 @@ class Mirror:
                     compacted = False
                 await self._apply_changes()
             except Compacted:
-                log.info("a mirror is read anew: the changes that it missed are compacted away")
+                log.info("mirror fell behind a compaction; reloading its keys")
                 compacted = True
             except ClientError as error:
                 if str(error) != problem:
                     problem = str(error)
-                    log.warning("a mirror stands still", problem=problem)
+                    log.warning("mirror is not receiving updates; retrying", problem=problem)
                 await asyncio.sleep(_PAUSE_S)
 
     async def _apply_changes(self) -> None:
-        # From the revision that is shown, not the next: a compaction to the next may have taken a deletion with it.
+        # Start at the current revision, not the next: a compaction at the next one may have discarded a deletion.
         start, end = self._range
         async with self._client.watch(start, range_end=end, start_revision=self._revision, progress=True) as watch:
             self._watch = watch
@@ -159,7 +160,7 @@ class Mirror:
                     self._show(batch.revision, changed=self._apply(batch))
 
     def _apply(self, batch: WatchBatch) -> bool:
-        """Whether it changed something under the prefixes."""
+        """Apply a batch and return whether it changed any mirrored key."""
         ours = [event for event in batch.events if event.kv.key.startswith(self._prefixes)]
         for event in ours:
             if event.kind is EventKind.PUT:
@@ -169,7 +170,7 @@ class Mirror:
         return bool(ours)
 
     async def _compare(self) -> None:
-        """Ask the store whether anything has changed; if not, the records are those of its newest revision."""
+        """Poll the store, and advance to its latest revision if no mirrored key has changed."""
         shown = self._revision
         changes = [get(prefix, prefix=True, min_mod_revision=shown + 1, limit=1) for prefix in self._prefixes]
         answer = await self._client.txn(Txn().then(*changes))
@@ -180,7 +181,7 @@ class Mirror:
 
 
 def _without_covered(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
-    """In order, and without those that begin with another one."""
+    """Sort the prefixes and drop those that another prefix covers."""
     kept: list[bytes] = []
     for prefix in sorted(prefixes):
         if not (kept and prefix.startswith(kept[-1])):
@@ -189,5 +190,5 @@ def _without_covered(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
 
 
 def _spanning(prefixes: tuple[bytes, ...]) -> tuple[bytes, bytes]:
-    """The range from the first key of the first prefix to the last of the last; they are in order."""
+    """Return the smallest key range that covers the sorted ``prefixes``."""
     return key_range(prefixes[0], prefix=True)[0], key_range(prefixes[-1], prefix=True)[1]

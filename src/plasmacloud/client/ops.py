@@ -1,10 +1,10 @@
-"""Operations and transactions: what to do, as values.
+"""Operations, comparisons and transactions as immutable values.
 
-The same operation values are sent alone by the client and several at once in a transaction, which reads as it acts::
+The client sends an operation on its own, or several together in a transaction::
 
     Txn().when(mod_revision("lock") == 0).then(put("lock", "me")).otherwise(get("lock"))
 
-runs the operations of ``then`` when every comparison holds and those of ``otherwise`` when one does not, all at one
+This runs the ``then`` operations if every comparison holds and the ``otherwise`` operations if not, all at one
 revision. A transaction is itself an operation and can be nested.
 """
 
@@ -17,7 +17,7 @@ from plasmacloud.rpc.proto import rpc_pb2
 
 
 class SortBy(Enum):
-    """What a range is sorted by before its limit cuts it."""
+    """The field by which a range is sorted before the limit is applied."""
 
     KEY = "key"
     VERSION = "version"
@@ -27,14 +27,14 @@ class SortBy(Enum):
 
 
 class Order(Enum):
-    """Direction of the sort."""
+    """The sort direction of a range."""
 
     ASCEND = "ascend"
     DESCEND = "descend"
 
 
 class Put(msgspec.Struct, frozen=True):
-    """Set a key. Build it with `put`."""
+    """An operation that sets a key. Build it with `put`."""
 
     key: bytes
     value: bytes
@@ -44,7 +44,7 @@ class Put(msgspec.Struct, frozen=True):
     ignore_lease: bool
 
     def message(self) -> rpc_pb2.PutRequest:
-        """For the wire."""
+        """Convert to the protobuf message."""
         return rpc_pb2.PutRequest(
             key=self.key,
             value=self.value,
@@ -56,7 +56,7 @@ class Put(msgspec.Struct, frozen=True):
 
 
 class Get(msgspec.Struct, frozen=True):
-    """Read keys. Build it with `get`."""
+    """An operation that reads keys. Build it with `get`."""
 
     key: bytes
     range_end: bytes
@@ -73,7 +73,7 @@ class Get(msgspec.Struct, frozen=True):
     max_create_revision: int
 
     def message(self) -> rpc_pb2.RangeRequest:
-        """For the wire."""
+        """Convert to the protobuf message."""
         sort_by, order = self.sort_by, self.order
         if sort_by is not None and order is None:
             order = Order.ASCEND
@@ -95,14 +95,14 @@ class Get(msgspec.Struct, frozen=True):
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """Delete keys. Build it with `delete`."""
+    """An operation that deletes keys. Build it with `delete`."""
 
     key: bytes
     range_end: bytes
     prev_kv: bool
 
     def message(self) -> rpc_pb2.DeleteRangeRequest:
-        """For the wire."""
+        """Convert to the protobuf message."""
         return rpc_pb2.DeleteRangeRequest(key=self.key, range_end=self.range_end, prev_kv=self.prev_kv)
 
 
@@ -129,7 +129,11 @@ def put(
     ignore_value: bool = False,
     ignore_lease: bool = False,
 ) -> Put:
-    """Set ``key``. ``ignore_value`` / ``ignore_lease``: keep the present one (the key must exist)."""
+    """Build an operation that sets ``key``.
+
+    ``lease`` attaches the key to a lease, and ``prev_kv`` returns the previous key-value pair. ``ignore_value`` and
+    ``ignore_lease`` keep the current value or lease; the key must then exist.
+    """
     return Put(encode(key), encode(value), lease, prev_kv, ignore_value, ignore_lease)
 
 
@@ -151,10 +155,10 @@ def get(
     min_create_revision: int = 0,
     max_create_revision: int = 0,
 ) -> Get:
-    """Read one key, or a range: [key, range_end), all with a prefix, or all from a key on.
+    """Build an operation that reads one key, the range [key, range_end), a prefix, or all keys from ``key`` on.
 
-    ``limit`` 0: all; ``revision`` 0: the newest. ``serializable``: from the state of the member that is asked, which
-    may lag behind; otherwise the answer is at least as new as every write acknowledged before the call.
+    A ``limit`` of 0 means no limit, and a ``revision`` of 0 means the latest. A ``serializable`` read uses the local
+    state of one member and may be stale. Otherwise the read sees every write acknowledged before the call.
     """
     start, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
     return Get(
@@ -182,13 +186,13 @@ def delete(
     from_key: bool = False,
     prev_kv: bool = False,
 ) -> Delete:
-    """Delete one key or a range, given as for `get`."""
+    """Build an operation that deletes one key or a range, specified as for `get`."""
     start, end = key_range(key, range_end=range_end, prefix=prefix, from_key=from_key)
     return Delete(start, end, prev_kv)
 
 
 class CompareTarget(Enum):
-    """What of a key is compared."""
+    """The attribute of a key that a `Compare` tests."""
 
     VALUE = "value"
     VERSION = "version"
@@ -198,7 +202,7 @@ class CompareTarget(Enum):
 
 
 class Relation(Enum):
-    """How it is compared."""
+    """The operator of a `Compare`."""
 
     EQUAL = "="
     NOT_EQUAL = "!="
@@ -218,13 +222,13 @@ class Compare(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         expected = bytes if self.target is CompareTarget.VALUE else int
         if not isinstance(self.operand, expected):
-            raise TypeError(f"{self.target.value} compares with {expected.__name__}, got {self.operand!r}")
+            raise TypeError(f"a {self.target.value} comparison needs {expected.__name__}, got {self.operand!r}")
 
     def __bool__(self) -> bool:
-        raise TypeError("a comparison is evaluated by the server: give it to Txn().when(...)")
+        raise TypeError("a comparison is evaluated by the server: pass it to Txn().when(...)")
 
     def message(self) -> rpc_pb2.Compare:
-        """For the wire."""
+        """Convert to the protobuf message."""
         message = rpc_pb2.Compare(key=self.key, result=_RELATIONS[self.relation], target=_COMPARE_TARGETS[self.target])
         if self.range_end:
             message.range_end = self.range_end
@@ -255,7 +259,7 @@ _OPERAND_FIELDS = {
 
 
 class Subject:
-    """The left side of a comparison; the operators make the `Compare`."""
+    """The left-hand side of a comparison. Applying ``==``, ``!=``, ``<`` or ``>`` to it builds a `Compare`."""
 
     def __init__(self, target: CompareTarget, key: bytes, range_end: bytes) -> None:
         self._target = target
@@ -263,7 +267,7 @@ class Subject:
         self._range_end = range_end
 
     def compare(self, relation: Relation, operand: Key | int) -> Compare:
-        """The comparison, with the relation as a value."""
+        """Build a comparison from an explicit `Relation`."""
         plain = encode(operand) if isinstance(operand, bytes | str) else operand
         return Compare(self._key, self._target, relation, plain, self._range_end)
 
@@ -283,48 +287,51 @@ class Subject:
 
 
 def subject(target: CompareTarget, key: Key, *, range_end: Key | None = None, prefix: bool = False) -> Subject:
-    """Left side of a comparison, with the target as a value."""
+    """Build the left-hand side of a comparison from an explicit `CompareTarget`."""
     start, end = key_range(key, range_end=range_end, prefix=prefix)
     return Subject(target, start, end)
 
 
 def value(key: Key, *, range_end: Key | None = None, prefix: bool = False) -> Subject:
-    """The value of a key."""
+    """Select a key's value for comparison."""
     return subject(CompareTarget.VALUE, key, range_end=range_end, prefix=prefix)
 
 
 def version(key: Key, *, range_end: Key | None = None, prefix: bool = False) -> Subject:
-    """Puts since the key was created; 0: it does not exist."""
+    """Select a key's version for comparison: the number of puts since its creation, or 0 if it does not exist."""
     return subject(CompareTarget.VERSION, key, range_end=range_end, prefix=prefix)
 
 
 def create_revision(key: Key, *, range_end: Key | None = None, prefix: bool = False) -> Subject:
-    """Revision of the put that created the key; 0: it does not exist."""
+    """Select the revision that created a key for comparison. It is 0 if the key does not exist."""
     return subject(CompareTarget.CREATE, key, range_end=range_end, prefix=prefix)
 
 
 def mod_revision(key: Key, *, range_end: Key | None = None, prefix: bool = False) -> Subject:
-    """Revision of the last put; 0: the key does not exist."""
+    """Select the revision of a key's last put for comparison. It is 0 if the key does not exist."""
     return subject(CompareTarget.MOD, key, range_end=range_end, prefix=prefix)
 
 
 def lease(key: Key, *, range_end: Key | None = None, prefix: bool = False) -> Subject:
-    """ID of the lease that holds the key; 0: none."""
+    """Select a key's lease ID for comparison. It is 0 if the key has no lease."""
     return subject(CompareTarget.LEASE, key, range_end=range_end, prefix=prefix)
 
 
 def exists(key: Key) -> Compare:
-    """The key exists."""
+    """Build a comparison that holds if the key exists."""
     return create_revision(key) != 0
 
 
 def missing(key: Key) -> Compare:
-    """The key does not exist."""
+    """Build a comparison that holds if the key does not exist."""
     return create_revision(key) == 0
 
 
 class Txn(msgspec.Struct, frozen=True):
-    """If all of ``compares`` hold then ``success``, else ``failure``; atomically. Each step returns a new one."""
+    """An atomic transaction that runs ``success`` if all ``compares`` hold, and ``failure`` otherwise.
+
+    The builder methods return a new transaction.
+    """
 
     compares: tuple[Compare, ...] = ()
     success: tuple["Op", ...] = ()
@@ -335,11 +342,11 @@ class Txn(msgspec.Struct, frozen=True):
         return Txn(self.compares + compares, self.success, self.failure)
 
     def then(self, *ops: "Op") -> "Txn":
-        """Add operations for when all conditions hold."""
+        """Add operations to run if all conditions hold."""
         return Txn(self.compares, self.success + ops, self.failure)
 
     def otherwise(self, *ops: "Op") -> "Txn":
-        """Add operations for when one condition does not hold."""
+        """Add operations to run if any condition fails."""
         return Txn(self.compares, self.success, self.failure + ops)
 
     @property
@@ -349,11 +356,11 @@ class Txn(msgspec.Struct, frozen=True):
 
     @property
     def serializable(self) -> bool:
-        """Whether it only reads, and every read may be answered without a quorum."""
+        """Whether the transaction contains only serializable reads, which need no quorum."""
         return all((op.serializable if isinstance(op, Get | Txn) else False) for op in self.success + self.failure)
 
     def message(self) -> rpc_pb2.TxnRequest:
-        """For the wire."""
+        """Convert to the protobuf message."""
         message = rpc_pb2.TxnRequest(compare=[compare.message() for compare in self.compares])
         for branch, ops in ((message.success, self.success), (message.failure, self.failure)):
             for op in ops:
@@ -366,7 +373,7 @@ _PLAIN_GET = msgspec.structs.astuple(get("key"))[1:]
 
 
 def _fill(request: rpc_pb2.RequestOp, op: Op) -> None:
-    """The commonest two are written in place, without a message to copy."""
+    """Write ``op`` into ``request``. Plain puts and gets are written in place to avoid copying a message."""
     match op:
         case Put() if not (op.lease or op.prev_kv or op.ignore_value or op.ignore_lease):
             plain = request.request_put
@@ -382,4 +389,4 @@ def _fill(request: rpc_pb2.RequestOp, op: Op) -> None:
         case Txn():
             request.request_txn.CopyFrom(op.message())
         case _:
-            raise TypeError(f"{op!r} is no operation")
+            raise TypeError(f"{op!r} is not a Put, Get, Delete or Txn operation")

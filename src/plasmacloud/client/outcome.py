@@ -1,47 +1,47 @@
-"""What a failed call means for the request: executed or not, and may it be repeated? One table decides.
+"""Classification of failed calls: whether the request was executed, and whether it may be retried.
 
-A status alone does not say. UNAVAILABLE comes from a member that refused before doing anything, and from one that gave
-up waiting for a write that is on its way into the log. So three things are judged together: what the connection knows
+The status code alone is not enough. UNAVAILABLE can come from a member that rejected the request up front, or from one
+that stopped waiting for a write that may still commit. The verdict therefore combines what the connection knows
 (`Execution`), what the request does (`Effect`), and the status code with its message.
 
-**The connection knows that the request was not executed** when it never left (connection refused), or the peer said it
-did not look at it (REFUSED_STREAM, GOAWAY below the stream): repeat. **The connection does not know** when the request
-left and nothing came back: a read may be repeated all the same, for it changes nothing; a write may not.
+**No response.** The request was certainly not executed if it was never sent (connection refused) or the peer reports
+that it did not process it (REFUSED_STREAM, or GOAWAY with a lower stream ID); it is retried. If it was sent and nothing
+came back, a read is retried because it changes nothing, but a write is not.
 
-**The server answered.** A write travels through: admission (is there a leader, is this a voter, is the member not
-overloaded, is the request well formed, may this user do it) → proposal → commit → application. What a message proves
-follows from where it can be sent. In etcd 3.4 to 3.6:
+**An error response.** A write passes through admission (leader present, member is a voter and not overloaded, request
+well formed, user permitted) → proposal → commit → apply. What an error proves depends on the stage that sends it. In
+etcd 3.4 to 3.6:
 
-- *no leader* is sent by the admission check that a client asks for with the ``hasleader`` header, which ours does for
-  everything that needs a quorum. *not capable*, *rpc not supported for learner*, *too many requests* (the member's
-  applied index lags behind its committed index) and *unhealthy cluster* (membership changes) are admission too. *not
-  leader* is the answer to commands that only the leader takes. All of them: not executed.
-- *raft proposal dropped* is returned by the consensus core while it has no leader, hands over leadership or is over its
-  limit of uncommitted bytes, in each case in place of appending to the log: not executed.
-- *request timed out*, alone or with a guess at the reason, is sent when the time for commit and application is over.
-  The entry may be in the log of a majority by then: unknown. *server stopped* and *raft: stopped* come from the same
-  wait, when the member shuts down: unknown. *leader changed* is sent only to reads today; a write assumes nothing.
-- *database space exceeded* is sent both by admission and **after** the application of the very write that passed the
-  quota: every member must apply the same entries, so that write is executed and only its answer is an error. The two
-  cannot be told apart: unknown. ChainFire sends it in place of executing anything, and says so in the trailers.
+- *no leader* comes from the admission check requested by the ``hasleader`` header, which this client sends with every
+  request that needs a quorum. *not capable*, *rpc not supported for learner*, *too many requests* (the member's
+  applied index lags behind its commit index) and *unhealthy cluster* (membership changes) also come from admission.
+  *not leader* is the response to leader-only commands. All of these mean not executed.
+- *raft proposal dropped* is returned instead of appending to the log while Raft has no leader, is transferring
+  leadership or is over its limit of uncommitted bytes: not executed.
+- *request timed out*, with or without a suspected cause, is sent when the wait for commit and apply expires. A majority
+  may have the entry by then: unknown. *server stopped* and *raft: stopped* end the same wait on shutdown: unknown.
+  *leader changed* is currently sent only for reads; for a write it counts as unknown.
+- *database space exceeded* is sent both by admission and **after** applying the write that crossed the quota. Every
+  member must apply the same entries, so that write is executed although its response is an error. The two cases look
+  the same: unknown. ChainFire sends it only instead of executing a request, and says so in the trailers.
 - Codes that describe the request (invalid argument, not found, failed precondition, out of range, permission denied …)
-  are sent by admission, or by application in place of the change, and a transaction is checked whole before its first
-  operation: refused, nothing changed. *corrupt cluster* likewise replaces the application.
-- *auth: …*, with the code UNKNOWN, are answers about users and permissions that etcd's table of errors lacks: given in
-  place of the execution.
-- *not enough started members* is sent by the check before a membership change is proposed, with the code UNKNOWN, which
-  is not what etcd's own table of errors says: refused, nothing changed.
-- *grpc: received message (after decompression) larger than max* is sent by the gRPC layer in place of handing the
-  request over: refused. What its counterpart says, *trying to send message larger than max*, is about the answer, so
-  the request was executed. *too many bytes of unfinished or unread messages* is how ChainFire's gRPC layer refuses a
-  request that it has not read to its end: not executed.
-- Every other status (internal, unknown, cancelled, deadline exceeded, resource exhausted because the answer is too
-  large to send, an UNAVAILABLE in words nobody knows) can be produced after the write was proposed: unknown.
+  are sent by admission, or by apply instead of making the change. A transaction is validated in full before its first
+  operation. These mean refused, with nothing changed. *corrupt cluster* is likewise sent instead of applying.
+- *auth: …* errors with code UNKNOWN are user and permission errors missing from etcd's error table. They are sent
+  instead of executing the request: refused.
+- *not enough started members* comes from the check before a membership change is proposed. Its code is UNKNOWN,
+  contrary to etcd's own error table: refused.
+- *grpc: received message (after decompression) larger than max* is sent by the gRPC layer instead of dispatching the
+  request: refused. Its counterpart, *trying to send message larger than max*, concerns the response, so the request
+  was executed. ChainFire's gRPC layer sends *too many bytes of unfinished or unread messages* for a request that it
+  has not read completely: not executed.
+- Any other status (internal, unknown, cancelled, deadline exceeded, resource exhausted because the response is too
+  large, UNAVAILABLE with an unrecognised message) can occur after the write was proposed: unknown.
 
-ChainFire says it in words, on purpose: ``chainfire: not executed: …`` and ``chainfire: outcome unknown: …``.
+ChainFire states the outcome explicitly: ``chainfire: not executed: …`` and ``chainfire: outcome unknown: …``.
 
-A message that is not in the table falls to its code, and a code that is not in the table to *unknown*: the table can
-only err towards caution.
+A message without a rule is classified by its code, and an unlisted code as *unknown*, so a gap in the table errs on the
+side of caution.
 """
 
 from enum import Enum
@@ -51,22 +51,22 @@ from plasmacloud.rpc.status import NOTHING_CHANGED, Execution, RpcError, StatusC
 
 
 class Effect(Enum):
-    """What executing a request twice would do."""
+    """Whether a request can change the store, and so whether it is safe to execute twice."""
 
-    READ = "read"  # nothing: reads, read-only transactions, health and status
-    WRITE = "write"  # something
+    READ = "read"  # safe to repeat: reads, read-only transactions, health and status
+    WRITE = "write"  # not safe to repeat
 
 
 class Verdict(Enum):
-    """What is known about a failed call."""
+    """The known outcome of a failed call."""
 
-    NOT_EXECUTED = "not executed"  # changed nothing; worth another try
+    NOT_EXECUTED = "not executed"  # changed nothing; can be retried
     UNKNOWN = "outcome unknown"  # a write that may have been executed
-    REFUSED = "refused"  # changed nothing; another try brings the same
+    REFUSED = "refused"  # changed nothing; a retry gets the same response
 
 
 class Rule(NamedTuple):
-    """A message, whole or its beginning, and what it proves about a write."""
+    """The verdict for a write that fails with ``message``, matched exactly if ``whole`` and otherwise as a prefix."""
 
     message: str
     whole: bool
@@ -107,7 +107,7 @@ REFUSALS = frozenset(
         StatusCode.UNAUTHENTICATED,
     }
 )
-"""Codes that describe the request: without a rule of its own, such an answer is a refusal."""
+"""Status codes that describe the request itself. They mean *refused* unless a rule matches the message."""
 
 TRANSIENT = frozenset(
     {
@@ -117,11 +117,11 @@ TRANSIENT = frozenset(
         StatusCode.ABORTED,
     }
 )
-"""Codes after which a read is worth another try although the server gave no proof of anything."""
+"""Status codes after which a read is retried even if no rule matches."""
 
 
 def judge(error: RpcError, effect: Effect) -> Verdict:
-    """What is known about a call of this effect that failed with this error."""
+    """Classify a failed call by its error and its effect."""
     if error.executed is Execution.NOT_EXECUTED:
         return Verdict.NOT_EXECUTED
     if error.executed is Execution.UNKNOWN:
@@ -133,7 +133,7 @@ def judge(error: RpcError, effect: Effect) -> Verdict:
 
 
 def _judge_answer(error: RpcError) -> Verdict:
-    """What the server's own status proves about a write."""
+    """Classify a failed write by the server's status."""
     if NOTHING_CHANGED[0] in error.metadata:
         return Verdict.REFUSED
     text = error.message

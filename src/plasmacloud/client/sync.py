@@ -1,8 +1,7 @@
-"""The same client for code that does not run an event loop.
+"""A blocking client for code that does not run an event loop.
 
-The loop runs in a thread of its own, so that connections are looked after (pings answered, closed ones noticed) while
-the program does something else, and any number of threads can share one client. A call interrupted by Ctrl-C is
-cancelled on the loop, too.
+The event loop runs in its own thread, so connections are maintained (pings answered, closures noticed) between calls
+and any number of threads can share one client. A call interrupted by Ctrl-C is also cancelled on the loop.
 """
 
 import asyncio
@@ -28,14 +27,14 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _CLOSE_GRACE_S = 5.0
-_LISTEN_S = 0.25
-"""How often a thread that waits looks up: a Ctrl-C just before it begins to wait would not wake it."""
+_POLL_INTERVAL_S = 0.25
+"""How often a waiting thread wakes up, because a Ctrl-C just before the wait begins would not interrupt it."""
 
 
 def _iterating(
     call: Callable[Concatenate[Client, P], AsyncIterator[T]],
 ) -> Callable[Concatenate["SyncClient", P], Iterator[T]]:
-    """The same method, for a plain ``for``: it waits for each item."""
+    """Wrap a `Client` method that returns an async iterator as a blocking iterator."""
 
     def iterating(self: "SyncClient", /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         items: Any = call(self._client, *args, **kwargs)
@@ -51,7 +50,7 @@ def _iterating(
 def _entering(
     call: Callable[Concatenate[Client, P], AbstractAsyncContextManager[T]],
 ) -> Callable[Concatenate["SyncClient", P], AbstractContextManager[T]]:
-    """The same method, for a plain ``with``. What it gives can be looked at (``lost.is_set()``), not waited for."""
+    """Wrap a `Client` method for a plain ``with``. The result can be polled (``lost.is_set()``) but not awaited."""
 
     def entering(self: "SyncClient", /, *args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
         return self._entered(call(self._client, *args, **kwargs))
@@ -60,7 +59,7 @@ def _entering(
 
 
 def _described(method: T, original: Callable[..., Any]) -> T:
-    """With the name and the words of the original."""
+    """Copy the name and docstring of ``original`` to ``method``."""
     for name in ("__name__", "__qualname__", "__doc__"):
         setattr(method, name, getattr(original, name))
     return method
@@ -71,9 +70,9 @@ async def _next_or_none(pages: Any) -> Any:
 
 
 class SyncClient:
-    """`Client`, blocking. Same methods, same arguments, same errors. Close it, or use ``with``.
+    """A blocking version of `Client`, with the same methods, arguments and errors. Close it, or use ``with``.
 
-    Mirrors need an event loop: they are the `Client`'s only.
+    Mirrors need an event loop and are available only on `Client`.
     """
 
     def __init__(
@@ -129,11 +128,11 @@ class SyncClient:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where this client asks, as ``host:port``."""
+        """The current endpoints, as ``host:port``."""
         return self._client.endpoints
 
     def endpoint_health(self) -> list[EndpointHealth]:
-        """What the last calls taught about each endpoint."""
+        """Return the health of each endpoint, as observed by recent calls."""
         return self._client.endpoint_health()
 
     scan = _iterating(Client.scan)
@@ -143,11 +142,11 @@ class SyncClient:
     lock = _entering(Client.lock)
 
     def election(self, name: Key) -> "SyncElection":
-        """An election by its name; the same as `etcdctl elect NAME` takes part in. See `Election.lead`."""
+        """Return the election called ``name``, compatible with `etcdctl elect NAME`. See `Election.lead`."""
         return SyncElection(self, self._client.election(name))
 
     def close(self) -> None:
-        """Close all connections and end the thread. A second call does nothing."""
+        """Close all connections and stop the background thread. A second call does nothing."""
         if self._loop.is_closed():
             return
         try:
@@ -168,7 +167,7 @@ class SyncClient:
             self._loop.close()
 
     def _blocking(self, call: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
-        """The same method, which waits for the answer."""
+        """Wrap a coroutine function so that it blocks until the result is available."""
 
         @wraps(call)
         def blocking(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -178,7 +177,7 @@ class SyncClient:
 
     @contextmanager
     def _entered(self, block: AbstractAsyncContextManager[T]) -> Iterator[T]:
-        """An ``async with`` as a ``with``."""
+        """Adapt an asynchronous context manager to a plain ``with``."""
         entered = self._wait(block.__aenter__())
         try:
             yield entered
@@ -186,7 +185,7 @@ class SyncClient:
             self._wait(block.__aexit__(None, None, None))
 
     def _wait(self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
-        """Run it on the loop. The work has its own deadline; ``timeout`` is for work that has none."""
+        """Run ``work`` on the loop and return its result. ``timeout`` is for work without a deadline of its own."""
         if self._loop.is_closed():
             work.close()
             raise NotExecuted("the client is closed")
@@ -195,7 +194,7 @@ class SyncClient:
         try:
             while True:
                 try:
-                    return future.result(min(_LISTEN_S, max(0.0, end_s - time.monotonic())))
+                    return future.result(min(_POLL_INTERVAL_S, max(0.0, end_s - time.monotonic())))
                 except TimeoutError:
                     if future.done():
                         return future.result()
@@ -207,23 +206,23 @@ class SyncClient:
 
 
 class SyncElection:
-    """`Election`, blocking. Made by `SyncClient.election`."""
+    """A blocking version of `Election`. Created by `SyncClient.election`."""
 
     def __init__(self, client: SyncClient, election: Election) -> None:
         self._client = client
         self._election = election
 
     def lead(self, value: Key = b"", ttl_s: int = 3) -> AbstractContextManager[Leadership]:
-        """Wait for the turn, and lead as long as the ``with`` lasts. See `Election.lead`."""
+        """Wait to be elected, then lead until the ``with`` block exits. See `Election.lead`."""
         return self._client._entered(self._election.lead(value, ttl_s))
 
     def leader(self, *, timeout: float | None = None) -> Leader | None:
-        """Who leads now."""
+        """Return the current leader, or None if there is none."""
         return self._client._wait(self._election.leader(timeout=timeout))
 
 
 class SyncAuth:
-    """`Auth`, blocking."""
+    """A blocking version of `Auth`."""
 
     def __init__(self, client: SyncClient, auth: Auth) -> None:
         self.enable = client._blocking(auth.enable)

@@ -1,6 +1,6 @@
-"""What comes back: plain values, decoded from the wire once.
+"""Result types of the client, and their conversion from protobuf messages.
 
-IDs are the API's unsigned 64-bit numbers, sizes are bytes, revisions count changes of the whole store.
+IDs are the API's unsigned 64-bit numbers, sizes are in bytes, and revisions count changes to the whole store.
 """
 
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from plasmacloud.rpc.proto import admin_pb2, kv_pb2, rpc_pb2
 
 
 class Header(msgspec.Struct, frozen=True):
-    """Stands at the head of every answer: who answered, at which store revision, in which term."""
+    """The header of every response: the responding member, the store revision and the Raft term."""
 
     cluster_id: int
     member_id: int
@@ -21,7 +21,7 @@ class Header(msgspec.Struct, frozen=True):
 
 
 class KeyValue(msgspec.Struct, frozen=True):
-    """A key with its value and history. ``version`` counts puts since creation; ``lease`` 0 is none."""
+    """A key with its value and metadata. ``version`` counts puts since creation; ``lease`` is 0 for no lease."""
 
     key: bytes
     value: bytes
@@ -32,14 +32,14 @@ class KeyValue(msgspec.Struct, frozen=True):
 
 
 class PutResult(msgspec.Struct, frozen=True):
-    """``prev_kv``: what was there before, if it was asked for and there was something."""
+    """The result of a put. ``prev_kv`` is the previous key-value pair, if it was requested and existed."""
 
     header: Header
     prev_kv: KeyValue | None = None
 
 
 class RangeResult(msgspec.Struct, frozen=True):
-    """``count``: keys in the range, whatever the limit; ``more``: the limit cut the answer."""
+    """The result of a get. ``count`` ignores the limit; ``more`` is True if the limit truncated ``kvs``."""
 
     header: Header
     kvs: tuple[KeyValue, ...]
@@ -48,7 +48,7 @@ class RangeResult(msgspec.Struct, frozen=True):
 
     @property
     def first(self) -> KeyValue | None:
-        """The first key of the answer, or None."""
+        """The first key-value pair, or None if the result is empty."""
         return self.kvs[0] if self.kvs else None
 
     def __iter__(self) -> Iterator[KeyValue]:
@@ -59,7 +59,7 @@ class RangeResult(msgspec.Struct, frozen=True):
 
 
 class DeleteResult(msgspec.Struct, frozen=True):
-    """``deleted``: how many keys; ``prev_kvs``: those keys, if they were asked for."""
+    """The result of a delete: the number of keys ``deleted`` and, if requested, their ``prev_kvs``."""
 
     header: Header
     deleted: int
@@ -67,7 +67,10 @@ class DeleteResult(msgspec.Struct, frozen=True):
 
 
 class TxnResult(msgspec.Struct, frozen=True):
-    """``succeeded``: all comparisons held. ``responses``: one for each operation of the branch that ran."""
+    """The result of a transaction.
+
+    ``succeeded`` is True if all comparisons held. ``responses`` has one result per operation of the branch that ran.
+    """
 
     header: Header
     succeeded: bool
@@ -78,13 +81,13 @@ OpResult = PutResult | RangeResult | DeleteResult | TxnResult
 
 
 class CompactResult(msgspec.Struct, frozen=True):
-    """The history before the revision asked for is gone."""
+    """The result of a compaction."""
 
     header: Header
 
 
 class LeaseGranted(msgspec.Struct, frozen=True):
-    """A new lease. ``ttl_s``: as granted, which may be more than was asked for."""
+    """A new lease. ``ttl_s`` is the granted TTL, which may be longer than requested."""
 
     header: Header
     id: int
@@ -92,7 +95,7 @@ class LeaseGranted(msgspec.Struct, frozen=True):
 
 
 class LeaseAlive(msgspec.Struct, frozen=True):
-    """A lease was renewed: it ends ``ttl_s`` seconds after the store has done so, unless it is renewed again."""
+    """The result of a lease renewal. The lease expires ``ttl_s`` seconds after the store processed the renewal."""
 
     header: Header
     id: int
@@ -100,7 +103,7 @@ class LeaseAlive(msgspec.Struct, frozen=True):
 
 
 class LeaseTimeToLive(msgspec.Struct, frozen=True):
-    """How long a lease lasts if nobody renews it. ``keys``: those that end with it, if they were asked for."""
+    """A lease's remaining and granted TTL and, if requested, its attached ``keys``."""
 
     header: Header
     id: int
@@ -110,16 +113,16 @@ class LeaseTimeToLive(msgspec.Struct, frozen=True):
 
 
 class EventKind(Enum):
-    """What happened to a key."""
+    """The type of a watch event."""
 
     PUT = "put"
     DELETE = "delete"
 
 
 class Event(msgspec.Struct, frozen=True):
-    """A change of one key. After a deletion ``kv`` has the key and, as ``mod_revision``, when that was; no value.
+    """A change to one key. For a deletion, ``kv`` holds only the key and the deletion's ``mod_revision``.
 
-    ``prev_kv``: what was there before, if it was asked for, there was something, and it is not compacted away.
+    ``prev_kv`` is the previous key-value pair, if it was requested, existed and has not been compacted.
     """
 
     kind: EventKind
@@ -128,14 +131,14 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class WatchBatch(msgspec.Struct, frozen=True):
-    """All that one revision changed in the range of a watch. Without events: nothing came up to this revision."""
+    """The events of one revision in a watched range. A batch without events reports progress up to ``revision``."""
 
     revision: int
     events: tuple[Event, ...]
 
 
 class Member(msgspec.Struct, frozen=True):
-    """A member of the cluster. An empty name: added, but never started."""
+    """A cluster member. ``name`` is empty if the member was added but never started."""
 
     id: int
     name: str
@@ -145,18 +148,20 @@ class Member(msgspec.Struct, frozen=True):
 
 
 class MemberList(msgspec.Struct, frozen=True):
-    """All members, as the member that answered knows them."""
+    """The cluster's members, as known to the responding member."""
 
     header: Header
     members: tuple[Member, ...]
 
 
 class Status(msgspec.Struct, frozen=True):
-    """One member's own view. ``leader`` 0: it knows none. Sizes in bytes; ``applied`` <= ``raft_index``.
+    """The status reported by one member. Sizes are in bytes, and ``applied`` <= ``raft_index``.
 
-    ``version``: of etcd, or of the etcd whose API the member has; ``plasmacloud_version``: its own, empty for etcd.
-    ``cluster_version``: what the cluster's log and state may have in them; 0: the member does not tell.
-    ``db_size_quota``: what the state may take; 0: anything, or the member does not tell.
+    - ``leader``: the leader's ID, or 0 if the member knows no leader.
+    - ``version``: the etcd version, or for ChainFire the etcd version whose API it implements.
+    - ``plasmacloud_version``: ChainFire's own version; empty for etcd.
+    - ``cluster_version``: determines which features the cluster's log and state may use; 0 if not reported.
+    - ``db_size_quota``: the size limit of the state; 0 if unlimited or not reported.
     """
 
     header: Header
@@ -175,12 +180,12 @@ class Status(msgspec.Struct, frozen=True):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member says that it leads."""
+        """Whether this member reports itself as the leader."""
         return self.leader == self.header.member_id
 
 
 class MemberAdded(msgspec.Struct, frozen=True):
-    """``member``: the new one, as it is listed among ``members`` now."""
+    """The result of adding a member: the new ``member``, and all ``members`` including it."""
 
     header: Header
     member: Member
@@ -188,7 +193,7 @@ class MemberAdded(msgspec.Struct, frozen=True):
 
 
 class HashKv(msgspec.Struct, frozen=True):
-    """A hash of all keys as of a revision: equal on members that agree. ``compact_revision`` -1: never compacted."""
+    """A hash of all keys at a revision, equal on consistent members. ``compact_revision`` is -1 if never compacted."""
 
     header: Header
     hash: int
@@ -196,14 +201,14 @@ class HashKv(msgspec.Struct, frozen=True):
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True):
-    """Some bytes of a snapshot, in order; ``remaining_bytes`` follow."""
+    """One chunk of a snapshot stream, with the number of bytes that remain after it."""
 
     remaining_bytes: int
     blob: bytes
 
 
 class Join(msgspec.Struct, frozen=True):
-    """How far a learner is on its way. ``expires_in_s``: it is removed then, unless it makes progress."""
+    """A learner's catch-up progress. Without further progress, it is removed after ``expires_in_s`` seconds."""
 
     percent: int
     entries_per_second: float
@@ -214,12 +219,14 @@ class Join(msgspec.Struct, frozen=True):
 
 
 class MemberProgress(msgspec.Struct, frozen=True):
-    """A member of a ChainFire cluster. ``role``: voter, learner or leaving.
+    """A ChainFire member and its replication progress.
 
-    ``state``: leader, replicate, probe or snapshot; it, ``match`` and all that follows are known to the leader only.
-    ``promote``: becomes a voter when it has caught up, in the place of the member ``replaces`` (0: of none).
-    ``program``: the release that it runs, as far as the member that answers knows; ``accepts_version``: the newest
-    version of the cluster that it is ready for, 0: it holds the present one.
+    - ``role``: voter, learner or leaving.
+    - ``promote``: the member becomes a voter once it has caught up, replacing member ``replaces`` unless that is 0.
+    - ``state``: leader, replicate, probe or snapshot. Only the leader knows this, ``match`` and the other progress
+      fields.
+    - ``program``: the release that the member runs, if the responding member knows it.
+    - ``accepts_version``: the newest cluster version that the member is ready for; 0 if it holds the current one.
     """
 
     id: int
@@ -242,11 +249,11 @@ class MemberProgress(msgspec.Struct, frozen=True):
 
 
 class ClusterView(msgspec.Struct, frozen=True):
-    """A ChainFire cluster as one member sees it. ``from_leader``: that member leads, so the progress is known.
+    """A ChainFire cluster as seen by one member. Progress is known only if ``from_leader`` is True.
 
-    ``founding``: opaque; a new member starts from it. ``election_timeout_s`` of the member that answers is above
-    ``configured_election_timeout_s`` while its network or disk is slow; both are 0 if it does not tell, as is
-    ``cluster_version``, which says what the log and the state may have in them.
+    ``founding`` is opaque bootstrap data for a new member. The responding member's ``election_timeout_s`` exceeds
+    ``configured_election_timeout_s`` while its network or disk is slow. ``cluster_version`` determines which features
+    the log and state may use. These three fields are 0 if the member does not report them.
     """
 
     cluster_id: int
@@ -265,7 +272,7 @@ class ClusterView(msgspec.Struct, frozen=True):
 
 
 class AlarmKind(Enum):
-    """Why a member raised the alarm."""
+    """The cause of an alarm."""
 
     NOSPACE = "nospace"
     CORRUPT = "corrupt"
@@ -273,14 +280,14 @@ class AlarmKind(Enum):
 
 
 class Alarm(msgspec.Struct, frozen=True):
-    """An alarm that is on."""
+    """An active alarm and the member that raised it."""
 
     member_id: int
     kind: AlarmKind
 
 
 class Health(Enum):
-    """Answer of the standard gRPC health check."""
+    """The result of the standard gRPC health check."""
 
     SERVING = "serving"
     NOT_SERVING = "not-serving"
@@ -288,19 +295,16 @@ class Health(Enum):
 
 
 def header(message: rpc_pb2.ResponseHeader) -> Header:
-    """From the wire."""
     return Header(message.cluster_id, message.member_id, message.revision, message.raft_term)
 
 
 def key_value(message: kv_pb2.KeyValue) -> KeyValue:
-    """From the wire."""
     return KeyValue(
         message.key, message.value, message.create_revision, message.mod_revision, message.version, message.lease
     )
 
 
 def event(message: kv_pb2.Event) -> Event:
-    """From the wire."""
     previous = key_value(message.prev_kv) if message.HasField("prev_kv") else None
     return Event(
         EventKind.DELETE if message.type == kv_pb2.Event.DELETE else EventKind.PUT, key_value(message.kv), previous
@@ -308,42 +312,36 @@ def event(message: kv_pb2.Event) -> Event:
 
 
 def lease_granted(message: rpc_pb2.LeaseGrantResponse) -> LeaseGranted:
-    """From the wire."""
     return LeaseGranted(header(message.header), message.ID, message.TTL)
 
 
 def lease_alive(message: rpc_pb2.LeaseKeepAliveResponse) -> LeaseAlive:
-    """From the wire."""
     return LeaseAlive(header(message.header), message.ID, message.TTL)
 
 
 def lease_time_to_live(message: rpc_pb2.LeaseTimeToLiveResponse) -> LeaseTimeToLive:
-    """From the wire."""
     return LeaseTimeToLive(header(message.header), message.ID, message.TTL, message.grantedTTL, tuple(message.keys))
 
 
 def put_result(message: rpc_pb2.PutResponse) -> PutResult:
-    """From the wire."""
     previous = key_value(message.prev_kv) if message.HasField("prev_kv") else None
     return PutResult(header(message.header), previous)
 
 
 def range_result(message: rpc_pb2.RangeResponse) -> RangeResult:
-    """From the wire."""
     return RangeResult(header(message.header), tuple(map(key_value, message.kvs[:])), message.more, message.count)
 
 
 def delete_result(message: rpc_pb2.DeleteRangeResponse) -> DeleteResult:
-    """From the wire."""
     previous = tuple(key_value(kv) for kv in message.prev_kvs)
     return DeleteResult(header(message.header), message.deleted, previous)
 
 
 def txn_result(message: rpc_pb2.TxnResponse) -> TxnResult:
-    """From the wire. The members answer nested operations with an empty or missing header: it is theirs."""
+    """Convert a transaction response. The headers of nested results may be empty, as the server sent them."""
     results, before = list[OpResult](), None
     for response in message.responses:
-        results.append(results[-1] if response == before else _op_result(response))  # plain puts are all alike
+        results.append(results[-1] if response == before else _op_result(response))  # plain puts have equal results
         before = response
     return TxnResult(header(message.header), message.succeeded, tuple(results))
 
@@ -359,16 +357,14 @@ def _op_result(message: rpc_pb2.ResponseOp) -> OpResult:
         case "response_txn":
             return txn_result(message.response_txn)
         case _:
-            raise ValueError("an operation of the transaction came back without a result")
+            raise ValueError("the transaction response has an operation without a result")
 
 
 def member_list(message: rpc_pb2.MemberListResponse) -> MemberList:
-    """From the wire."""
     return MemberList(header(message.header), tuple(map(_member, message.members)))
 
 
 def member_added(message: rpc_pb2.MemberAddResponse) -> MemberAdded:
-    """From the wire."""
     return MemberAdded(header(message.header), _member(message.member), tuple(map(_member, message.members)))
 
 
@@ -377,7 +373,6 @@ def _member(message: rpc_pb2.Member) -> Member:
 
 
 def cluster_view(message: admin_pb2.MembersResponse) -> ClusterView:
-    """From the wire."""
     return ClusterView(
         cluster_id=message.cluster_id,
         member_id=message.member_id,
@@ -396,7 +391,6 @@ def cluster_view(message: admin_pb2.MembersResponse) -> ClusterView:
 
 
 def member_progress(message: admin_pb2.MemberProgress) -> MemberProgress:
-    """From the wire."""
     return MemberProgress(
         id=message.id,
         name=message.name,
@@ -430,7 +424,6 @@ def _join(message: admin_pb2.Join) -> Join:
 
 
 def status(message: rpc_pb2.StatusResponse) -> Status:
-    """From the wire."""
     return Status(
         header=header(message.header),
         version=message.version,
@@ -442,7 +435,7 @@ def status(message: rpc_pb2.StatusResponse) -> Status:
         applied=message.raftAppliedIndex,
         errors=tuple(message.errors),
         is_learner=message.isLearner,
-        # Members of 0.1.0 say it behind the version of etcd.
+        # Release 0.1.0 reports its version as a suffix of the etcd version.
         plasmacloud_version=message.plasmacloudVersion or message.version.partition("+chainfire.")[2],
         cluster_version=message.clusterVersion,
         db_size_quota=message.dbSizeQuota,
@@ -450,6 +443,5 @@ def status(message: rpc_pb2.StatusResponse) -> Status:
 
 
 def alarms(message: rpc_pb2.AlarmResponse) -> tuple[Alarm, ...]:
-    """From the wire."""
     kinds = {rpc_pb2.NOSPACE: AlarmKind.NOSPACE, rpc_pb2.CORRUPT: AlarmKind.CORRUPT}
     return tuple(Alarm(a.memberID, kinds.get(a.alarm, AlarmKind.OTHER)) for a in message.alarms)

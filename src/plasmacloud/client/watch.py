@@ -1,15 +1,14 @@
-"""A watch that survives its member: every revision once, whole and in order, whatever breaks.
+"""A watch with failover that delivers every revision exactly once, complete and in order.
 
-The stream of one member ends when the member dies, loses its leader, or says nothing any more; the watch then goes on
-at another one from the last revision that it has delivered. It asks for that very revision and drops it: etcd before
-3.5.18 forgets a deletion at exactly the revision that it compacts to, and this way a compaction that may have taken an
-event always ends in `Compacted`.
+When a member dies, loses its leader or stops responding, the watch resumes at another member from the last delivered
+revision. It requests that revision again and discards it, because etcd before 3.5.18 drops a deletion at exactly the
+compaction revision. This way, any compaction that may have removed an event raises `Compacted`.
 
-A frozen member keeps its connections open. So silence is questioned: the member has to answer a small call on the same
-connection, and to know a leader. Other answers on it, such as those to the renewals of a lease, do nearly as well.
+A frozen member keeps its connections open, so an idle stream is probed: the member must answer a small call on the same
+connection and must know a leader. Other responses on the connection, such as lease renewals, postpone the probe.
 
-How far the watch is on a quiet range, the member says now and then by itself, and when it is asked. Answers to the
-question are in order with the events since etcd 3.4.25 and 3.5.8; from older ones they count only as a sign of life.
+On an idle range the member reports the watch's progress periodically and on request. Requested progress responses are
+ordered with the events since etcd 3.4.25 and 3.5.8; from older versions they count only as a sign of liveness.
 """
 
 import asyncio
@@ -33,11 +32,11 @@ _WATCH = "/etcdserverpb.Watch/Watch"
 _STATUS = "/etcdserverpb.Maintenance/Status"
 
 SILENCE_S: Final = 0.5
-"""After so long without a message the member is asked whether it lives."""
+"""The idle time after which the member is probed."""
 ANSWER_S: Final = 1.0
-"""How long it may take, and how long one may take to accept the watch; longer while all of them are slow."""
+"""The timeout for a probe and for creating the watch. The latter grows while all members are slow."""
 QUESTION_S: Final = 5.0
-"""It is asked at least so often, whatever else it answers: for its leader, and for how far the watch is."""
+"""The maximum interval between probes of an idle watch, even if the connection carries other responses."""
 _FIRST_REVISION: Final = 2
 """Revision 1 is the empty store."""
 _PROGRESS_ASKED: Final = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()).SerializeToString()
@@ -46,14 +45,15 @@ log = get_logger("client")
 
 
 class Watch:
-    """An asynchronous iterator of `WatchBatch`, one for each revision that changed something in the range.
+    """An asynchronous iterator that yields one `WatchBatch` for each revision that changed the watched range.
 
-    It asks for more only when its consumer does: what a slow consumer has not taken waits at the member. It goes on for
-    ever over any interruption; only the first member must be found within ``timeout`` seconds, else `Unavailable`.
-    Raises `Compacted` when revisions that it has not delivered are gone, and `RequestRefused` for what no member does.
+    Events are fetched only as they are consumed, so a slow consumer's backlog stays on the server. Once established,
+    the watch reconnects indefinitely. Raises `Unavailable` if no member accepts it initially within ``timeout``
+    seconds, `Compacted` if undelivered revisions were compacted, and `RequestRefused` if the request itself is
+    rejected.
 
-    Leaving the ``async for`` ends the watch; with ``async with``, or `aclose`, it ends at once in any case. A consumer
-    that gives up waiting may ask again later: no event is lost with it.
+    The watch ends when it is no longer referenced after ``async for``; use ``async with`` or `aclose` to end it at
+    once. Cancelling a wait for the next batch loses no events.
     """
 
     def __init__(
@@ -67,9 +67,9 @@ class Watch:
         timeout_s: float,
     ) -> None:
         self.revision = max(0, start_revision - 1)
-        """Everything up to this revision has been delivered."""
+        """The revision up to which all events have been delivered."""
         self.heard_at = 0.0
-        """Loop time of the last sign of life of the member that the watch is at."""
+        """The loop time of the last response from the member that serves the watch."""
         self._caller = caller
         self._range = (start, end)
         self._start_revision = start_revision
@@ -77,14 +77,14 @@ class Watch:
         self._progress = progress
         self._timeout_s = timeout_s
         self._ready: deque[types.WatchBatch] = deque()
-        self._fragments: list[types.Event] = []  # of a revision that has not arrived as a whole
+        self._fragments: list[types.Event] = []  # events of a partially received revision
         self._stream: LinkStream | None = None
         self._endpoint: Endpoint | None = None
-        self._version = ""  # of the member, once it was asked
-        self._asked_at = 0.0  # loop time
-        self._watching = False  # some member has accepted the watch before
+        self._version = ""  # the member's version, known after the first probe
+        self._asked_at = 0.0  # loop time of the last probe
+        self._watching = False  # the watch has been established at least once
         self._closed = False
-        self._log_ins = 0  # since the watch was accepted last
+        self._log_ins = 0  # logins since the watch was last established
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def __aiter__(self) -> Self:
@@ -124,7 +124,7 @@ class Watch:
             if batch.events or self._progress:
                 return batch
 
-    # The stream
+    # Stream management
 
     async def _open(self) -> None:
         """Find a member that accepts the watch."""
@@ -147,7 +147,7 @@ class Watch:
                     return
             if not self._watching and self._loop.time() >= deadline_s:
                 summary = "; ".join(f"{attempt.endpoint}: {attempt.problem}" for attempt in attempts)
-                raise Unavailable(f"no member accepts the watch: {summary}", attempts=tuple(attempts))
+                raise Unavailable(f"no member accepted the watch: {summary}", attempts=tuple(attempts))
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * policy.pause_factor, policy.pause_max)
             answer_s = min(answer_s * 1.5, max(ANSWER_S, self._timeout_s))
@@ -176,12 +176,12 @@ class Watch:
             stream.close(silent=isinstance(error, RpcError) and error.code is StatusCode.DEADLINE_EXCEEDED)
             raise
         if not self.revision and not self._start_revision:
-            self.revision = answer.header.revision  # "from now on" begins behind it
+            self.revision = answer.header.revision  # "from now on" starts after this revision
         self._stream, self._endpoint = stream, endpoint
         self.heard_at = stream.heard_at
 
     def _interrupted(self, error: RpcError) -> None:
-        """The stream is over. Raises what no other member would do better."""
+        """Close a failed stream. Raise if every other member would refuse the watch too."""
         if self._closed:
             return
         assert self._endpoint is not None
@@ -189,7 +189,7 @@ class Watch:
         self._leave(silent=error.executed is not Execution.ANSWERED)
         if _refused(error):
             raise refusal(error, (attempt,)) from error
-        log.debug("a watch goes on elsewhere", member=attempt.endpoint, problem=attempt.problem, revision=self.revision)
+        log.debug("watch failed; resuming", member=attempt.endpoint, problem=attempt.problem, revision=self.revision)
 
     def _leave(self, *, silent: bool = False) -> None:
         stream, self._stream = self._stream, None
@@ -197,10 +197,10 @@ class Watch:
         if stream is not None:
             stream.close(silent=silent)
 
-    # What it says
+    # Response handling
 
     async def _read(self) -> None:
-        """Wait for one message, and take it in; the member must answer when it has been silent."""
+        """Receive and handle one message, or probe the member if the stream is idle."""
         stream = self._stream
         assert stream is not None
         try:
@@ -211,18 +211,18 @@ class Watch:
             now = asyncio.get_running_loop().time()
             if stream.heard_at < now - SILENCE_S or self._asked_at < now - QUESTION_S:
                 self._asked_at = now
-                await self._question(stream)
+                await self._probe(stream)
         else:
             self._take(_parse(body))
         self.heard_at = stream.heard_at
 
-    async def _question(self, stream: LinkStream) -> None:
-        """Does the member live, does it know a leader, and how far is the watch? Raises `RpcError`."""
+    async def _probe(self, stream: LinkStream) -> None:
+        """Check that the member responds and has a leader, then request watch progress. Raises `RpcError`."""
         credentials = await self._caller.credentials(ANSWER_S)
         answer = await stream.ask(_STATUS, b"", within=ANSWER_S, metadata=credentials)
         status = rpc_pb2.StatusResponse.FromString(answer)
         if not status.leader:
-            raise RpcError(StatusCode.UNAVAILABLE, "the member knows no leader")
+            raise RpcError(StatusCode.UNAVAILABLE, "the member has no leader")
         self._version = status.version
         await stream.send(_PROGRESS_ASKED)
 
@@ -237,7 +237,7 @@ class Watch:
             self._ready.append(types.WatchBatch(answer.header.revision, ()))
 
     def _take_events(self, answer: rpc_pb2.WatchResponse) -> None:
-        """Put revisions together. The last one of a fragment may go on in the next."""
+        """Group events into batches by revision. A fragment's last revision may continue in the next response."""
         events = self._fragments + [types.event(event) for event in answer.events]
         unfinished = events[-1].kv.mod_revision if answer.fragment else 0
         self._fragments = []
@@ -248,7 +248,7 @@ class Watch:
                 self._ready.append(types.WatchBatch(revision, tuple(group)))
 
     def _ended(self, answer: rpc_pb2.WatchResponse) -> RequestRefused | RpcError:
-        """Why the member has cancelled the watch; an `RpcError`: another try may do better."""
+        """Return the error for a watch that the member cancelled. An `RpcError` means that a retry may succeed."""
         reason = answer.cancel_reason or "the member has cancelled the watch"
         login = self._caller.login
         if login is not None and login.may_open_again(reason, self._log_ins):
@@ -259,17 +259,17 @@ class Watch:
             code = StatusCode.PERMISSION_DENIED if denied else StatusCode.FAILED_PRECONDITION
             return RequestRefused(reason, code=code, reason=reason)
         error = Compacted(
-            f"revisions after {self.revision} are compacted away; the oldest left is {answer.compact_revision}",
+            f"revisions after {self.revision} were compacted; the oldest available is {answer.compact_revision}",
             code=StatusCode.OUT_OF_RANGE,
             reason=reason,
-            hint="read the range anew, and watch from behind the revision of that answer",
+            hint="read the range again, then watch from the revision after that read",
         )
         error.revision = answer.compact_revision
         return error
 
 
 def answers_in_order(version: str) -> bool:
-    """Whether a server of this version tells how far a watch is only after all events up to there."""
+    """Return whether this server version orders progress responses after all events up to their revision."""
     if "chainfire" in version:
         return True
     numbers = tuple(map(int, re.findall(r"\d+", version)[:3]))
@@ -277,11 +277,11 @@ def answers_in_order(version: str) -> bool:
 
 
 def _refused(error: RpcError) -> bool:
-    """Whether every other member would say the same."""
+    """Return whether the error concerns the request itself, so that every member would refuse it."""
     return error.executed is Execution.ANSWERED and error.code in REFUSALS
 
 
 def _parse(body: bytes | None) -> rpc_pb2.WatchResponse:
     if body is None:
-        raise RpcError(StatusCode.UNAVAILABLE, "the member has ended the stream")
+        raise RpcError(StatusCode.UNAVAILABLE, "the member closed the watch stream")
     return rpc_pb2.WatchResponse.FromString(body)

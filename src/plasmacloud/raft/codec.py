@@ -1,7 +1,7 @@
-"""Messages as bytes.
+"""Binary encoding of Raft messages.
 
-Layout (little endian): a fixed header, then ``data``, then the entries as the very records that go to disk, so that an
-entry is encoded once in its life. The frame around it (length, connection handshake, versions) is the transport's.
+The layout is little endian: a fixed header, then ``data``, then the entries in their on-disk record format, so that
+each entry is encoded only once. Framing (length, handshake, versions) is left to the transport.
 """
 
 import struct
@@ -19,7 +19,7 @@ _TYPES: dict[int, MessageType] = {int(kind): kind for kind in MessageType}
 
 
 class BadMessage(PlasmaError):
-    """The bytes are not one whole, unaltered message."""
+    """The bytes are not a complete, valid Raft message."""
 
 
 def encode_message(message: Message) -> bytes:
@@ -49,25 +49,25 @@ def encode_message(message: Message) -> bytes:
 def decode_message(buffer: bytes | memoryview) -> Message:
     """Decode one message that fills ``buffer``. Raises `BadMessage` on anything else."""
     if len(buffer) < _HEADER.size:
-        raise BadMessage(f"message of {len(buffer)} bytes is shorter than a header")
+        raise BadMessage(f"Raft message of {len(buffer)} bytes is shorter than a header")
     kind, flags, to, sender, term, log_term, index, commit, hint_index, hint_term, context, data_bytes, count = (
         _HEADER.unpack_from(buffer)
     )
     message_type = _TYPES.get(kind)
     if message_type is None or flags & ~_KNOWN_FLAGS:
-        raise BadMessage(f"unknown message type {kind} or flags {flags:#x}")
+        raise BadMessage(f"unknown Raft message type {kind} or flags {flags:#x}")
     at = _HEADER.size + data_bytes
     if at > len(buffer):
-        raise BadMessage(f"message claims {data_bytes} bytes of data, which are not there")
+        raise BadMessage(f"Raft message is truncated: its header declares {data_bytes} bytes of data")
     entries: list[Entry] = []
     try:
         for _ in range(count):
             entry, at = decode_entry(buffer, at)
             entries.append(entry)
     except CorruptRecord as error:
-        raise BadMessage(f"message holds a bad entry: {error}") from error
+        raise BadMessage(f"Raft message contains a corrupt entry: {error}") from error
     if at != len(buffer):
-        raise BadMessage(f"message is followed by {len(buffer) - at} stray bytes")
+        raise BadMessage(f"Raft message is followed by {len(buffer) - at} stray bytes")
     return Message(
         message_type,
         to,

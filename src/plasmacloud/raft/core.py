@@ -1,8 +1,8 @@
-"""The state every part of the protocol works on, and the transitions between terms and roles that all parts share.
+"""Shared Raft state, and the transitions between terms and roles.
 
-The protocol is one object, because its parts act on one state, but each part has its own file, stacked so that a part
-only uses those below it: `Core` (this file), `Reads` (heartbeats and what they confirm), `Replication`, `Election`,
-and on top `Raft`, which is what the shell uses.
+The protocol is a single object split into layers, one per file, each of which uses only those below it: `Core` (this
+file), `Reads` (heartbeats and read index), `Replication`, `Election` and finally `Raft`. The *shell*, the code that
+performs I/O for the replica, uses only `Raft`.
 """
 
 import random
@@ -25,11 +25,11 @@ class InFlight:
     def __init__(self, number: int, hard_state: HardState, stood_in_term: int) -> None:
         self.number = number
         self.hard_state = hard_state
-        self.stood_in_term = stood_in_term  # the term in which this replica was a candidate then, else 0
+        self.stood_in_term = stood_in_term  # the term if this replica was a candidate then, else 0
 
 
 class Core:
-    """State of one replica. Invariants: ``term`` never falls; ``vote`` never changes within a term once given."""
+    """The state of one replica. Invariants: ``term`` never decreases, and a ``vote`` never changes within a term."""
 
     def __init__(
         self,
@@ -48,46 +48,46 @@ class Core:
         self.vote = hard_state.vote
         self.leader_id = 0
         self.log = RaftLog(stable, commit=hard_state.commit, applied=applied)
-        assert self.log.last_term <= self.term, "the log is from a term that was never entered"
+        assert self.log.last_term <= self.term, "the log's last term is ahead of the stored term"
         self.tracker = Tracker(conf, config.max_inflight_messages, config.max_inflight_bytes)
         self._rng = rng
         self._ticks = 0
         self._election_elapsed = 0
         self._heartbeat_elapsed = 0
         self._randomized_timeout = 0
-        self._hint_countdown = 0  # ticks until the pre-vote that a lost connection asks for; 0 means none
-        self._hint_force = False  # a forced vote instead, because leadership was handed to this replica
-        # what goes into the next Ready
+        self._hint_countdown = 0  # ticks until an early campaign, e.g. after losing the leader; 0 if none
+        self._hint_force = False  # that campaign is forced, because of a leadership transfer
+        # contents of the next Ready
         self._messages: list[Message] = []
         self._after_sync: list[Message] = []
         self._read_states: list[tuple[int, int]] = []
-        self._pending_ack: Message | None = None  # the acknowledgement in _after_sync that may still be raised
+        self._pending_ack: Message | None = None  # the ack in _after_sync whose index may still be raised
         self._in_flight: deque[InFlight] = deque()
         self._ready_number = 0
         self._hard_state_handed = hard_state
         self._hard_state_durable = hard_state
-        # what only a leader uses; `_reset` clears it
-        self._term_start = 0  # index of the entry with which this leader began its term
+        # leader-only state, cleared by `_reset`
+        self._term_start = 0  # index of this leader's first entry in its term
         self._transferee = 0
         self._transfer_elapsed = 0
         self._uncommitted: deque[tuple[int, int]] = deque()  # (index, bytes) of this term's proposals
         self._uncommitted_bytes = 0
         self._sending_due = False  # something may have to be sent to the members
-        self._commit_notice_pending = False  # a commit was not told to a member yet, nobody being in a hurry for it
-        self._news_due = False  # now it is
+        self._commit_notice_pending = False  # a lazy commit notification has not been sent yet
+        self._news_due = False  # it must be sent now
         self._read_round = 0
         self._reads_waiting: list[tuple[int, int]] = []  # (requester, context)
         self._read_batches: deque[tuple[int, int, list[tuple[int, int]]]] = deque()  # (round, read index, requests)
-        self._quick: tuple[int, ...] = ()  # who completed the quorum first when all were asked; (): all are asked
-        self._race_round = 0  # the first round for which all were asked since
+        self._quick: tuple[int, ...] = ()  # the fastest quorum of the last full round; empty: ask all voters
+        self._race_round = 0  # the first round of the current measurement, in which all voters are asked
         self._late_round = 0  # a round that was open at the last tick
         self._draw_timeout()
 
-    # -- small questions -------------------------------------------------------------------------------------------
+    # -- predicates ------------------------------------------------------------------------------------------------
 
     @property
     def _lease_holds(self) -> bool:
-        """Whether a leader was heard of so recently that nobody may campaign (Raft thesis §4.2.3)."""
+        """Whether the leader was heard from too recently to allow a campaign (Raft thesis §4.2.3)."""
         return self.config.check_quorum and self.leader_id != 0 and self._election_elapsed < self.config.election_ticks
 
     @property
@@ -102,7 +102,7 @@ class Core:
     # -- sending ---------------------------------------------------------------------------------------------------
 
     def _respond(self, message: Message) -> None:
-        """Send an answer that speaks for this term: at once if the term is durable, else once it is."""
+        """Send a response that carries the current term, deferring it until that term is durable."""
         if self._term_is_durable:
             self._messages.append(message)
         else:
@@ -112,12 +112,12 @@ class Core:
 
     def _draw_timeout(self) -> None:
         ticks = self.config.election_ticks
-        # Well below twice the timeout: noticing a silent leader and replacing it should together take no longer.
+        # Stay well below twice the timeout, so that detecting and replacing a dead leader together fit within that.
         self._randomized_timeout = ticks + self._rng.randrange(max(1, ticks * 2 // 3))
 
     def _reset(self, term: int) -> None:
-        """Enter a term (or start over in the current one) with nothing known about the others."""
-        assert term >= self.term, "a term never falls"
+        """Enter ``term``, or restart the current one, and clear all state about the other members."""
+        assert term >= self.term, "the term must not decrease"
         if term != self.term:
             self.term = term
             self.vote = 0
@@ -145,11 +145,11 @@ class Core:
         self.leader_id = leader
 
     def _give_vote(self, candidate: int) -> None:
-        assert self.vote in (0, candidate), "one vote per term"
+        assert self.vote in (0, candidate), "a replica must not vote twice in one term"
         self.vote = candidate
 
     def _hear_leader(self, sender: int) -> bool:
-        """A message of this term's leader arrived; returns False if the sender cannot be that."""
+        """Record a message from this term's leader. Return False if ``sender`` cannot be the leader."""
         if self.role is StateRole.LEADER or self.leader_id not in (0, sender):
             return False
         if self.role is not StateRole.FOLLOWER:
@@ -160,7 +160,7 @@ class Core:
         return True
 
     def _member(self, sender: int) -> Progress | None:
-        """The progress of a member that answers us as its leader; None if it is no member or we do not lead."""
+        """Mark ``sender`` as active and return its progress. Return None if it is unknown or we are not the leader."""
         if self.role is not StateRole.LEADER:
             return None
         progress = self.tracker.progress.get(sender)

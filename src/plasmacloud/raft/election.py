@@ -1,30 +1,30 @@
-"""Elections: pre-vote, vote, the hint of a lost connection, leadership transfer.
+"""Raft elections: pre-vote, vote, connection-loss hints and leadership transfer.
 
-*Pre-vote* (Raft thesis §9.6): before it raises its term, a replica asks whether a quorum would vote for it. Nobody who
-hears from a leader says yes, so a replica that was cut off, or restarts, disturbs nobody.
+*Pre-vote* (Raft thesis §9.6). Before incrementing its term, a replica asks whether a quorum would vote for it. Members
+that still hear from a leader refuse, so a partitioned or restarted replica does not disrupt the cluster.
 
-*Lost connection.* A process that dies closes its connections, long before an election timeout passes. The hint only
-makes a follower forget its leader and ask for pre-votes; that changes nothing as long as a quorum still hears the
-leader. Since all followers get the hint at nearly the same moment, they start in the order of their ids, some ticks
-apart, and a pre-vote that was refused for no other reason than a leader is remembered for a short while and granted
-when the own hint arrives. The hint weakens the leader lease, which here protects only against disturbance: reads are
-never served on the strength of it.
+*Connection-loss hint.* A process that dies closes its connections long before an election timeout expires. This hint
+only makes a follower forget its leader and request pre-votes, which has no effect while a quorum still hears the
+leader. All followers get the hint at about the same time, so they start a few ticks apart in ID order. A pre-vote that
+was refused only because of a live leader is remembered briefly and granted when the voter gets its own hint. The hint
+weakens the leader lease, but that lease only prevents disruption: reads never rely on it.
 
-*Transfer* (§3.10): the leader brings the target's log up to date and tells it to campaign at once; such a vote is
-marked, and granted in spite of the lease. The word to campaign leaves right behind the last entries and names them, so
-that it need not wait until they are acknowledged, and is void where they did not arrive.
+*Transfer* (§3.10). The leader brings the target's log up to date and tells it to campaign at once. That vote request is
+marked as forced and is granted despite the lease. TIMEOUT_NOW is sent right after the last entries and identifies them,
+so it need not wait for their acknowledgement and is ignored if they did not arrive.
 
-*Who has a say.* A candidate asks the voters of the configuration that it has applied, and counts only them. Whoever is
-asked answers, learner, stranger or removed: the asker's configuration may be newer than its own, and a vote does no
-harm where it does not count. A learner never stands, nor does anybody who knows of a committed change of the membership
-and has not applied it. Beyond that, requests and answers tell up to which entry the sender knows the log to be
-committed. Otherwise a removed leader could block those who stay: they need its vote until they learn that the removal
-is committed, and it refuses them, because its log ends with entries that it could not spread any more.
+*Eligibility.* A candidate asks and counts only the voters of the configuration it has applied. Every replica answers,
+even a learner, non-member or removed member: the candidate's configuration may be newer, and an uncounted vote is
+harmless. A learner never campaigns, nor does a replica with a committed but unapplied membership change. Vote requests
+and responses also carry the sender's commit index. Otherwise a removed leader could block the remaining members: they
+need its vote until they learn that the removal is committed, and it refuses because its log ends with entries that it
+could no longer replicate.
 
-A candidate's vote for itself counts once it is durable, and nobody leads without it: else it would lead a term that its
-disk does not know, and after a crash lead it again, differently. The requests leave at the same time, for they promise
-nothing: a candidate that crashes has not won, and whoever voted for it has voted for its log. Only when the end of that
-log is not durable either they wait: after a crash, votes for the longer log could be counted for the shorter one.
+A candidate's own vote counts only once it is durable, and is required to become leader. Otherwise the replica could
+lead a term that is not on its disk, crash, and lead the same term again with different entries. Vote requests are sent
+in parallel with that write because they promise nothing: a candidate that crashes has not won, and its voters voted for
+its log. They are delayed only if the end of that log is not durable either, since after a crash votes for the longer
+log could be counted for the shorter one.
 """
 
 import random
@@ -49,7 +49,7 @@ class Deferred(NamedTuple):
 
 
 class Election(Replication):
-    """How a replica becomes leader, and how it hands that over."""
+    """The election and leadership transfer layer of `Raft`."""
 
     def __init__(
         self,
@@ -63,10 +63,10 @@ class Election(Replication):
         super().__init__(config, stable, hard_state, conf, applied, rng)
         self._deferred: dict[int, Deferred] = {}
 
-    # -- standing --------------------------------------------------------------------------------------------------
+    # -- campaigning -----------------------------------------------------------------------------------------------
 
     def campaign(self) -> None:
-        """Stand for election now, as if the election timeout had passed. A leader or a non-voter does nothing."""
+        """Start an election now, as if the election timeout had expired. Does nothing on a leader or non-voter."""
         self._campaign(pre_vote=self.config.pre_vote)
 
     def _campaign(self, *, pre_vote: bool, force: bool = False) -> None:
@@ -74,7 +74,7 @@ class Election(Replication):
             return
         if self.log.has_unapplied_membership:
             self.leader_id = 0
-            self._campaign_in(1, force=force)  # the configuration is outdated; see again a tick later
+            self._campaign_in(1, force=force)  # the configuration is outdated; retry at the next tick
             return
         self._reset(self.term if pre_vote else self.term + 1)
         if pre_vote:
@@ -103,12 +103,12 @@ class Election(Replication):
             requests.append(request)
 
     def _campaign_in(self, ticks: int, *, force: bool = False) -> None:
-        """Stand a little later, unless a leader is heard of before."""
+        """Campaign after ``ticks`` ticks, unless a leader is heard from first."""
         self._hint_countdown = ticks
         self._hint_force = force
 
     def _count_own_vote(self, term: int) -> None:
-        """The candidacy of ``term`` is durable."""
+        """Count this replica's own vote, now that its candidacy in ``term`` is durable."""
         if self.role is StateRole.CANDIDATE and self.term == term:
             self.tracker.record_vote(self.id, True)
             self._decide()
@@ -136,7 +136,7 @@ class Election(Replication):
         self._term_start = self._append_own(EntryKind.EMPTY, b"")
 
     def _learn_commit(self, message: Message) -> None:
-        """An entry that somebody knows to be committed is so for everybody who has it, whoever leads by now."""
+        """Adopt the sender's commit index if our log has that entry. This is valid regardless of who leads now."""
         log = self.log
         if self.role is StateRole.LEADER or not log.matches(message.commit, message.hint_term):
             return
@@ -179,7 +179,7 @@ class Election(Replication):
         self._learn_commit(message)
         if message.term <= self.term or not self.log.is_up_to_date(message.index, message.log_term):
             self._refuse_pre_vote(message)
-            if self._hint_countdown:  # the one ahead of us cannot win
+            if self._hint_countdown:  # the member that campaigned before us cannot win
                 self._campaign(pre_vote=True)
             return
         self._grant_pre_vote(message)
@@ -189,22 +189,22 @@ class Election(Replication):
         self._messages.append(answer)
 
     def _grant_pre_vote(self, request: Message) -> None:
-        if self._hint_countdown:  # let the one ahead of us try first
+        if self._hint_countdown:  # let the member that campaigned before us try first
             self._campaign_in(self.config.election_ticks)
         self._messages.append(self._answer_vote(MessageType.PRE_VOTE_RESPONSE, request.sender, request.term))
 
     def _defer_pre_vote(self, request: Message) -> None:
-        """Remember a request that a living leader forbids to grant."""
+        """Remember a pre-vote request that cannot be granted while the leader is alive."""
         if self.tracker.conf.is_voter(request.sender):
             expires = self._ticks + self.config.election_ticks
             self._deferred[request.sender] = Deferred(request, expires)
 
-    # -- the hint of a lost connection -----------------------------------------------------------------------------
+    # -- connection-loss hints -------------------------------------------------------------------------------------
 
     def peer_lost(self, peer: int) -> None:
-        """The connection with a member closed, which is what happens when its process dies.
+        """Handle a closed connection to a member, which is what happens when its process dies.
 
-        A follower whose leader that is asks for pre-votes soon. A leader probes the member. Anyone else does nothing.
+        A follower that lost its leader soon requests pre-votes. A leader probes the member. Other replicas do nothing.
         """
         if self.role is StateRole.LEADER:
             self.peer_unreachable(peer)
@@ -226,7 +226,7 @@ class Election(Replication):
             self._campaign(pre_vote=True)
 
     def _grant_deferred(self, lost: int) -> bool:
-        """Grant the remembered pre-votes that are still good; returns whether there were any."""
+        """Grant the deferred pre-votes that are still valid, and return whether there were any."""
         granted = False
         for member, (request, expires_tick) in self._deferred.items():
             current = request.term > self.term and expires_tick > self._ticks and member != lost
@@ -237,7 +237,7 @@ class Election(Replication):
         return granted
 
     def peer_unreachable(self, peer: int) -> None:
-        """A message to the member was dropped: go back to one append at a time until it answers a heartbeat."""
+        """Handle a dropped message: send one append at a time to the member until it answers a heartbeat."""
         if self.role is not StateRole.LEADER or peer == self.id:
             return
         progress = self.tracker.progress.get(peer)
@@ -246,15 +246,16 @@ class Election(Replication):
         if progress.state is ProgressState.REPLICATE:
             progress.become_probe(paused=True)
         elif progress.state is ProgressState.PROBE:
-            progress.paused = True  # what a new leader has found out by probing is not forgotten
+            progress.paused = True  # keep what probing has found so far
         self._not_quick(peer)
 
     # -- transfer --------------------------------------------------------------------------------------------------
 
     def transfer_leader(self, to: int) -> None:
-        """Hand leadership to a voter. The leader refuses proposals until that is done or an election timeout passed.
+        """Transfer leadership to a voter. Proposals are refused until that completes or an election timeout expires.
 
-        On a follower the request is forwarded. Raises `TransferRefused` if the member is no voter, `NoLeader`.
+        A follower forwards the request to the leader. Raises `TransferRefused` if ``to`` is not a voter, and `NoLeader`
+        if no leader is known.
         """
         if self.role is not StateRole.LEADER:
             if not self.leader_id:
@@ -270,7 +271,7 @@ class Election(Replication):
         self._pump()
         progress = self.tracker.progress[to]
         if progress.state is ProgressState.REPLICATE and progress.next > self.log.last_index:
-            self._pass_on(to)  # it will arrive behind everything that the member needs
+            self._pass_on(to)  # arrives after all the entries that the member needs
         self._sending_due = True
 
     def _on_transfer_leader(self, message: Message) -> None:
@@ -278,7 +279,7 @@ class Election(Replication):
             self.transfer_leader(message.context)
 
     def _transfer_on_removal(self) -> None:
-        """A leader that was removed tells the voter with the longest log to stand, rather than leave it to timeouts."""
+        """Tell the voter with the longest log to campaign, so that removing the leader costs no election timeout."""
         voters = self.tracker.conf.voters
         heirs = [(each.match, each.heard_tick, member) for member, each in self.tracker.peers(self.id)]
         heir = max([heir for heir in heirs if heir[2] in voters], default=None)
@@ -290,7 +291,7 @@ class Election(Replication):
             self._pass_on(member)
 
     def _pass_on(self, to: int) -> None:
-        """Tell the member to stand, if its log is as long as this one."""
+        """Tell the member to campaign, provided that it has this leader's last entry."""
         log = self.log
         self._messages.append(
             Message(MessageType.TIMEOUT_NOW, to, self.id, self.term, index=log.last_index, log_term=log.last_term)
@@ -298,6 +299,6 @@ class Election(Replication):
 
     def _on_timeout_now(self, message: Message) -> None:
         if message.index and not self.log.matches(message.index, message.log_term):
-            return  # what it was sent behind is lost; it will be sent again
+            return  # the preceding entries were lost; the leader will send TIMEOUT_NOW again
         if self.role is StateRole.FOLLOWER and self.leader_id in (0, message.sender):
             self._campaign(pre_vote=False, force=True)

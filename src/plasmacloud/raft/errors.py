@@ -1,4 +1,4 @@
-"""What the consensus core refuses, and what is known when it does."""
+"""Errors raised by the Raft core."""
 
 from enum import Enum
 
@@ -6,21 +6,22 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 
 
 class RaftError(PlasmaError):
-    """Base of the errors of the consensus core."""
+    """Base class of Raft errors."""
 
 
 class NotLeader(RaftError):
-    """Only the leader takes proposals; nothing was appended. ``leader`` is the member to ask, 0 if unknown."""
+    """A non-leader received a proposal and appended nothing. ``leader`` is the leader's ID, or 0 if unknown."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
     def __init__(self, leader: int) -> None:
-        super().__init__(f"not the leader; ask member {leader:x}" if leader else "not the leader; none is known")
+        advice = f"ask member {leader:x}" if leader else "no leader is known"
+        super().__init__(f"this member is not the leader; {advice}")
         self.leader = leader
 
 
 class NoLeader(RaftError):
-    """No leader is known, so nobody can confirm a read or a transfer."""
+    """No leader is known, so a read index or leadership transfer cannot be requested."""
 
     exit_code = ExitCode.UNAVAILABLE
 
@@ -29,12 +30,12 @@ class NoLeader(RaftError):
 
 
 class ProposalRefusal(Enum):
-    """Why a leader did not take a proposal."""
+    """The reason why a leader refused a proposal."""
 
     TRANSFER = "leadership is being transferred"
     UNCOMMITTED = "too many bytes are waiting to be committed"
-    TOO_LARGE = "the proposal is larger than a log entry may be"
-    MEMBERSHIP = "another membership change is under way, or may be: this leader has not yet applied what it inherited"
+    TOO_LARGE = "the proposal exceeds the maximum size of a log entry"
+    MEMBERSHIP = "another membership change is under way, or the new leader has not yet applied earlier entries"
 
 
 class ProposalRefused(RaftError):
@@ -48,14 +49,14 @@ class ProposalRefused(RaftError):
 
 
 class TransferRefused(RaftError):
-    """Leadership cannot go to that member."""
+    """The target of a leadership transfer is not a voter."""
 
     def __init__(self, to: int) -> None:
-        super().__init__(f"member {to:x} is no voter", hint="transfer leadership to a voting member")
+        super().__init__(f"member {to:x} is not a voter", hint="transfer leadership to a voting member")
         self.to = to
 
 
 class StateLost(RaftError):
-    """This member's disk no longer holds what the member had promised to keep. It must not go on."""
+    """This member's disk has lost data that the member acknowledged. The member must stop."""
 
     exit_code = ExitCode.STORAGE

@@ -1,24 +1,24 @@
-"""The replica's log: what is durable, read through `StableLog`, followed by what is not yet known to be.
+"""The Raft log: a durable prefix read through `StableLog`, followed by an in-memory tail.
 
-Entries are handed to the disk by `take_unwritten` and stay in memory until the write is reported done by `written`.
-Several writes may be under way. When a new leader replaces entries whose write is still under way, the writes before
-it must not count for the replaced part any more: every open write remembers how far it still vouches for the log, and
-a truncation cuts that back. (An index and term alone would not do: an entry can be replaced and come back.)
+`take_unwritten` hands entries to the disk, and they stay in memory until `written` reports the write complete. Several
+writes may be in flight. If a new leader replaces entries that are still being written, the earlier writes must not
+count for the replaced part. Each open write therefore records the index up to which it makes the log durable, and
+truncation lowers that index. (An index and term are not enough, because an entry can be replaced and come back.)
 
-Positions, in ascending order::
+Invariants::
 
     applied <= applying <= min(commit, durable)          commit <= last_index
     durable <= handed <= last_index
 
-The log also knows which of its unapplied entries change the membership. Whoever proposed one had applied every one
-before it (`Raft.propose_membership`), so of several in a log **all but the last are committed**. A running replica
-knows that from its leader, who told it the commit index together with the entry. A restarted one may have lost it,
-because the commit index is not synced for its own sake; it is derived again from the log. Without that, a member that
-restarts two configurations behind could win an election with a majority that nobody else recognises any more.
+The log also tracks its unapplied membership entries. A leader proposes one only after applying all earlier ones
+(`Raft.propose_membership`), so **all but the last in a log are committed**. A running replica learns this from the
+commit index sent with the entry. A restarted replica may have lost that index, which is not synced on its own, so it
+derives it from the log again. Otherwise a member that restarts two configurations behind could win an election with an
+obsolete majority.
 
-The one exception to the lazy commit index: a change of the membership is handed out for applying only when the disk
-knows that it is committed (``hardened``). So no member ever falls back behind a configuration that it once had in
-force, and asks for the votes of members which have left since, and whose machines may be gone.
+There is one exception to the lazily persisted commit index: a membership change is applied only after a commit index
+that covers it is durable (``hardened``). A member therefore never reverts to an older configuration and requests votes
+from members that have since left and whose machines may be gone.
 """
 
 from collections import deque
@@ -32,26 +32,26 @@ _SCAN_BYTES = 4 * 1024 * 1024
 
 
 class StableLog(Protocol):
-    """Read-only view of the durable log; the write-ahead log implements it, and in tests a list does.
+    """A read-only view of the durable log, implemented by the write-ahead log and, in tests, by a list.
 
-    It may already show entries whose write is still under way: what is durable is decided by the order of `written`.
+    It may already include entries that are still being written; `RaftLog.written` decides what is durable.
     """
 
     def first_index(self) -> int:
-        """The first index available, which is the snapshot's index + 1."""
+        """Return the first available index, which is the snapshot index + 1."""
 
     def last_index(self) -> int:
-        """The last index available; ``first_index() - 1`` if there is none."""
+        """Return the last available index, or ``first_index() - 1`` if the log is empty."""
 
     def term(self, index: int) -> int:
-        """The term of an entry, also of the one before the first; only called within these bounds."""
+        """Return the term of an entry from ``first_index() - 1`` to ``last_index()``."""
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
-        """Entries ``[lo, hi)``, at least one, at most ``max_bytes`` unless the first alone is larger."""
+        """Return entries from ``[lo, hi)`` up to ``max_bytes`` in total, but always at least one."""
 
 
 class Write:
-    """One write under way: it vouches for the log up to ``upto``."""
+    """An in-flight write that makes the log durable up to ``upto``."""
 
     __slots__ = ("snapshot_index", "upto")
 
@@ -61,7 +61,7 @@ class Write:
 
 
 class RaftLog:
-    """Terms and entries by index, and how far they are written, committed and applied."""
+    """The log's entries and terms by index, with its durable, committed and applied positions."""
 
     def __init__(self, stable: StableLog, *, commit: int, applied: int) -> None:
         last = stable.last_index()
@@ -79,7 +79,7 @@ class RaftLog:
         self.last_index = last
         self._run_term = stable.term(last)  # the entries _run_start..last_index are all of this term
         self._run_start = last
-        self.memberships: deque[int] = deque()  # the unapplied entries that change the membership, ascending
+        self.memberships: deque[int] = deque()  # indexes of unapplied membership entries, ascending
         self._scan(applied + 1)
         known = self.memberships[-2] if len(self.memberships) > 1 else 0
         self.commit = min(max(commit, applied, known), last)
@@ -107,7 +107,7 @@ class RaftLog:
 
     @property
     def is_durable(self) -> bool:
-        """Whether all of it is on disk: no entry and no snapshot is still being written."""
+        """Whether the whole log is on disk, with no entry or snapshot still being written."""
         return self._snapshot is None and self.durable == self.last_index
 
     @property
@@ -116,10 +116,10 @@ class RaftLog:
         return self._run_term
 
     def term(self, index: int) -> int:
-        """The term of an entry. Raises `Compacted` or `Unavailable`."""
+        """Return the term of an entry. Raises `Compacted` or `Unavailable` if it is outside the log."""
         if index >= self._run_start:
             if index > self.last_index:
-                raise Unavailable(f"entry {index} is behind the end of the log, {self.last_index}")
+                raise Unavailable(f"entry {index} is beyond the last log entry, {self.last_index}")
             return self._run_term
         return self._stored_term(index)
 
@@ -135,13 +135,13 @@ class RaftLog:
         return self._stable.term(index)
 
     def matches(self, index: int, term: int) -> bool:
-        """Whether the log has that entry. A compacted one does not match: nobody can tell."""
+        """Return whether the log has an entry with this index and term. A compacted entry never matches."""
         if index > self.last_index or index < self.first_index - 1:
             return False
         return self.term(index) == term
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
-        """Entries ``[lo, hi)``, at least one; at most ``max_bytes`` unless the first is larger. Raises `Compacted`."""
+        """Return entries from ``[lo, hi)`` up to ``max_bytes``, but always at least one. Raises `Compacted`."""
         assert lo < hi <= self.last_index + 1
         if lo < self.first_index:
             raise Compacted(f"entry {lo} was compacted")
@@ -161,14 +161,14 @@ class RaftLog:
         return result
 
     def is_up_to_date(self, index: int, term: int) -> bool:
-        """Whether a log that ends so is at least as complete as this one (Raft §5.4.1)."""
+        """Return whether a log ending at this index and term is at least as up to date as ours (Raft §5.4.1)."""
         return term > self._run_term or (term == self._run_term and index >= self.last_index)
 
     def last_not_above(self, index: int, term: int) -> tuple[int, int]:
-        """The last entry at or before ``index`` whose term is at most ``term``: (its index, its term).
+        """Return the index and term of the last entry at or before ``index`` whose term is at most ``term``.
 
-        Two logs cannot match beyond it, so whole terms are skipped while a leader looks for the common prefix. Term 0
-        means that the search ended at compacted entries.
+        Two logs cannot match beyond that entry, so a leader can skip whole terms while it looks for the common prefix.
+        A returned term of 0 means that the search reached compacted entries.
         """
         index = min(index, self.last_index)
         first = self.first_index
@@ -179,10 +179,10 @@ class RaftLog:
             index -= 1
         return max(index, 0), 0
 
-    # -- growing ---------------------------------------------------------------------------------------------------
+    # -- appending -------------------------------------------------------------------------------------------------
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries, replacing what conflicts. They follow one another and the entry before the first."""
+        """Append consecutive entries, replacing any conflicting suffix. They must leave no gap in the log."""
         first = entries[0]
         if first.index <= self.last_index:
             self._truncate(first.index)
@@ -218,7 +218,7 @@ class RaftLog:
         assert self.durable <= self._handed <= self.last_index
 
     def first_new(self, entries: Sequence[Entry]) -> int:
-        """Position of the first of ``entries`` that the log lacks or contradicts; their number if there is none."""
+        """Return the position of the first entry that is missing or conflicts, or ``len(entries)`` if none does."""
         if entries and entries[0].index > self.last_index:
             return 0
         for position, entry in enumerate(entries):
@@ -230,21 +230,21 @@ class RaftLog:
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether there are entries (or a snapshot) that the disk was not given."""
+        """Whether some entries have not been handed to the disk yet."""
         return self._handed < self.last_index
 
     def take_unwritten(self) -> list[Entry]:
-        """The entries that the disk was not yet given."""
+        """Return the entries that have not been handed to the disk yet, and mark them as handed over."""
         entries = self._tail[self._handed + 1 - self._offset :]
         self._handed = self.last_index
         return entries
 
     def open_write(self) -> None:
-        """A write was handed out, which makes everything up to here durable once it is done."""
+        """Register a write whose completion makes everything handed over so far durable."""
         self._writes.append(Write(self._handed, self._snapshot[0] if self._snapshot else 0))
 
     def written(self) -> None:
-        """The oldest write under way is done."""
+        """Mark the oldest in-flight write as complete."""
         write = self._writes.popleft()
         snapshot = self._snapshot
         if snapshot is not None:
@@ -261,15 +261,15 @@ class RaftLog:
     # -- committing and applying -----------------------------------------------------------------------------------
 
     def commit_to(self, index: int) -> bool:
-        """Raise the commit index; returns whether it moved. It never falls."""
+        """Raise the commit index to ``index`` and return whether it advanced. It never decreases."""
         if index <= self.commit:
             return False
-        assert index <= self.last_index, "commit beyond the end of the log"
+        assert index <= self.last_index, "the commit index is beyond the end of the log"
         self.commit = index
         return True
 
     def has_committed(self, hardened: int) -> bool:
-        """Whether there are durable, committed entries that were not handed out for applying."""
+        """Return whether durable, committed entries are waiting to be applied."""
         applying = self._applying
         if applying >= self.commit or applying >= self.durable:
             return False
@@ -283,14 +283,12 @@ class RaftLog:
         return upto
 
     def needs_hardening(self, hardened: int) -> bool:
-        """Whether a change of the membership waits for a durable commit index beyond ``hardened``."""
+        """Return whether a membership change is waiting for a durable commit index above ``hardened``."""
         upto = min(self.commit, self.durable)
         return any(hardened < index <= upto for index in self.memberships)
 
     def take_committed(self, max_bytes: int, hardened: int) -> list[Entry]:
-        """The next entries to apply. All of them are durable here; of those that change the membership, the disk also
-        knows that they are committed.
-        """
+        """Return the next entries to apply. All are durable, and membership entries are at or below ``hardened``."""
         if not self.has_committed(hardened):
             return []
         hi = self._appliable(hardened) + 1
@@ -300,7 +298,7 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int) -> None:
-        """The state machine has applied everything up to ``index``."""
+        """Record that the state machine has applied all entries up to ``index``."""
         assert self.applied <= index <= self._applying
         self.applied = index
         while self.memberships and self.memberships[0] <= index:
@@ -308,13 +306,13 @@ class RaftLog:
 
     @property
     def has_unapplied_membership(self) -> bool:
-        """Whether a change of the membership is known to be committed and not yet in force here."""
+        """Whether a membership change is known to be committed but has not been applied here."""
         return bool(self.memberships) and self.memberships[0] <= self.commit
 
     # -- snapshots -------------------------------------------------------------------------------------------------
 
     def restore(self, index: int, term: int) -> None:
-        """Start over behind a snapshot: the log is empty and everything up to ``index`` is committed and applied."""
+        """Reset the log to start after a snapshot, with everything up to ``index`` committed and applied."""
         assert index > self.commit
         self._tail.clear()
         self.memberships.clear()

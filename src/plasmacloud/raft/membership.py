@@ -1,14 +1,13 @@
-"""Who belongs to the group: the data model of a configuration, and the arithmetic that leads from one to the next.
+"""Raft group configurations and the transitions between them.
 
 Voters form the quorum; during a joint change the ``outgoing`` voters form a second one (Raft thesis §4.3). Learners
-receive the log and count nowhere. ``learners_next`` are voters of the outgoing configuration which become learners
-once the joint phase ends: until then they still vote, so they may not yet be listed as learners.
+receive the log but never count toward a quorum. ``learners_next`` are outgoing voters that become learners when the
+joint phase ends; until then they still vote, so they cannot be listed as learners.
 
-The transitions are `simple`, `enter_joint` and `leave_joint`, with the meaning that they have in etcd's consensus
-library, and `change`, which picks between the first two. What makes them safe is one property: a majority that may
-decide before a transition and one that may decide after it always have a member in common. If the voters differ by at
-most one member, any two majorities of theirs overlap (§4.1). A joint configuration decides with a majority of the old
-voters *and* one of the new, so it overlaps with both sides. Nothing else leads anywhere.
+The only transitions are `simple`, `enter_joint` and `leave_joint`, as in etcd's Raft library; `change` chooses between
+the first two. They are safe because every quorum before a transition intersects every quorum after it. If the voter
+sets differ by at most one member, any two majorities overlap (§4.1). A joint configuration needs a majority of the old
+voters *and* of the new, so it overlaps with both.
 """
 
 import struct
@@ -27,13 +26,13 @@ MAX_MEMBERS = 65535
 
 
 class BadConfState(PlasmaError):
-    """Bytes are no configuration, or the configuration contradicts itself."""
+    """A configuration cannot be decoded or is inconsistent."""
 
 
 class ConfState(msgspec.Struct, frozen=True):
-    """A configuration. Ids are nonzero 64-bit numbers.
+    """A Raft group configuration. Member IDs are nonzero 64-bit numbers.
 
-    ``auto_leave`` asks the leader to end the joint phase by itself.
+    With ``auto_leave``, the leader ends the joint phase automatically.
     """
 
     voters: frozenset[int] = frozenset()
@@ -44,19 +43,19 @@ class ConfState(msgspec.Struct, frozen=True):
 
     @property
     def joint(self) -> bool:
-        """Whether two majorities are needed."""
+        """Whether this is a joint configuration, which needs two majorities."""
         return bool(self.outgoing)
 
     def all_voters(self) -> frozenset[int]:
-        """Every member that votes in one configuration or the other."""
+        """Return the voters of both the incoming and the outgoing configuration."""
         return self.voters | self.outgoing
 
     def all_members(self) -> frozenset[int]:
-        """Every member that receives the log."""
+        """Return all members that receive the log."""
         return self.voters | self.outgoing | self.learners | self.learners_next
 
     def is_voter(self, member: int) -> bool:
-        """Whether the member may stand for election and counts in a quorum."""
+        """Return whether the member may campaign and counts toward a quorum."""
         return member in self.voters or member in self.outgoing
 
     def check(self) -> None:
@@ -68,12 +67,12 @@ class ConfState(msgspec.Struct, frozen=True):
         if self.learners & self.all_voters():
             raise BadConfState("a member cannot be voter and learner at once")
         if not self.learners_next <= self.outgoing - self.voters:
-            raise BadConfState("only a leaving voter can be a learner-to-be")
+            raise BadConfState("learners_next may contain only voters that are leaving")
         if self.auto_leave and not self.outgoing:
-            raise BadConfState("only a joint configuration can be left")
+            raise BadConfState("auto_leave requires a joint configuration")
 
     def encode(self) -> bytes:
-        """The configuration as bytes; equal configurations have equal bytes."""
+        """Serialize the configuration. Equal configurations produce equal bytes."""
         groups = (self.voters, self.outgoing, self.learners, self.learners_next)
         ids = [member for group in groups for member in sorted(group)]
         counts = [len(group) for group in groups]
@@ -81,12 +80,12 @@ class ConfState(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, buffer: bytes | memoryview) -> Self:
-        """Read what `encode` wrote. Raises `BadConfState` on anything else."""
+        """Parse the output of `encode`. Raises `BadConfState` for anything else."""
         if len(buffer) < _HEADER.size:
-            raise BadConfState("configuration is cut short")
+            raise BadConfState("Raft configuration is truncated")
         flags, *counts = _HEADER.unpack_from(buffer)
         if len(buffer) != _HEADER.size + 8 * sum(counts) or flags & ~_AUTO_LEAVE:
-            raise BadConfState("configuration has a wrong length or unknown flags")
+            raise BadConfState("Raft configuration has a wrong length or unknown flags")
         ids = struct.unpack_from(f"<{sum(counts)}Q", buffer, _HEADER.size)
         groups: list[frozenset[int]] = []
         at = 0
@@ -103,7 +102,7 @@ class ConfState(msgspec.Struct, frozen=True):
 
 
 class ChangeKind(Enum):
-    """What is to become of a member. A learner is promoted by ADD_VOTER, a voter demoted by ADD_LEARNER."""
+    """The kind of a membership change. ADD_VOTER also promotes a learner, and ADD_LEARNER demotes a voter."""
 
     ADD_VOTER = "voter"
     ADD_LEARNER = "learner"
@@ -111,24 +110,24 @@ class ChangeKind(Enum):
 
 
 class Change(NamedTuple):
-    """One wish about one member. Member 0 is nobody: the change says nothing."""
+    """A requested change to one member. A change to member 0 is a no-op."""
 
     kind: ChangeKind
     member: int
 
 
 class Objection(Enum):
-    """Why a change cannot be made."""
+    """The reason why a membership change is invalid."""
 
     NO_VOTER = "no voter would be left"
     TOO_MANY = "more than one voter would change without a joint phase"
-    EMPTY = "a group without voters has nobody who could decide a joint change"
+    EMPTY = "a group without voters cannot enter a joint configuration"
     JOINT = "a joint change is under way and has to end first"
     NOT_JOINT = "no joint change is under way"
 
 
 class BadChange(PlasmaError):
-    """The change is not allowed in this configuration, which stays as it is."""
+    """The change is invalid for the current configuration, which is left unchanged."""
 
     def __init__(self, objection: Objection) -> None:
         super().__init__(f"membership change refused: {objection.value}")
@@ -136,9 +135,9 @@ class BadChange(PlasmaError):
 
 
 def simple(conf: ConfState, changes: Iterable[Change]) -> ConfState:
-    """The configuration after changes that touch any number of learners, but one voter at most.
+    """Return the configuration after changes that affect at most one voter and any number of learners.
 
-    Changes are idempotent and made in order, so the last one about a member counts. Raises `BadChange`.
+    Changes are idempotent and applied in order, so the last one for a member wins. Raises `BadChange`.
     """
     if conf.joint:
         raise BadChange(Objection.JOINT)
@@ -149,7 +148,7 @@ def simple(conf: ConfState, changes: Iterable[Change]) -> ConfState:
 
 
 def enter_joint(conf: ConfState, changes: Iterable[Change], *, auto_leave: bool) -> ConfState:
-    """The joint configuration that leads to any others: the old voters keep their say until `leave_joint`.
+    """Return the joint configuration for arbitrary changes. The old voters keep voting until `leave_joint`.
 
     Raises `BadChange`.
     """
@@ -161,7 +160,7 @@ def enter_joint(conf: ConfState, changes: Iterable[Change], *, auto_leave: bool)
 
 
 def leave_joint(conf: ConfState) -> ConfState:
-    """The configuration behind a joint one: its new voters decide alone, and who was to become a learner does.
+    """Return the configuration that follows a joint one: only the new voters vote, and pending learners join.
 
     Raises `BadChange`.
     """
@@ -171,9 +170,9 @@ def leave_joint(conf: ConfState) -> ConfState:
 
 
 def change(conf: ConfState, changes: Iterable[Change]) -> ConfState:
-    """Make changes in the cheapest way there is: at once if `simple` can, else by a joint phase that ends by itself.
+    """Apply changes with `simple` if possible, and otherwise through a joint configuration with ``auto_leave``.
 
-    Raises `BadChange`; also when no voter would be left.
+    Raises `BadChange`, for example if no voter would be left.
     """
     wanted = tuple(changes)
     try:
@@ -185,7 +184,7 @@ def change(conf: ConfState, changes: Iterable[Change]) -> ConfState:
 
 
 def _changed(conf: ConfState, changes: Iterable[Change]) -> ConfState:
-    """Make changes to the (incoming) voters and the learners."""
+    """Apply changes to the incoming voters and the learners."""
     voters, learners, learners_next = set(conf.voters), set(conf.learners), set(conf.learners_next)
     for kind, member in changes:
         if not member:
@@ -194,7 +193,7 @@ def _changed(conf: ConfState, changes: Iterable[Change]) -> ConfState:
             group.discard(member)
         if kind is ChangeKind.ADD_VOTER:
             voters.add(member)
-        elif kind is ChangeKind.ADD_LEARNER:  # nobody is voter and learner at once: an outgoing voter has to wait
+        elif kind is ChangeKind.ADD_LEARNER:  # an outgoing voter cannot be a learner until the joint phase ends
             (learners_next if member in conf.outgoing else learners).add(member)
     if not voters:
         raise BadChange(Objection.NO_VOTER)

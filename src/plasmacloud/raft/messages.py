@@ -1,11 +1,11 @@
-"""What members say to each other.
+"""Raft messages.
 
 One flat message type serves every purpose; the table says which fields a type uses besides ``to`` and ``sender``.
 
 ============================ ==========================================================================================
 APPEND                       term, index + log_term (the entry before ``entries``), entries, commit
 APPEND_RESPONSE              term, index (matched up to; or the refused ``index`` if reject), hint_index + hint_term
-COMMIT                       term, index + log_term (as APPEND), commit; wants no answer
+COMMIT                       term, index + log_term (as APPEND), commit; has no response
 HEARTBEAT                    term, commit (never above what the follower acknowledged), context (read round)
 HEARTBEAT_RESPONSE           term, context
 VOTE, PRE_VOTE               term (asked for), index + log_term (last entry), force (leadership transfer),
@@ -16,11 +16,11 @@ PROPOSE                      data; no term
 READ_INDEX                   context; no term
 READ_INDEX_RESPONSE          term, index, context
 TRANSFER_LEADER              context (the member to lead); no term
-TIMEOUT_NOW                  term, index + log_term (an entry without which it is void)
+TIMEOUT_NOW                  term, index + log_term (ignored unless the receiver has this entry)
 ============================ ==========================================================================================
 
-COMMIT exists so that a follower learns of a commit at once without the cost of an answer that says nothing: losing it
-is harmless, because the next APPEND and HEARTBEAT say the same.
+COMMIT tells a follower about a commit at once, without the cost of an empty response. Losing it is harmless, because
+the next APPEND or HEARTBEAT carries the same commit index.
 """
 
 from enum import IntEnum
@@ -31,7 +31,7 @@ from plasmacloud.storage.entry import Entry
 
 
 class MessageType(IntEnum):
-    """The kinds of messages. Numbers are part of the wire format."""
+    """Raft message types. The numbers are part of the wire format."""
 
     APPEND = 1
     APPEND_RESPONSE = 2
@@ -51,14 +51,14 @@ class MessageType(IntEnum):
 
 
 TERMLESS = frozenset({MessageType.PROPOSE, MessageType.READ_INDEX, MessageType.TRANSFER_LEADER})
-"""Requests that any member may make, whatever term it believes in."""
+"""Requests that carry no term and are accepted from any member."""
 
 FROM_LEADER = frozenset({MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT, MessageType.COMMIT})
-"""What only the leader of a term sends: receiving one tells who that is."""
+"""Messages that only a leader sends, and that therefore identify the leader of their term."""
 
 
 class Message(msgspec.Struct, gc=False):
-    """One message. Fields that a type does not use are zero."""
+    """A Raft message. Fields that its type does not use are zero."""
 
     type: MessageType
     to: int

@@ -1,10 +1,10 @@
-"""What the leader knows about one member's log, and how much it may send it.
+"""The leader's replication progress and flow control for one member.
 
-A member is in one of three states. PROBE: its log is not known to match; one append at a time, resent at most once
-per heartbeat. REPLICATE: it matches; appends are pipelined, as many as the window lets through. SNAPSHOT: it needs
-entries that are compacted; nothing is sent until the shell reports how the snapshot went.
+A member is in one of three states. In PROBE, its log is not known to match, so one append is sent at a time and resent
+at most once per heartbeat. In REPLICATE, its log matches and appends are pipelined up to the in-flight window. In
+SNAPSHOT, it needs compacted entries, and nothing is sent until the shell reports the result of the snapshot transfer.
 
-Invariant: ``0 <= match < next``. ``match`` never falls while the leader leads.
+Invariant: ``0 <= match < next``. ``match`` never decreases during a leader's term.
 """
 
 from collections import deque
@@ -12,7 +12,7 @@ from enum import Enum
 
 
 class ProgressState(Enum):
-    """How the leader treats a member."""
+    """The replication state of a member."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -20,7 +20,7 @@ class ProgressState(Enum):
 
 
 class Inflights:
-    """The appends that were sent and not yet acknowledged, limited by their number and by their bytes."""
+    """The window of unacknowledged appends, limited by count and by bytes."""
 
     __slots__ = ("_max_bytes", "_max_count", "_sent", "size_bytes")
 
@@ -41,27 +41,27 @@ class Inflights:
         return len(self._sent) >= self._max_count or self.size_bytes >= self._max_bytes
 
     def add(self, last_index: int, size_bytes: int) -> None:
-        """Note an append that ends at ``last_index``."""
+        """Record an append that ends at ``last_index``."""
         assert not self.full
         assert not self._sent or self._sent[-1][0] < last_index
         self._sent.append((last_index, size_bytes))
         self.size_bytes += size_bytes
 
     def free_to(self, index: int) -> None:
-        """Everything up to ``index`` arrived."""
+        """Release the appends acknowledged up to ``index``."""
         sent = self._sent
         while sent and sent[0][0] <= index:
             self.size_bytes -= sent.popleft()[1]
         assert self.size_bytes >= 0
 
     def clear(self) -> None:
-        """Forget everything: the appends are lost, or no longer matter."""
+        """Empty the window, because the appends were lost or no longer matter."""
         self._sent.clear()
         self.size_bytes = 0
 
 
 class Progress:
-    """One member, as its leader sees it."""
+    """The leader's view of one member's log."""
 
     __slots__ = (
         "check_due",
@@ -85,15 +85,15 @@ class Progress:
         self.next = next_index
         self.state = ProgressState.PROBE
         self.inflights = Inflights(max_inflight_messages, max_inflight_bytes)
-        self.pending_snapshot = 0  # index of the snapshot on its way, in state SNAPSHOT
-        self.paused = False  # in state PROBE: the probe is out, wait for its answer
+        self.pending_snapshot = 0  # index of the snapshot in transit, in state SNAPSHOT
+        self.paused = False  # in state PROBE: waiting for the response to a probe
         self.recent_active = False  # heard from since the last check-quorum
-        self.heard_tick = tick  # when it was last heard from; at first, since when that is waited for
-        self.commit_sent = 0  # highest commit index told to the member
-        self.commit_wanted = 0  # somebody at the member waits for the commit of this index
+        self.heard_tick = tick  # tick of the last contact; initially, of this object's creation
+        self.commit_sent = 0  # highest commit index sent to the member
+        self.commit_wanted = 0  # a request at the member is waiting for this index to commit
         self.read_round = 0  # latest read round the member confirmed
         self.match_at_heartbeat = 0
-        self.check_due = False  # nothing came back for a heartbeat interval: look whether appends were lost
+        self.check_due = False  # no progress for a heartbeat interval: check for lost appends
 
     def become_probe(self, *, paused: bool = False) -> None:
         """Go back to one append at a time, from the first entry not known to match."""
@@ -104,18 +104,18 @@ class Progress:
         self.commit_sent = 0
 
     def become_replicate(self) -> None:
-        """The logs match up to ``match``: pipeline from there."""
+        """Start pipelining appends after ``match``."""
         self._enter(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """A snapshot that ends at ``index`` is on its way."""
+        """Pause appends while a snapshot that ends at ``index`` is transferred."""
         assert index > self.match
         self._enter(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
 
     def snapshot_failed(self) -> None:
-        """The snapshot did not arrive: the member needs what it needed before."""
+        """Record that the snapshot transfer failed."""
         assert self.state is ProgressState.SNAPSHOT
         self.pending_snapshot = 0
 
@@ -127,7 +127,7 @@ class Progress:
         self.inflights.clear()
 
     def sent(self, last_index: int, size_bytes: int) -> None:
-        """An append with entries up to ``last_index`` went out."""
+        """Record an append with entries up to ``last_index``."""
         assert last_index >= self.next
         if self.state is ProgressState.REPLICATE:
             self.inflights.add(last_index, size_bytes)
@@ -137,23 +137,23 @@ class Progress:
             self.paused = True
 
     def acknowledge(self, index: int) -> bool:
-        """The member's log matches up to ``index``; returns whether that is news."""
-        news = index > self.match
-        if news:
+        """Record that the member's log matches up to ``index``, and return whether ``match`` advanced."""
+        advanced = index > self.match
+        if advanced:
             self.match = index
         if self.next <= index:
             self.next = index + 1
         self.inflights.free_to(index)
         assert 0 <= self.match < self.next
-        return news
+        return advanced
 
     def refuse(self, index: int, hint: int) -> bool:
-        """The member refused an append that follows ``index``; its log may match up to ``hint``.
+        """Handle the rejection of an append after ``index``; the member's log may match up to ``hint``.
 
-        Returns whether the answer was current, and so a new attempt is due.
+        Return True if the rejection is current and the leader should retry.
         """
         if index <= self.match:
-            return False  # answers an append from before the acknowledgement
+            return False  # a stale rejection from before the acknowledgement
         if self.state is ProgressState.REPLICATE:
             if index >= self.next:
                 return False
@@ -167,7 +167,7 @@ class Progress:
         return True
 
     def note_heartbeat(self) -> None:
-        """A periodic heartbeat goes out; see whether anything moved since the last one."""
+        """Record a periodic heartbeat, and set ``check_due`` if replication has stalled since the last one."""
         self.check_due = self.state is ProgressState.PROBE or (
             self.match == self.match_at_heartbeat and self.match + 1 < self.next
         )

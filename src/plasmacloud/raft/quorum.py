@@ -1,10 +1,10 @@
-"""Quorum arithmetic: what a majority, or two majorities at once, have agreed on.
+"""Quorum calculations for majority and joint configurations.
 
-Pure functions over numbers, kept apart from everything else so that they can be compared with a brute-force oracle.
-A *configuration* is a set of voter ids. During a membership change two of them are in force (joint consensus, Raft
-thesis §4.3) and a decision needs a majority of each.
+The functions are pure and self-contained so that tests can compare them with a brute-force oracle. A *configuration* is
+a set of voter IDs. During a membership change two are in force (joint consensus, Raft thesis §4.3), and a decision
+needs a majority of each.
 
-The empty configuration agrees to everything: it stands for "no second majority" in a joint configuration.
+The empty configuration agrees to everything, so it represents the absence of a second majority.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -14,7 +14,7 @@ INFINITY = 2**64 - 1  # the committed index of the empty configuration
 
 
 class VoteResult(Enum):
-    """Where an election stands."""
+    """The state of an election."""
 
     PENDING = "pending"  # neither a majority of grants nor of refusals yet
     LOST = "lost"  # can no longer be won
@@ -22,12 +22,12 @@ class VoteResult(Enum):
 
 
 def quorum_size(voter_count: int) -> int:
-    """How many voters are a majority."""
+    """Return the number of voters that form a majority."""
     return voter_count // 2 + 1
 
 
 def majority_index(acked: Sequence[int]) -> int:
-    """The highest index that a majority acknowledged; one value per voter, in any order."""
+    """Return the highest index acknowledged by a majority, given one index per voter in any order."""
     count = len(acked)
     if count == 0:
         return INFINITY
@@ -35,17 +35,17 @@ def majority_index(acked: Sequence[int]) -> int:
 
 
 def majority_committed(voters: Collection[int], acked: Mapping[int, int]) -> int:
-    """The highest index acknowledged by a majority of ``voters``; a missing acknowledgement counts as 0."""
+    """Return the highest index acknowledged by a majority of ``voters``; a missing acknowledgement counts as 0."""
     return majority_index([acked.get(voter, 0) for voter in voters])
 
 
 def joint_committed(incoming: Collection[int], outgoing: Collection[int], acked: Mapping[int, int]) -> int:
-    """The highest index acknowledged by a majority of both configurations."""
+    """Return the highest index acknowledged by a majority of both configurations."""
     return min(majority_committed(incoming, acked), majority_committed(outgoing, acked))
 
 
 def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """The result of an election among ``voters``, given the answers so far. Others' answers do not count."""
+    """Return the election result so far. Votes from members outside ``voters`` are ignored."""
     if not voters:
         return VoteResult.WON
     granted = refused = 0
@@ -65,7 +65,7 @@ def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> VoteRes
 
 
 def joint_vote(incoming: Collection[int], outgoing: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """The result of an election that both configurations must grant."""
+    """Return the result of an election that needs a majority of both configurations."""
     first, second = majority_vote(incoming, votes), majority_vote(outgoing, votes)
     if first is second:
         return first

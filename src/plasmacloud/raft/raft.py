@@ -1,8 +1,8 @@
-"""The replica as its shell sees it: time, messages and proposals in, Readys out.
+"""The Raft state machine: ticks, messages and proposals go in, and `Ready` batches come out.
 
-The shell's loop::
+The *shell*, the code that performs I/O for the replica, runs this loop::
 
-    raft.tick()                     # in a fixed interval
+    raft.tick()                     # at a fixed interval
     raft.step(message)              # for every message received
     raft.propose(data)              # for every batch of commands
     while raft.has_ready():
@@ -12,7 +12,7 @@ The shell's loop::
         apply(rd.committed); raft.applied_to(rd.committed[-1].index)
         answer(rd.read_states)      # each when the state machine has applied its index
 
-Nothing here does I/O, reads a clock or draws a number from anywhere but the generator it was given.
+The state machine does no I/O, reads no clock, and takes randomness only from the generator passed to it.
 """
 
 import random
@@ -34,7 +34,7 @@ __all__ = ["Config", "Raft", "Ready", "StableLog", "StateRole"]
 
 
 class Raft(Election):
-    """One replica of one group."""
+    """One replica of a Raft group."""
 
     def __init__(
         self,
@@ -45,10 +45,10 @@ class Raft(Election):
         applied: int,
         rng: random.Random,
     ) -> None:
-        """Start from what the disk holds: as a follower that knows no leader.
+        """Start from the stored state, as a follower without a known leader.
 
-        ``applied`` is the last index contained in the applied state, ``conf`` the configuration as of that index.
-        Raises `ConfigError`, `BadConfState`, and `StateLost` if log and applied state do not meet.
+        ``applied`` is the last index in the applied state, and ``conf`` is the configuration at that index. Raises
+        `ConfigError`, `BadConfState`, or `StateLost` if the applied index lies outside the log.
         """
         super().__init__(config, stable, hard_state, conf, applied, rng)
         self._pending_snapshot: SnapshotMark | None = None
@@ -70,7 +70,7 @@ class Raft(Election):
             MessageType.TRANSFER_LEADER: self._on_transfer_leader,
         }
 
-    # -- what can be read ------------------------------------------------------------------------------------------
+    # -- read-only state -------------------------------------------------------------------------------------------
 
     @property
     def commit(self) -> int:
@@ -94,11 +94,11 @@ class Raft(Election):
 
     @property
     def takes_proposals(self) -> bool:
-        """Whether a proposal made now would be appended, unless too much waits to be committed."""
+        """Whether this replica accepts proposals now, subject to the limit on uncommitted bytes."""
         return self.role is StateRole.LEADER and not self._transferee
 
     def status(self) -> Status:
-        """A copy of the state, for operators and tests."""
+        """Return a copy of the replica's state, for operators and tests."""
         progress = self.tracker.progress if self.role is StateRole.LEADER else {}
         return Status(
             id=self.id,
@@ -132,10 +132,11 @@ class Raft(Election):
     # -- time ------------------------------------------------------------------------------------------------------
 
     def tick(self, missed: int = 0) -> None:
-        """One tick of time has passed.
+        """Advance time by one tick.
 
-        ``missed``: so many more did before it, in which this process did not run. They are no evidence against a
-        leader, whose messages may wait unread, and so bring no election nearer; but for as long a leader was silent.
+        ``missed`` is the number of earlier ticks during which this process did not run. They do not count toward the
+        election timeout, because the leader's messages may be waiting unread. On a leader they do count toward the next
+        heartbeat.
         """
         self._ticks += 1
         self._election_elapsed += 1
@@ -149,12 +150,12 @@ class Raft(Election):
             self._time_out()
 
     def _time_out(self) -> None:
-        """Nothing was heard of a leader for an election timeout."""
+        """Handle an expired election timeout."""
         if self._promotable:
             self._election_elapsed = 0
             self.campaign()
         else:
-            self.leader_id = 0  # or the lease would protect it for ever, in case that a candidate counts on this vote
+            self.leader_id = 0  # otherwise the lease would never expire, and a candidate may need this vote
 
     def _tick_leader(self, missed: int) -> None:
         if self._transferee:
@@ -177,10 +178,10 @@ class Raft(Election):
             self._broadcast_heartbeat()
 
     def set_timeouts(self, election_ticks: int, heartbeat_ticks: int) -> None:
-        """Change the timeouts while running. Raises `ConfigError`, changing nothing.
+        """Change the timeouts at run time. Raises `ConfigError` and changes nothing if they are invalid.
 
-        A countdown under way keeps the fraction that has passed: neither does a shorter timeout start an election at
-        once, nor do repeated changes put one off for ever.
+        A running countdown keeps its elapsed fraction, so a shorter timeout does not trigger an immediate election and
+        repeated changes cannot postpone one forever.
         """
         config = msgspec.structs.replace(self.config, election_ticks=election_ticks, heartbeat_ticks=heartbeat_ticks)
         config.check()
@@ -193,9 +194,9 @@ class Raft(Election):
     # -- messages --------------------------------------------------------------------------------------------------
 
     def step(self, message: Message) -> None:
-        """Take in a message. What makes no sense (wrong term, not a member, not for us) is ignored.
+        """Process a received message. Invalid ones (wrong term, sender or recipient) are ignored.
 
-        Raises `StateLost` if it proves that this member's disk lost what it had acknowledged.
+        Raises `StateLost` if the message proves that this member's disk lost acknowledged entries.
         """
         if message.to != self.id or message.sender in (0, self.id):
             return
@@ -205,7 +206,7 @@ class Raft(Election):
         self._handlers[message.type](message)
 
     def _admit_term(self, message: Message) -> bool:
-        """Deal with a message of another term; returns whether it is to be handled (in the then current term)."""
+        """Handle the term of a message from another term, and return whether to process the message."""
         kind = message.type
         if message.term < self.term:
             self._answer_stale(message)
@@ -215,15 +216,15 @@ class Raft(Election):
                 self._defer_pre_vote(message)
             return False
         if kind is MessageType.PRE_VOTE or (kind is MessageType.PRE_VOTE_RESPONSE and not message.reject):
-            return True  # of a term that nobody has entered yet
+            return True  # pre-votes carry a future term, which must not be adopted
         self._become_follower(message.term, message.sender if kind in FROM_LEADER else 0)
         return True
 
     def _answer_stale(self, message: Message) -> None:
-        """Tell a leader or pre-candidate of the past about our term.
+        """Send our term to a leader or pre-candidate from an older term.
 
-        Without this, a replica with a raised term which a pre-vote (or a lease) keeps from being elected would ignore
-        its leader, and be ignored, for ever.
+        Otherwise a replica with a higher term, which pre-vote or the lease keeps from being elected, would ignore its
+        leader and be ignored forever.
         """
         if message.type in FROM_LEADER:
             self._respond(Message(MessageType.APPEND_RESPONSE, message.sender, self.id, self.term, reject=True))
@@ -233,7 +234,7 @@ class Raft(Election):
             self._learn_commit(message)  # the refusal of a member with a lower term
 
     def _on_propose(self, message: Message) -> None:
-        """A proposal that another member forwarded; if it cannot be taken, its origin finds out by a timeout."""
+        """Handle a forwarded proposal. If it is refused, the sender finds out through its timeout."""
         try:
             self.propose(message.data)
         except (NotLeader, ProposalRefused):
@@ -242,7 +243,7 @@ class Raft(Election):
     # -- Ready -----------------------------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether `ready` has something to hand out."""
+        """Return whether `ready` has work for the shell."""
         log = self.log
         handed = self._hard_state_handed
         return bool(
@@ -260,7 +261,7 @@ class Raft(Election):
         )
 
     def ready(self) -> Ready:
-        """Everything to be done since the last call."""
+        """Return the work that has accumulated since the last call."""
         if self.role is StateRole.LEADER:
             if self._sending_due:
                 self._pump()
@@ -294,10 +295,10 @@ class Raft(Election):
         return rd
 
     def _take_hard_state(self) -> HardState | None:
-        """The hard state if it changed. The commit index alone is no reason to write, but for a change of the
-        membership: it rides along.
+        """Return the hard state if it has changed.
 
-        It is capped at what is durable, so that a crash never leaves a commit index beyond the end of the log.
+        The commit index is saved along with other writes; it triggers a write only for a membership change. It is
+        capped at the durable index, so that a crash never leaves a commit index beyond the end of the log.
         """
         handed = self._hard_state_handed
         commit = max(handed.commit, min(self.log.commit, self.log.durable))
@@ -307,7 +308,7 @@ class Raft(Election):
         return self._hard_state_handed
 
     def advance(self, rd: Ready) -> None:
-        """What ``rd`` gave to the disk is durable. Readys are advanced in the order in which they were handed out."""
+        """Report that the writes of ``rd`` are durable. Readys must be advanced in the order they were returned."""
         if rd.number == 0:
             return
         done = self._in_flight.popleft()
@@ -320,19 +321,18 @@ class Raft(Election):
             self._note_own_durable()
 
     def applied_to(self, index: int) -> None:
-        """The state machine has applied everything up to ``index``."""
+        """Report that the state machine has applied all entries up to ``index``."""
         self.log.applied_to(index)
 
     # -- membership and snapshots ----------------------------------------------------------------------------------
 
     def apply_membership(self, conf: ConfState) -> None:
-        """Put a configuration into force, which a committed entry says. Raises `BadConfState`, changing nothing.
+        """Apply the configuration from a committed entry. Raises `BadConfState` and changes nothing if it is invalid.
 
-        Call it before `applied_to` says that the entry is applied: until then this replica does not stand for election
-        (its majority would be that of the past), and from then on the next change may be proposed.
+        Call this before reporting the entry to `applied_to`. Until that report the replica does not campaign, since its
+        quorum would be outdated; after it, the next change may be proposed.
 
-        A leader that is no voter any more hands over and steps down: what made it so is committed, and it may not
-        stand again.
+        A leader that is no longer a voter transfers leadership and steps down.
         """
         self.tracker.switch(conf, self.log.last_index + 1, self._ticks)
         self._quick, self._race_round = (), self._read_round + 1
@@ -349,7 +349,7 @@ class Raft(Election):
         self._release_reads()
 
     def report_snapshot(self, peer: int, success: bool) -> None:
-        """The shell's transfer of a snapshot to a member has ended. After a failure it is offered again later."""
+        """Report the end of a snapshot transfer to a member. After a failure, a snapshot is offered again later."""
         progress = self.tracker.progress.get(peer) if self.role is StateRole.LEADER else None
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
@@ -358,17 +358,17 @@ class Raft(Election):
         progress.become_probe(paused=True)
 
     def _on_snapshot(self, message: Message) -> None:
-        """A leader announces a snapshot. Its data comes through the shell, which then calls `restore`."""
+        """Handle a leader's snapshot announcement. The shell receives the data and then calls `restore`."""
         if self._hear_leader(message.sender) and message.index <= self.log.commit:
             self._acknowledge(message.sender, self.log.commit)
 
     def restore(self, index: int, term: int, conf: ConfState) -> bool:
-        """The shell holds a complete snapshot of the state as of entry ``index``; take it over?
+        """Offer a fully received snapshot at entry ``index``, and return whether it must be installed.
 
-        False: not needed, the log has that entry, go on as before. True: the log now starts behind it (what was handed
-        out for applying before is part of the snapshot, and no longer to be applied), and the next Ready says so: by
-        the time that Ready is advanced, the snapshot's state is in place, and the stable log is empty and starts at
-        ``index + 1``. Safe whatever the sender's term: a snapshot holds only committed entries.
+        False means that the log already has that entry. True means that the log now starts after it and the next Ready
+        carries the snapshot. Entries handed out earlier are covered by the snapshot and must no longer be applied.
+        Before that Ready is advanced, the snapshot must be installed and the stable log must be empty, starting at
+        ``index + 1``. This is safe regardless of the sender's term, because a snapshot holds only committed entries.
         """
         conf.check()
         if index <= self.log.commit:

@@ -1,18 +1,17 @@
-"""Heartbeats, and the linearizable reads that they confirm (Raft thesis §6.4).
+"""Heartbeats and linearizable reads by ReadIndex (Raft thesis §6.4).
 
-A read may be answered from the state machine once it has applied the *read index*: the commit index at a moment after
-the read began, at which this replica was certainly the leader. To be certain, the leader numbers its read rounds and
-sends the number with a heartbeat; a member that answers round r after it was sent confirms the leadership for that
-round and all before it. So one number per member suffices, and the confirmed round is the quorum's index over these
-numbers, with the same arithmetic that commits entries.
+A read may be served once the state machine has applied the *read index*: the commit index at some moment after the read
+began when this replica was certainly the leader. To confirm leadership, the leader numbers its read rounds and sends
+the number with a heartbeat. A response to round r confirms that round and all earlier ones, so one number per member
+suffices. The confirmed round is computed from these numbers in the same way as the commit index.
 
-Only as many members are asked as a quorum needs: those that answered first when all were asked. All are asked every
-`RACE_EVERY` rounds, while entries are under way, because a member's disk may keep it then, after a tick without an
-answer, and when a connection is lost. To ask all of them every time wakes each for nothing and the leader once more: in
-a cluster of three that is a third of what a linearizable read costs.
+Normally only a minimal quorum is asked: the members that responded first when all were last asked. All voters are asked
+every `RACE_EVERY` rounds, while entries are in flight (a member may be busy with its disk), after a tick without a
+response, and when a connection is lost. Asking all of them every time causes needless wakeups, which in a three-member
+cluster make up a third of the cost of a linearizable read.
 
-Reads that arrive while rounds are open share the next one. Nothing is confirmed before an entry of the leader's own
-term is committed: until then its commit index may lag behind what an earlier leader acknowledged.
+Reads that arrive while rounds are open share the next round. Nothing is confirmed until an entry of the leader's own
+term is committed, because until then its commit index may lag behind what an earlier leader acknowledged.
 """
 
 from plasmacloud.raft.core import Core
@@ -21,17 +20,17 @@ from plasmacloud.raft.messages import Message, MessageType
 from plasmacloud.raft.state import StateRole
 
 MAX_OPEN_ROUNDS = 2
-RACE_EVERY = 16  # rounds: so many wait at most for a member that has become slow, but not silent
+RACE_EVERY = 16  # rounds between asking all voters; bounds how long a slow member delays reads
 
 
 class Reads(Core):
-    """Heartbeats and read index."""
+    """The heartbeat and read index layer of `Raft`."""
 
     def read_index(self, context: int) -> None:
-        """Ask for an index as of which a read that begins now is linearizable.
+        """Request the index at which a read that begins now is linearizable.
 
-        The answer ``(context, index)`` arrives in `Ready.read_states`. It may never arrive (leader change, lost
-        message): the caller asks again. Raises `NoLeader`.
+        The result ``(context, index)`` arrives in `Ready.read_states`. It may be lost to a leader change or a dropped
+        message, so the caller must retry. Raises `NoLeader` if no leader is known.
         """
         if self.role is StateRole.LEADER:
             self._reads_waiting.append((self.id, context))
@@ -67,7 +66,7 @@ class Reads(Core):
                 self._ask_all_voters()
 
     def _ask_all_voters(self) -> None:
-        """For the open rounds; who is quick is seen anew."""
+        """Send the open rounds to all voters, and measure again which of them respond first."""
         if self._quick or not self._race_round:
             self._quick, self._race_round = (), self._read_round
         conf = self.tracker.conf
@@ -76,7 +75,7 @@ class Reads(Core):
                 self._send_heartbeat(member, progress.match)
 
     def _tell_commit(self, requests: list[tuple[int, int]]) -> None:
-        """Who is not asked gets no heartbeat, which would have brought the commit index that its reads wait for."""
+        """Schedule a commit notification for requesters that get no heartbeat in this round; their reads need it."""
         commit = self.log.commit
         for requester, _ in requests:
             progress = self.tracker.progress.get(requester)
@@ -85,14 +84,14 @@ class Reads(Core):
                 self._sending_due = True
 
     def _tick_reads(self) -> None:
-        """A round that was open at the last tick already waits for somebody slow."""
+        """Ask all voters if a round has been open since the previous tick."""
         oldest = self._read_batches[0][0] if self._read_batches else 0
         if self._quick and oldest and oldest == self._late_round:
             self._ask_all_voters()
         self._late_round = oldest
 
     def _not_quick(self, member: int) -> None:
-        """The member cannot be counted on."""
+        """Ask all voters if an unreachable member was part of the fastest quorum."""
         if member in self._quick:
             self._ask_all_voters()
 
@@ -120,7 +119,7 @@ class Reads(Core):
                     )
 
     def _note_quick(self, confirmed: int) -> None:
-        if not self.tracker.conf.outgoing:  # two quorums are rare and short: all are asked
+        if not self.tracker.conf.outgoing:  # joint configurations are rare and brief: keep asking all voters
             self._quick = tuple(
                 [
                     member
@@ -146,7 +145,7 @@ class Reads(Core):
         )
 
     def _broadcast_heartbeat(self) -> None:
-        """The periodic heartbeat. It repeats the open read round, whose first heartbeats may be lost."""
+        """Send the periodic heartbeat. It repeats the open read round, whose first heartbeats may have been lost."""
         for member, progress in self.tracker.peers(self.id):
             progress.note_heartbeat()
             self._send_heartbeat(member, progress.match)

@@ -1,8 +1,7 @@
-"""Log replication: what the leader sends, what a follower takes, when an entry is committed (Raft §5.3, §5.4).
+"""Log replication and commitment (Raft §5.3, §5.4).
 
-Nothing is sent at the moment it becomes sendable. `_pump` runs once per Ready and sends each member everything that
-is due, so that several proposals and acknowledgements of one round of the event loop leave as one append per member,
-and a commit index rides along with entries whenever there are some.
+Sending is deferred to `_pump`, which runs once per Ready. The proposals and acknowledgements of one event loop
+iteration thus produce one append per member, and the commit index is piggybacked on entries whenever there are any.
 """
 
 from plasmacloud.raft.errors import NotLeader, ProposalRefusal, ProposalRefused, StateLost
@@ -15,24 +14,24 @@ from plasmacloud.storage.entry_codec import make_entry
 
 
 class Replication(Reads):
-    """Proposals, appends, acknowledgements, commit."""
+    """The log replication layer of `Raft`."""
 
     # -- the leader's log ------------------------------------------------------------------------------------------
 
     def propose(self, data: bytes) -> tuple[int, int]:
-        """Append an entry of commands; returns its (term, index), by which its fate can be told.
+        """Append a command entry and return its (term, index), which identifies it when it is committed or replaced.
 
-        Raises `NotLeader` and `ProposalRefused`; in both cases nothing was appended.
+        Raises `NotLeader` or `ProposalRefused`; in both cases nothing was appended.
         """
         return self._propose(EntryKind.COMMANDS, data)
 
     def propose_membership(self, data: bytes) -> tuple[int, int]:
-        """Append an entry that changes the membership once it is applied; returns its (term, index).
+        """Append a membership entry, which takes effect when applied, and return its (term, index).
 
-        One at a time: the next is taken when this one is applied *here*. A new leader first applies everything that
-        it inherited and the entry with which its term began: it cannot know which of it is committed, and a change
-        that builds on a configuration which no majority has confirmed in this term could bring two disjoint majorities
-        about (the gap in Raft's single-server changes that was found in 2015). Raises as `propose` does.
+        The next change is accepted only after this one is applied *on this replica*. A new leader first applies all
+        inherited entries and the first entry of its own term. It cannot know which of them are committed, and a change
+        based on a configuration that no majority confirmed in this term could create two disjoint majorities (the bug
+        in Raft's single-server changes found in 2015). Raises the same errors as `propose`.
         """
         if self.role is StateRole.LEADER and self.membership_pending:
             raise ProposalRefused(ProposalRefusal.MEMBERSHIP)
@@ -40,13 +39,13 @@ class Replication(Reads):
 
     @property
     def membership_pending(self) -> bool:
-        """Whether a membership change has to wait, because one before it is, or may be, not yet in force."""
+        """Whether a membership change must wait because an earlier one may not have been applied yet."""
         return bool(self.log.memberships) or self.log.applied < self._term_start
 
     def notify_commit_now(self, member: int) -> None:
-        """Somebody at ``member`` waits for what was proposed so far: tell it of that commit without delay.
+        """Notify ``member`` as soon as the entries proposed so far commit, because a request there is waiting.
 
-        Nothing happens on a replica that does not lead, and without ``lazy_commit`` every commit is told at once.
+        This has no effect on a non-leader, or without ``lazy_commit``, where every commit is announced at once.
         """
         progress = self.tracker.progress.get(member)
         if progress is not None:
@@ -74,7 +73,7 @@ class Replication(Reads):
         return index
 
     def _advance_commit(self) -> None:
-        """Commit what a quorum holds, provided that it is an entry of this term (Raft §5.4.2)."""
+        """Commit the highest index held by a quorum, provided that its entry is from this term (Raft §5.4.2)."""
         index = self.tracker.committed_index()
         if index < self._term_start or not self.log.commit_to(index):
             return
@@ -85,7 +84,7 @@ class Replication(Reads):
         self._sending_due = True
 
     def _note_own_durable(self) -> None:
-        """The leader's own disk reached further: it counts itself only now."""
+        """Count the leader's own entries toward the quorum, now that they are durable."""
         progress = self.tracker.progress.get(self.id)
         if progress is not None and progress.acknowledge(self.log.durable):
             self._advance_commit()
@@ -93,7 +92,7 @@ class Replication(Reads):
     # -- sending ---------------------------------------------------------------------------------------------------
 
     def _pump(self) -> None:
-        """Send every member what is due: entries as the windows allow, else the news of a commit if that is urgent."""
+        """Send each member the entries that its window allows, or else a commit notification if one is due."""
         self._sending_due = False
         last, commit = self.log.last_index, self.log.commit
         at_once, self._news_due = self._news_due or not self.config.lazy_commit, False
@@ -111,7 +110,7 @@ class Replication(Reads):
                 self._send_append(member, progress)
 
     def _send_append(self, to: int, progress: Progress) -> bool:
-        """Send what follows, or a snapshot if that is compacted; returns whether an append went out."""
+        """Send the next entries, or a snapshot if they were compacted. Return whether an append was sent."""
         log = self.log
         before = progress.next - 1
         try:
@@ -144,7 +143,7 @@ class Replication(Reads):
         return True
 
     def _send_empty(self, kind: MessageType, to: int, progress: Progress) -> None:
-        """Send an append without entries (it finds out whether earlier ones were lost) or the news of a commit."""
+        """Send a commit notification, or an empty append that detects whether earlier appends were lost."""
         before = progress.next - 1
         try:
             log_term = self.log.term(before)
@@ -165,7 +164,7 @@ class Replication(Reads):
         progress.commit_sent = self.log.commit
 
     def _send_snapshot(self, to: int, progress: Progress) -> None:
-        """Announce a snapshot of the applied state; the shell brings the data and reports how it went."""
+        """Announce a snapshot of the applied state. The shell transfers the data and reports the result."""
         index = self.log.applied
         self._messages.append(
             Message(
@@ -181,7 +180,7 @@ class Replication(Reads):
         )
         progress.become_snapshot(index)
 
-    # -- a follower's part -----------------------------------------------------------------------------------------
+    # -- follower side ---------------------------------------------------------------------------------------------
 
     def _on_append(self, message: Message) -> None:
         if not _is_sound(message) or not self._hear_leader(message.sender):
@@ -202,7 +201,7 @@ class Replication(Reads):
         self._acknowledge(message.sender, last_new)
 
     def _acknowledge(self, leader: int, index: int) -> None:
-        """Promise to hold the log up to ``index``, once it is durable. One answer serves several appends."""
+        """Acknowledge the log up to ``index`` once it is durable. One response covers several appends."""
         pending = self._pending_ack
         if pending is not None and pending.to == leader and pending.term == self.term:
             pending.index = max(pending.index, index)
@@ -234,8 +233,8 @@ class Replication(Reads):
             return
         if message.commit > self.log.last_index:
             raise StateLost(
-                f"entry {message.commit} is committed with this member's help, but its log ends at "
-                f"{self.log.last_index}: the disk lost what it had acknowledged",
+                f"this member acknowledged committed entry {message.commit}, but its log ends at "
+                f"{self.log.last_index}: its disk has lost data",
                 hint="remove this member and add it again with an empty directory",
             )
         self.log.commit_to(message.commit)
@@ -243,7 +242,7 @@ class Replication(Reads):
             Message(MessageType.HEARTBEAT_RESPONSE, message.sender, self.id, self.term, context=message.context)
         )
 
-    # -- the answers -----------------------------------------------------------------------------------------------
+    # -- responses -------------------------------------------------------------------------------------------------
 
     def _on_append_response(self, message: Message) -> None:
         progress = self._member(message.sender)
@@ -254,8 +253,8 @@ class Replication(Reads):
             return
         index = message.index
         if index > self.log.last_index:
-            return  # nobody can hold what the leader does not
-        news = progress.acknowledge(index)
+            return  # a member cannot have entries that the leader lacks
+        advanced = progress.acknowledge(index)
         if progress.state is not ProgressState.REPLICATE:
             self._sending_due = True
             if progress.state is ProgressState.PROBE:
@@ -264,18 +263,18 @@ class Replication(Reads):
             elif progress.match + 1 >= self.log.first_index:
                 progress.become_replicate()
         elif progress.next <= self.log.last_index:
-            self._sending_due = True  # the window has room again
-        if news and index > self.log.commit:
+            self._sending_due = True  # the window has free capacity again
+        if advanced and index > self.log.commit:
             self._advance_commit()
         self._after_progress(message.sender, progress)
 
     def _after_progress(self, member: int, progress: Progress) -> None:
-        """Hook for the part that hands over leadership: the member's log has grown."""
+        """Hook for leadership transfer, called when a member's log may have caught up."""
 
     def _on_refusal(self, progress: Progress, message: Message) -> None:
         hint = message.hint_index
         if message.hint_term:
-            # what precedes the hint on our side in a higher term cannot be in the member's log
+            # our entries up to the hint that have a higher term cannot be in the member's log
             hint = self.log.last_not_above(hint, message.hint_term)[0]
         if progress.refuse(message.index, hint):
             self._sending_due = True
@@ -292,12 +291,12 @@ class Replication(Reads):
             elif progress.state is ProgressState.REPLICATE:
                 self._send_empty(MessageType.APPEND, message.sender, progress)
         if message.sender == self._transferee:
-            self._after_progress(message.sender, progress)  # the word to take over may be lost, or have come too early
+            self._after_progress(message.sender, progress)  # TIMEOUT_NOW may have been lost or have arrived too early
         self._confirm_round(message.sender, message.context)
 
 
 def _is_sound(message: Message) -> bool:
-    """Whether the entries follow one another and the one they claim to follow."""
+    """Return whether the entries have consecutive indexes and valid terms, following the message's index and term."""
     index, term = message.index, message.log_term
     for entry in message.entries:
         index += 1

@@ -1,4 +1,4 @@
-"""The vocabulary of a replica: its settings, its roles, what it hands out, what it tells about itself."""
+"""Data types of a Raft replica: configuration, roles, `Ready` batches and status."""
 
 from enum import Enum
 
@@ -11,7 +11,7 @@ from plasmacloud.storage.entry import Entry, HardState
 
 
 class StateRole(Enum):
-    """What the replica currently is."""
+    """The current role of a replica."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -20,13 +20,13 @@ class StateRole(Enum):
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of one replica; the same for all members but for the id.
+    """Settings of one replica. They are the same for all members except for ``id``.
 
-    An election starts after one to one and two thirds times ``election_ticks`` without a leader's message; a
-    leader sends heartbeats every ``heartbeat_ticks``. When connections to the leader break, followers start their
-    pre-votes ``hint_stagger_ticks`` apart. With ``lazy_commit`` the leader tells the others of a commit in the next
-    append, or at the next tick, whichever comes first: under load that saves every second message. A member where
-    somebody waits for the news gets it at once (`Raft.notify_commit_now`).
+    An election starts after 1 to 5/3 times ``election_ticks`` without a message from the leader, which sends heartbeats
+    every ``heartbeat_ticks``. When their connections to the leader break, followers start pre-votes
+    ``hint_stagger_ticks`` apart. With ``lazy_commit``, the leader announces a commit with the next append or at the
+    next tick, which halves the number of messages under load. A member with a waiting request is still notified at once
+    (`Raft.notify_commit_now`).
     """
 
     id: int
@@ -43,12 +43,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     lazy_commit: bool = False
 
     def check(self) -> None:
-        """Raise `ConfigError` if the settings cannot work."""
+        """Raise `ConfigError` if the settings are invalid."""
         if not 0 < self.id < 2**64:
             raise ConfigError(f"member id {self.id} must be nonzero and fit 64 bits")
         if not 0 < self.heartbeat_ticks < self.election_ticks:
             raise ConfigError(
-                f"heartbeat of {self.heartbeat_ticks} ticks does not fit an election timeout of {self.election_ticks}",
+                f"heartbeat interval ({self.heartbeat_ticks} ticks) must be positive and shorter than "
+                f"the election timeout ({self.election_ticks} ticks)",
                 hint="make the election timeout several heartbeat intervals long",
             )
         limits = (
@@ -60,11 +61,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             self.max_apply_bytes,
         )
         if min(limits) <= 0:
-            raise ConfigError("every limit must be positive")
+            raise ConfigError("every Raft limit must be positive")
 
 
 class SnapshotMark(msgspec.Struct, frozen=True):
-    """What a snapshot covers: everything up to ``index``, and who belonged to the group then."""
+    """Snapshot metadata: the index and term of the last included entry, and the configuration at that point."""
 
     index: int
     term: int
@@ -72,13 +73,13 @@ class SnapshotMark(msgspec.Struct, frozen=True):
 
 
 class Ready(msgspec.Struct, gc=False):
-    """What the shell has to do. Handed out once; several may be under way.
+    """A batch of work for the shell. Each is returned once, and several may be in flight.
 
-    ``hard_state``, ``snapshot`` and ``entries`` go to the disk in the order of the Readys; ``must_sync`` tells that
-    they must be durable before `Raft.advance`. ``messages`` may leave at once: they either promise nothing, or the
-    promise is durable already. ``after_sync`` leaves only when this Ready *and all before it* are durable.
-    ``committed`` is durable here and may be applied at once. An entry whose index is at or below the log's last one
-    replaces everything from there on. ``number`` is 0 if there is nothing to wait for: `Raft.advance` is then optional.
+    ``hard_state``, ``snapshot`` and ``entries`` must be written in the order of the Readys, and with ``must_sync`` be
+    durable before `Raft.advance`. An entry at or below the log's last index replaces the log from that index on.
+    ``messages`` may be sent at once, because they depend on nothing that is not durable. ``after_sync`` may be sent
+    only when this Ready *and all earlier ones* are durable. ``committed`` is durable locally and may be applied at
+    once. If ``number`` is 0, there is nothing to wait for and `Raft.advance` is optional.
     """
 
     hard_state: HardState | None = None
@@ -110,7 +111,7 @@ class ProgressStatus(msgspec.Struct, frozen=True):
 
 
 class Status(msgspec.Struct, frozen=True):
-    """A copy of a replica's state, for operators and tests. ``progress`` is empty unless it leads."""
+    """A copy of a replica's state, for operators and tests. ``progress`` is empty except on the leader."""
 
     id: int
     role: StateRole

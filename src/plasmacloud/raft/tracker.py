@@ -1,7 +1,7 @@
-"""The members of the group with their progress and votes, and what their quorums say.
+"""Progress and votes of all members, and the quorum results derived from them.
 
-The configuration is the truth; the lists of progress per majority are derived from it once per change, because the
-quorum of match indexes is computed for every acknowledgement.
+The per-majority progress lists are derived once per configuration change, because the commit index is recomputed for
+every acknowledgement.
 """
 
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from plasmacloud.raft.quorum import VoteResult, joint_vote, majority_index
 
 
 class Tracker:
-    """Progress of every member of a configuration, this one included."""
+    """Tracks the progress and votes of every member of a configuration, including the local one."""
 
     def __init__(self, conf: ConfState, max_inflight_messages: int, max_inflight_bytes: int) -> None:
         self._window = (max_inflight_messages, max_inflight_bytes)
@@ -24,10 +24,10 @@ class Tracker:
         self.switch(conf, next_index=1, tick=0)
 
     def switch(self, conf: ConfState, next_index: int, tick: int) -> None:
-        """Take over a configuration: who stays keeps its progress, who is new starts as a probe at ``next_index``.
+        """Switch to a new configuration. Existing members keep their progress; new ones are probed at ``next_index``.
 
-        New members count as recently active, or a check-quorum right after the change would depose the leader before
-        they had a chance to answer.
+        New members count as recently active, so that a check-quorum right after the change does not depose the leader
+        before they can respond.
         """
         conf.check()
         before = self.progress
@@ -41,7 +41,7 @@ class Tracker:
         self._adopt(conf)
 
     def reset(self, next_index: int, tick: int) -> None:
-        """A new term: nothing is known about anybody."""
+        """Reset all progress and votes for a new term."""
         self.votes = {}
         self.progress = {member: Progress(next_index, *self._window, tick) for member in self.progress}
         self._adopt(self.conf)
@@ -52,34 +52,34 @@ class Tracker:
         self._outgoing = [self.progress[member] for member in conf.outgoing]
 
     def peers(self, own_id: int) -> Iterator[tuple[int, Progress]]:
-        """Everybody else, in ascending order of id."""
+        """Iterate over the other members in ascending ID order."""
         return ((member, progress) for member, progress in self.progress.items() if member != own_id)
 
     def committed_index(self) -> int:
-        """The highest index that the voters' quorum (both of them, if joint) holds durably."""
+        """Return the highest index that a quorum of voters (both quorums, if joint) holds durably."""
         index = majority_index([progress.match for progress in self._incoming])
         if self._outgoing:
             index = min(index, majority_index([progress.match for progress in self._outgoing]))
         return index
 
     def confirmed_round(self) -> int:
-        """The latest read round that the voters' quorum confirmed."""
+        """Return the latest read round that a quorum of voters has confirmed."""
         confirmed = majority_index([progress.read_round for progress in self._incoming])
         if self._outgoing:
             confirmed = min(confirmed, majority_index([progress.read_round for progress in self._outgoing]))
         return confirmed
 
     def record_vote(self, member: int, granted: bool) -> None:
-        """Count an answer. A grant replaces an earlier refusal (a deferred pre-vote grant), never the other way."""
+        """Record a vote. A grant replaces an earlier refusal (a deferred pre-vote), but not the reverse."""
         if granted or member not in self.votes:
             self.votes[member] = granted
 
     def tally(self) -> VoteResult:
-        """Where the election stands."""
+        """Return the current result of the election."""
         return joint_vote(self.conf.voters, self.conf.outgoing, self.votes)
 
     def quorum_active(self, own_id: int) -> bool:
-        """Whether a quorum was heard from since the last call of `forget_activity`."""
+        """Return whether a quorum was heard from since the last call to `forget_activity`."""
         active = {member: progress.recent_active or member == own_id for member, progress in self.progress.items()}
         return joint_vote(self.conf.voters, self.conf.outgoing, active) is VoteResult.WON
 

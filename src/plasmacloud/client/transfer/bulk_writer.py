@@ -1,6 +1,6 @@
-"""Very many writes to a store that nobody else writes to, in transactions of bounded size.
+"""Bulk writes in transactions of bounded size, to a store that has no other writer.
 
-Each sets a key or deletes it, whatever was there. So one whose outcome is unknown is simply made again.
+Every operation sets or deletes a key unconditionally, so a transaction with an unknown outcome is simply retried.
 """
 
 import asyncio
@@ -13,16 +13,16 @@ from plasmacloud.client.errors import NotExecuted, OutcomeUnknown, RequestRefuse
 from plasmacloud.client.ops import Delete, Put, Txn
 
 MAX_OPS: Final = 100
-"""Of a transaction; the API allows 128."""
+"""The maximum number of operations per transaction. The API allows 128."""
 _MAX_BYTES: Final = 1 << 20
-_OP_BYTES: Final = 64  # of an operation beside key and value
-_AT_ONCE: Final = 8  # transactions on their way
-_PATIENCE_S: Final = 60.0
+_OP_BYTES: Final = 64  # overhead per operation, besides key and value
+_MAX_IN_FLIGHT: Final = 8  # concurrent transactions
+_RETRY_TIMEOUT_S: Final = 60.0
 _PAUSE_S: Final = 0.2
 
 
 class StoreWriter:
-    """With ``async with``, everything of `add` is done at its end."""
+    """Batches writes into transactions. Leaving ``async with`` waits for everything passed to `add`."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -47,7 +47,7 @@ class StoreWriter:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def add(self, op: Put | Delete) -> None:
-        """Write it with others, in no order; waits while many are on their way."""
+        """Queue an operation to be written in any order. Waits while too many transactions are in flight."""
         size = _size(op)
         if len(self._ops) == MAX_OPS or self._size_bytes + size > _MAX_BYTES:
             await self._begin()
@@ -55,7 +55,7 @@ class StoreWriter:
         self._size_bytes += size
 
     async def _begin(self) -> None:
-        while len(self._tasks) >= _AT_ONCE:
+        while len(self._tasks) >= _MAX_IN_FLIGHT:
             await self._wait()
         if self._ops:
             self._tasks.add(asyncio.create_task(self._write(self._ops)))
@@ -67,7 +67,7 @@ class StoreWriter:
             task.result()
 
     async def write(self, ops: Sequence[Put | Delete]) -> None:
-        """Write these in order, together if they are not too many or too large."""
+        """Write operations in order, in a single transaction if they fit."""
         begin = size_bytes = 0
         for at, op in enumerate(ops):
             size = _size(op)
@@ -80,7 +80,7 @@ class StoreWriter:
 
     async def _write(self, ops: Sequence[Put | Delete]) -> None:
         loop = asyncio.get_running_loop()
-        until = loop.time() + _PATIENCE_S
+        until = loop.time() + _RETRY_TIMEOUT_S
         while True:
             try:
                 await self._client.txn(Txn().then(*ops))
@@ -92,7 +92,7 @@ class StoreWriter:
             except RequestRefused as error:
                 key = max(ops, key=_size).key
                 raise RequestRefused(
-                    f"{error} (the largest of the keys written: {key!r})",
+                    f"{error} (largest key-value pair in the batch: {key!r})",
                     code=error.code,
                     reason=error.reason,
                     attempts=error.attempts,

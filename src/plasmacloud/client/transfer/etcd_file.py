@@ -1,7 +1,6 @@
-"""The data of an etcd member as a file: ``member/snap/db`` of its data directory, or what `etcdctl snapshot save` makes
-of it, which ends with a hash.
+"""Reader for etcd databases: ``member/snap/db``, or the output of `etcdctl snapshot save`, which appends a hash.
 
-In the file every change since the last compaction is a record under its revision.
+The file stores every change since the last compaction as a record keyed by its revision.
 """
 
 import hashlib
@@ -19,13 +18,13 @@ from plasmacloud.storage.bbolt import BboltFile, DamagedBbolt, NotBbolt, Value
 _HASH_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
 _REVISION_BYTES: Final = 17
-"""Of a record's name: the revision, a ``_``, and the number within that revision; a ``t`` behind it: deleted."""
+"""The length of a record key: revision, ``_`` and sub-revision. A trailing ``t`` marks a tombstone."""
 
 
 class EtcdRecord(NamedTuple):
-    """A change. ``sub``: its number within the revision. Of a deletion ``kv`` has the key only.
+    """One change to a key. For a deletion, ``kv`` holds only the key.
 
-    ``is_newest``: it says how the key is in the end.
+    ``sub`` is the position within the revision. ``is_newest`` marks the record that holds the key's current value.
     """
 
     revision: int
@@ -36,13 +35,13 @@ class EtcdRecord(NamedTuple):
 
 
 class NotEtcd(NotBbolt):
-    """The file is no database of etcd."""
+    """The file is not an etcd database."""
 
 
 class EtcdFile:
-    """Open for reading. Use it in a ``with``.
+    """An etcd database file, opened read-only. Use it as a context manager.
 
-    Raises `NotEtcd` for any other file, `DamagedBbolt` for one that is incomplete or was altered.
+    Raises `NotEtcd` for any other kind of file, and `DamagedBbolt` if the file is truncated or corrupt.
     """
 
     def __init__(self, path: Path) -> None:
@@ -50,11 +49,11 @@ class EtcdFile:
         try:
             self._file = BboltFile(path)
         except NotBbolt as error:
-            raise NotEtcd(f"{path} is no database of etcd", hint=_hint(path)) from error
+            raise NotEtcd(f"{path} is not an etcd database", hint=_hint(path)) from error
         try:
             self._buckets = self._file.buckets()
             if b"key" not in self._buckets or b"meta" not in self._buckets:
-                raise NotEtcd(f"{path} is a database (bbolt), but not one of etcd 3", hint=_hint(path))
+                raise NotEtcd(f"{path} is a bbolt file, but not an etcd 3 database", hint=_hint(path))
             self.has_hash = self._check_hash()
             self.revision, self._living = self._read_keys()
             self.leases = dict(self._read_leases())
@@ -71,16 +70,16 @@ class EtcdFile:
         self._file.__exit__(kind, error, trace)
 
     def __len__(self) -> int:
-        """How many keys there are."""
+        """Return the number of live keys."""
         return len(self._living)
 
     def __iter__(self) -> Iterator[types.KeyValue]:
-        """The keys in order, with their values."""
+        """Yield the live key-value pairs in key order."""
         for key in sorted(self._living):
             yield types.key_value(kv_pb2.KeyValue.FromString(self._file[self._living[key]]))
 
     def records(self) -> Iterator[EtcdRecord]:
-        """All changes that are left, in their order."""
+        """Yield all changes in the file in revision order."""
         for name, value in self._items(b"key"):
             kv = kv_pb2.KeyValue.FromString(self._file[value])
             revision, sub = int.from_bytes(name[:8], "big"), int.from_bytes(name[9:_REVISION_BYTES], "big")
@@ -88,27 +87,27 @@ class EtcdFile:
 
     @property
     def compact_revision(self) -> int:
-        """What was before it is forgotten, or about to be; -1: nothing."""
+        """The latest finished or scheduled compaction revision, or -1 if there is none."""
         return max(self._compactions(), default=-1)
 
     @property
     def has_users(self) -> bool:
-        """Whether etcd asked clients for a password."""
+        """Whether authentication was enabled."""
         return any(name == b"authEnabled" and self._file[value] == b"\1" for name, value in self._items(b"auth"))
 
     @property
     def users_revision(self) -> int:
-        """How often users and roles were changed."""
+        """The auth revision, which counts changes to users and roles."""
         revisions = [self._file[value] for name, value in self._items(b"auth") if name == b"authRevision"]
         return max((int.from_bytes(revision, "big") for revision in revisions), default=1)
 
     def users(self) -> Iterator[auth_pb2.User]:
-        """With the hashes of their passwords."""
+        """Yield the users, including their password hashes."""
         for _, value in self._items(b"authUsers"):
             yield auth_pb2.User.FromString(self._file[value])
 
     def roles(self) -> Iterator[auth_pb2.Role]:
-        """And what they permit."""
+        """Yield the roles with their permissions."""
         for _, value in self._items(b"authRoles"):
             yield auth_pb2.Role.FromString(self._file[value])
 
@@ -126,26 +125,26 @@ class EtcdFile:
                 digest.update(data)
                 left -= len(data)
             if file.read() != digest.digest():
-                raise DamagedBbolt(f"{self.path} is damaged: the hash at its end is that of other data")
+                raise DamagedBbolt(f"{self.path} is damaged: its trailing hash does not match its contents")
         return True
 
     def _read_keys(self) -> tuple[int, dict[bytes, Value]]:
-        """The newest revision, and where the newest record of each living key is."""
+        """Return the latest revision and the location of each live key's latest record."""
         living: dict[bytes, Value] = {}
         revision = 1
         for name, value in self._items(b"key"):
             if len(name) < _REVISION_BYTES:
-                raise DamagedBbolt(f"{self.path}: a record without a revision")
+                raise DamagedBbolt(f"{self.path} is damaged: a record has no revision")
             try:
                 key = kv_pb2.KeyValue.FromString(self._file[value]).key
             except DecodeError as error:
-                raise DamagedBbolt(f"{self.path}: the record {name.hex()} cannot be read") from error
+                raise DamagedBbolt(f"{self.path}: cannot decode record {name.hex()}") from error
             revision = int.from_bytes(name[:8], "big")
             if len(name) > _REVISION_BYTES:
                 living.pop(key, None)
             else:
                 living[key] = value
-        # Where the newest change was a deletion, it may be compacted away.
+        # If the latest change was a deletion, compaction may have removed its record.
         return max(revision, *self._compactions(), 1), living
 
     def _compactions(self) -> Iterator[int]:
@@ -154,14 +153,14 @@ class EtcdFile:
                 yield int.from_bytes(self._file[value][:8], "big")
 
     def _read_leases(self) -> Iterator[tuple[int, int]]:
-        """(id, seconds that it was granted for)."""
+        """Yield the ID and granted TTL, in seconds, of each lease."""
         for _, value in self._items(b"lease"):
             fields = _integers(self._file[value])
             yield fields.get(1, 0), fields.get(2, 0)
 
 
 def is_etcd_file(path: Path) -> bool:
-    """Whether it looks like one: a quick look, not an examination."""
+    """Return whether the file looks like an etcd database, without verifying it."""
     try:
         with BboltFile(path) as file:
             return b"key" in file.buckets()
@@ -170,7 +169,7 @@ def is_etcd_file(path: Path) -> bool:
 
 
 def _integers(message: bytes) -> dict[int, int]:
-    """The fields of a protobuf message that has nothing but integers: ``leasepb.Lease`` is one."""
+    """Decode a protobuf message that has only integer fields, such as ``leasepb.Lease``."""
     fields: dict[int, int] = {}
     numbers: list[int] = []
     number = shift = 0
@@ -189,7 +188,7 @@ def _hint(path: Path) -> str:
     try:
         with path.open("rb") as file:
             if file.read(8) == b"PLASMSNP":
-                return "it is a snapshot of ChainFire: see `plasma chainfire snapshot restore --help`"
+                return "this is a ChainFire snapshot; see `plasma chainfire snapshot restore --help`"
     except OSError:
         pass
-    return "give what `etcdctl snapshot save` has written, or member/snap/db of a member that is stopped"
+    return "use a file written by `etcdctl snapshot save`, or member/snap/db of a stopped member"

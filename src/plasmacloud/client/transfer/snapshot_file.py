@@ -1,4 +1,4 @@
-"""A member's snapshot as a file: received, and known to be what the member sent."""
+"""Download and verification of a member's snapshot."""
 
 import hashlib
 from typing import TYPE_CHECKING, BinaryIO, Final
@@ -13,9 +13,9 @@ _SECTOR_BYTES: Final = 512
 
 
 async def receive_snapshot(client: "Client", endpoint: str, output: BinaryIO) -> int:
-    """Write the snapshot to an empty file that can be read, too. Returns its size.
+    """Download a snapshot into ``output``, an empty file open for reading and writing, and return its size.
 
-    Raises `StorageError` when it did not arrive as it was sent.
+    Raises `StorageError` if the snapshot is incomplete or its hash does not match.
     """
     size_bytes = 0
     left = -1
@@ -24,7 +24,7 @@ async def receive_snapshot(client: "Client", endpoint: str, output: BinaryIO) ->
         size_bytes += len(chunk.blob)
         left = chunk.remaining_bytes
     output.flush()
-    # etcd counts what remains before its hash; so 32 bytes may follow a chunk that says that nothing does.
+    # etcd's remaining_bytes excludes the hash, so 32 more bytes may follow a chunk that reports zero.
     if left > 0 or size_bytes == 0:
         raise StorageError(f"the snapshot from {endpoint} ended {max(left, 0)} bytes early")
     _check_trailer(output, size_bytes)
@@ -32,9 +32,9 @@ async def receive_snapshot(client: "Client", endpoint: str, output: BinaryIO) ->
 
 
 def _check_trailer(file: BinaryIO, size_bytes: int) -> None:
-    """The last 32 bytes are the SHA-256 of the rest, in our snapshots as in etcd's."""
+    """Verify that the last 32 bytes are the SHA-256 of the rest, as in both ChainFire and etcd snapshots."""
     if size_bytes % _SECTOR_BYTES != _SHA_BYTES:
-        raise StorageError(f"the snapshot has no hash at its end ({size_bytes} bytes): it did not arrive completely")
+        raise StorageError(f"the downloaded snapshot is incomplete: its {size_bytes} bytes do not end with a hash")
     digest = hashlib.sha256()
     left = size_bytes - _SHA_BYTES
     file.seek(0)
@@ -42,4 +42,4 @@ def _check_trailer(file: BinaryIO, size_bytes: int) -> None:
         digest.update(data)
         left -= len(data)
     if file.read() != digest.digest():
-        raise StorageError("the snapshot is not what the member sent: its hash is wrong")
+        raise StorageError("the downloaded snapshot is corrupt: its hash does not match its contents")

@@ -1,4 +1,4 @@
-"""Where keys are copied from: a running store, or the file of one."""
+"""Sources of a store copy: a running store or an etcd database file."""
 
 import asyncio
 from collections.abc import AsyncIterator, Collection
@@ -15,23 +15,23 @@ _MAX_PAGE: Final = 5000
 
 
 class Origin(Protocol):
-    """What a copy is made of."""
+    """The source of a store copy."""
 
     async def revision(self) -> int:
-        """The newest one."""
+        """Return the latest revision."""
 
     def scan(self, prefix: bytes, revision: int) -> AsyncIterator[KeyValue]:
-        """The keys under a prefix as of that revision, in order."""
+        """Yield the keys under ``prefix`` at ``revision``, in key order."""
 
     async def leases(self) -> Collection[int]:
-        """The ids of the leases that exist."""
+        """Return the IDs of all leases."""
 
     async def lease_ttl_s(self, lease_id: int) -> int:
-        """For how long a lease was granted; 0: there is none."""
+        """Return the granted TTL of a lease, or 0 if it does not exist."""
 
 
 class StoreOrigin:
-    """A running etcd or ChainFire."""
+    """A running etcd or ChainFire cluster as the source of a copy."""
 
     def __init__(self, client: Client) -> None:
         self.client = client
@@ -53,7 +53,7 @@ class StoreOrigin:
 
 
 class FileOrigin:
-    """A database file of etcd. It has one revision."""
+    """An etcd database file as the source of a copy. Only its latest revision can be read."""
 
     def __init__(self, file: EtcdFile) -> None:
         self.file = file
@@ -65,7 +65,7 @@ class FileOrigin:
         assert revision == self.file.revision
         for number, kv in enumerate(self.file):
             if number % _MAX_PAGE == 0:
-                await asyncio.sleep(0)  # others have to do something, too
+                await asyncio.sleep(0)  # let other tasks run
             if kv.key.startswith(prefix):
                 yield kv
 
@@ -77,12 +77,12 @@ class FileOrigin:
 
 
 async def newest_revision(client: Client) -> int:
-    """At least that of every write that was acknowledged before."""
+    """Return a revision that includes every write acknowledged before the call."""
     return (await client.get(FIRST_KEY, count_only=True)).header.revision
 
 
 async def scan(client: Client, prefix: bytes, revision: int) -> AsyncIterator[KeyValue]:
-    """As `Client.scan`, but the pages follow the size of the values: one of a thousand could be a gigabyte."""
+    """Scan like `Client.scan`, but adapt the page size to the values: 1000 large values could be a gigabyte."""
     start, end = prefix or FIRST_KEY, prefix_end(prefix)
     page = 50
     while True:

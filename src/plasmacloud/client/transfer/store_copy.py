@@ -1,10 +1,10 @@
-"""The keys of one store in another: copied, compared, and kept equal while the first is still written to.
+"""Copying and comparing the keys of two stores, and keeping the target in sync while the source is in use.
 
-What is equal afterwards: keys, values, which lease a key has, and in which order keys with a lease were created (locks
-and elections go by it). Revisions and versions are the target's own.
+A copy preserves keys, values, lease attachments and the creation order of leased keys, on which locks and elections
+depend. Revisions and versions are assigned by the target.
 
-A copy is a comparison that mends what it finds, so it may be interrupted and repeated. Nobody else may write to the
-target meanwhile.
+A copy compares both stores and repairs the differences, so it can be interrupted and repeated. No other client may
+write to the target meanwhile.
 """
 
 import asyncio
@@ -27,11 +27,11 @@ from plasmacloud.client.watch import Watch
 _EXAMPLES: Final = 5
 _ATTEMPTS: Final = 3
 _QUIET_S: Final = 0.5
-"""So long nobody may write to the origin before it counts as left."""
+"""How long the source must go without writes to count as idle."""
 
 
 class Found(Enum):
-    """What a comparison finds for a key."""
+    """The result of comparing one key."""
 
     SAME = "same"
     MISSING = "missing"
@@ -40,14 +40,14 @@ class Found(Enum):
 
 
 _Pair = tuple[Found, KeyValue | None, KeyValue | None]
-"""What is found for a key, how it should be, how it is."""
+"""The comparison result for a key, its entry in the source and its entry in the target."""
 
 
 class Comparison(msgspec.Struct):
-    """How the target differs from its origin: ``missing`` there, ``changed``, and ``extra``, which only it has.
+    """A summary of how the target differs from the source.
 
-    ``revision``: of the origin. ``keys``, ``size_bytes``: there. ``leased``: keys there that have a lease.
-    ``examples``: some of the keys that differ.
+    ``missing``, ``changed`` and ``extra`` count the target's differing keys, and ``examples`` lists a few of them.
+    ``revision``, ``keys``, ``size_bytes`` and ``leased`` (the number of keys with a lease) describe the source.
     """
 
     revision: int
@@ -62,11 +62,11 @@ class Comparison(msgspec.Struct):
 
     @property
     def is_same(self) -> bool:
-        """Whether both hold the same."""
+        """Whether source and target are identical."""
         return not (self.missing or self.changed or self.extra)
 
     def count(self, found: Found, wanted: KeyValue | None, present: KeyValue | None) -> None:
-        """One key more."""
+        """Add one key's result to the totals."""
         if wanted is not None:
             size = len(wanted.key) + len(wanted.value)
             self.keys += 1
@@ -83,16 +83,17 @@ class Comparison(msgspec.Struct):
 
 
 class HandedOver(NamedTuple):
-    """How it ended. ``further``: revisions that the origin has made since it was compared: somebody writes to it."""
+    """The result of a handover. ``further`` counts the source's revisions since the final comparison."""
 
     comparison: Comparison
     further: int
 
 
 class StoreCopy:
-    """From ``origin`` to ``target``, the keys under ``prefix``; with ``leased`` also those that have a lease.
+    """Copies the keys under ``prefix`` from ``origin`` to ``target``. Use it with ``async with``.
 
-    ``on_progress`` is called with each comparison as it grows. Use it with ``async with``.
+    Keys with a lease are included only if ``leased`` is set. ``on_progress`` receives the running totals after each
+    key.
     """
 
     def __init__(
@@ -112,11 +113,11 @@ class StoreCopy:
         self.leases = LeaseCopies(origin, target)
         self._renewing: asyncio.Task[None] | None = None
         self.revision = 0
-        """Of the origin: the target has everything up to there."""
-        self._moved = asyncio.Event()  # `revision` has
+        """The source revision up to which the target is in sync."""
+        self._moved = asyncio.Event()  # set when `revision` advances
 
     async def __aenter__(self) -> Self:
-        """Copied leases are renewed from now on, to the end of the ``async with``."""
+        """Start renewing copied leases, until the block exits."""
         if self._leased:
             self._renewing = asyncio.create_task(self.leases.run())
         return self
@@ -129,7 +130,7 @@ class StoreCopy:
             await asyncio.gather(self._renewing, return_exceptions=True)
 
     async def compare(self, revision: int = 0) -> Comparison:
-        """Read both, and write nothing. ``revision``: the origin's that the target is compared with; 0: its newest."""
+        """Compare the target with the source at ``revision`` (0 for the latest), without writing anything."""
         comparison = Comparison(revision or await self._origin.revision())
         async for found, wanted, present in self._pairs(comparison.revision):
             comparison.count(found, wanted, present)
@@ -137,7 +138,7 @@ class StoreCopy:
         return comparison
 
     async def copy(self) -> Comparison:
-        """Make the target equal, and say what had to be done for that."""
+        """Make the target equal to the source and return the differences that were repaired."""
         comparison = Comparison(await self._origin.revision())
         leased: list[_Pair] = []
         if self._leased:
@@ -160,10 +161,10 @@ class StoreCopy:
         return comparison
 
     async def _copy_leased(self, pairs: Sequence["_Pair"]) -> None:
-        """When one differs, all are written again, in the order in which they were created: there are few of them.
+        """Rewrite all leased keys in creation order if any of them differs. There are usually few.
 
-        What was created together is written together, and what was not has another revision here as well: two that wait
-        for a lock must not both come first.
+        Keys created in one revision are written together, and other keys in separate revisions, so that two waiters for
+        a lock never both come first.
         """
         if all(found is Found.SAME for found, _, _ in pairs):
             return
@@ -176,7 +177,7 @@ class StoreCopy:
             await writer.write([_put(kv) for kv in created if not kv.lease or await self.leases.ensure(kv.lease)])
 
     async def _pairs(self, revision: int) -> AsyncIterator["_Pair"]:
-        """One for every key that either of the two has."""
+        """Yield a comparison result for every key in either store."""
         wanted_keys = self._chosen(self._origin.scan(self._prefix, revision))
         present_keys = self._chosen(scan(self._target, self._prefix, await newest_revision(self._target)))
         wanted, present = await anext(wanted_keys, None), await anext(present_keys, None)
@@ -197,17 +198,17 @@ class StoreCopy:
             if self._leased or not kv.lease:
                 yield kv
 
-    # -- while the origin is written to ----------------------------------------------------------------------------
+    # -- following a live source -----------------------------------------------------------------------------------
 
     async def follow(self) -> None:
-        """Bring every change of the origin over, until this is cancelled. `revision` tells how far it is.
+        """Replicate every change in the source until cancelled, advancing `revision`.
 
-        When the origin has forgotten changes that are not here yet, the two are compared and made equal anew.
+        If the source compacts changes that have not been replicated yet, `copy` runs again.
         """
-        assert isinstance(self._origin, StoreOrigin), "a file does not change"
-        assert self.revision, "copy first"
+        assert isinstance(self._origin, StoreOrigin), "only a running store can be followed"
+        assert self.revision, "copy() must run before follow()"
         while True:
-            # All keys, whatever the prefix: so every revision is heard of.
+            # Watch all keys regardless of the prefix, so that every revision is seen.
             watch = self._origin.client.watch("", prefix=True, start_revision=self.revision + 1)
             arriving: asyncio.Queue[WatchBatch | ClientError] = asyncio.Queue(maxsize=MAX_OPS)
             filling = asyncio.create_task(_fill(arriving, watch))
@@ -223,40 +224,40 @@ class StoreCopy:
     async def hand_over(
         self, on_caught_up: Callable[[int], None], stopped: Callable[[], Awaitable[object]]
     ) -> "HandedOver":
-        """Follow the origin until nobody writes to it any more, which ``stopped`` tells, and compare at the end.
+        """Follow the source until ``stopped`` completes, which signals that writes have ended, then compare the stores.
 
-        ``on_caught_up`` is called, with the revision, when the target has all that there was a moment ago.
+        ``on_caught_up`` is called with the revision when the target first catches up with the source.
         """
-        caring = [asyncio.create_task(self.follow())]
+        background = [asyncio.create_task(self.follow())]
         try:
-            await self._reach(await self._origin.revision(), caring)
+            await self._reach(await self._origin.revision(), background)
             on_caught_up(self.revision)
-            await _either(stopped(), caring)
+            await _either(stopped(), background)
             for _ in range(_ATTEMPTS):
-                await self._reach(await self._origin.revision(), caring)
+                await self._reach(await self._origin.revision(), background)
                 comparison = await self.compare()
                 await asyncio.sleep(_QUIET_S)
                 further = await self._origin.revision() - comparison.revision
                 if comparison.is_same and not further:
                     break
-                if not further:  # such as the keys of a lease that was not renewed in time
+                if not further:  # for example, the keys of a lease that was not renewed in time
                     await self.copy()
             return HandedOver(comparison, further)
         finally:
-            for task in caring:
+            for task in background:
                 task.cancel()
-            await asyncio.gather(*caring, return_exceptions=True)
+            await asyncio.gather(*background, return_exceptions=True)
 
-    async def _reach(self, revision: int, caring: Sequence["asyncio.Task[None]"]) -> None:
+    async def _reach(self, revision: int, background: Sequence["asyncio.Task[None]"]) -> None:
         async def reached() -> None:
             while self.revision < revision:
                 self._moved.clear()
                 await self._moved.wait()
 
-        await _either(reached(), caring)
+        await _either(reached(), background)
 
     async def _apply(self, batches: Sequence[WatchBatch]) -> None:
-        """Make the same changes at the target: those of a revision together, when in arrears those of several."""
+        """Apply changes to the target, one revision per transaction, or several when catching up."""
         writer = StoreWriter(self._target)
         changes: dict[bytes, Put | Delete] = {}
         for batch in batches:
@@ -284,9 +285,9 @@ class StoreCopy:
         if event.kind is EventKind.DELETE:
             return delete(kv.key)
         if kv.lease and not self._leased:
-            return delete(kv.key)  # it may have had none before
+            return delete(kv.key)  # an earlier version without a lease may have been copied
         if kv.lease and not await self.leases.ensure(kv.lease):
-            return None  # its deletion comes next
+            return None  # the lease has ended, so the key's deletion follows
         return _put(kv)
 
 
@@ -295,7 +296,7 @@ def _put(kv: KeyValue) -> Put:
 
 
 def _grouped(keys: Iterable[KeyValue]) -> list[list[KeyValue]]:
-    """By the revision that created them."""
+    """Group keys by their creation revision."""
     groups: dict[int, list[KeyValue]] = {}
     for kv in keys:
         groups.setdefault(kv.create_revision, []).append(kv)
@@ -311,24 +312,24 @@ async def _fill(queue: "asyncio.Queue[WatchBatch | ClientError]", watch: Watch) 
 
 
 async def _take(queue: "asyncio.Queue[WatchBatch | ClientError]") -> list[WatchBatch]:
-    """All that there is, at least one. Raises the error when there is nothing before it."""
+    """Return all queued batches, waiting for at least one. A queued error is raised once it is first."""
     items: list[WatchBatch] = []
     while not items or not queue.empty():
         item = await queue.get()
         if isinstance(item, ClientError):
             if not items:
                 raise item
-            await queue.put(item)  # nothing comes behind it
+            await queue.put(item)  # the error is always the last item
             break
         items.append(item)
     return items
 
 
-async def _either(awaited: Awaitable[object], caring: Sequence["asyncio.Task[None]"]) -> None:
-    """Wait for it, or raise why one of the tasks, which have no end, has ended."""
+async def _either(awaited: Awaitable[object], background: Sequence["asyncio.Task[None]"]) -> None:
+    """Wait for ``awaited``, or raise the error of a background task that fails first."""
     waiting = asyncio.ensure_future(awaited)
     try:
-        done, _ = await asyncio.wait([waiting, *caring], return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait([waiting, *background], return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             task.result()
     finally:
