@@ -223,8 +223,7 @@ class MemberProgress(msgspec.Struct, frozen=True):
 
     - ``role``: voter, learner or leaving.
     - ``promote``: the member becomes a voter once it has caught up, replacing member ``replaces`` unless that is 0.
-    - ``state``: leader, replicate, probe or snapshot. Only the leader knows this, ``match`` and the other progress
-      fields.
+    - ``state``: leader, replicate, probe or snapshot. Only the leader knows this and the other progress fields.
     - ``program``: the release that the member runs, if the responding member knows it.
     - ``accepts_version``: the newest cluster version that the member is ready for; 0 if it holds the current one.
     """

@@ -1,11 +1,11 @@
-"""Calls between the servers of one service that carry megabytes: many on one connection, with one copy of the bytes.
+"""Bulk RPC between the servers of a service: large calls, multiplexed on one connection and copied only once.
 
 ::
 
     frame = call (u32), length of the head (u32), length of the body (u32), kind (u8), head, body
 
-A request's kind is its method, an answer's is `_OK` or `_FAILED`. The first frame has the secret of the service as its
-head; nothing longer is read before it. A request with the call 0 gets no answer.
+The kind of a request is its method; the kind of a response is `_OK` or `_FAILED`. The first frame carries the service's
+shared secret as its head, and large frames are refused until then. A request with call ID 0 gets no response.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from plasmacloud.base.tls import ClientTls, ServerTls
 
 Bytes = bytes | memoryview
 Message = tuple[Bytes, Bytes]
-"""Head and body."""
+"""The head and body of a request or response."""
 BulkHandler = Callable[[int, Bytes, Bytes], Awaitable[Message]]
 
 MAX_FRAME_BYTES: Final = 512 << 20
@@ -41,18 +41,18 @@ log = get_logger("rpc")
 
 
 class BulkFailed(PlasmaError):
-    """No answer, or the answer is an error. The call may have been executed."""
+    """A bulk call failed or got no response. It may have been executed."""
 
     exit_code = ExitCode.UNAVAILABLE
 
 
 class _Framed(asyncio.BufferedProtocol):
-    """A frame that is larger than the buffer gets one of its own, which the socket fills."""
+    """Frame reader and writer. A frame larger than the shared buffer is received directly into its own buffer."""
 
     transport: asyncio.Transport
 
-    def __init__(self, most_bytes: int, memory: AlignedMemory | None = None) -> None:
-        self.most_bytes = most_bytes
+    def __init__(self, max_bytes: int, memory: AlignedMemory | None = None) -> None:
+        self.max_bytes = max_bytes
         self.heard = 0
         self._memory = memory
         self._buffer = self._usual = memoryview(bytearray(_BUFFER_BYTES))
@@ -77,7 +77,7 @@ class _Framed(asyncio.BufferedProtocol):
         self._buffer, self._filled, middle = self._usual, 0, 0
         while len(rest) >= (needed := _HEADER.size):
             call, head_bytes, body_bytes, kind = _HEADER.unpack_from(rest)
-            if head_bytes + body_bytes > self.most_bytes or self.transport.is_closing():
+            if head_bytes + body_bytes > self.max_bytes or self.transport.is_closing():
                 self.transport.abort()
                 return
             middle = _HEADER.size + head_bytes
@@ -107,31 +107,31 @@ class _Framed(asyncio.BufferedProtocol):
 
 class _Served(_Framed):
     def __init__(
-        self, handler: BulkHandler, secret: bytes, everyone: set["_Served"], memory: AlignedMemory | None
+        self, handler: BulkHandler, secret: bytes, connections: set["_Served"], memory: AlignedMemory | None
     ) -> None:
         super().__init__(_HELLO_BYTES, memory)
         self.tasks: set[asyncio.Task[None]] = set()
         self._handler = handler
         self._secret = secret
-        self._everyone = everyone
+        self._connections = connections
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._everyone.add(self)
+        self._connections.add(self)
         self._hello = asyncio.get_running_loop().call_later(_HELLO_S, self.transport.abort)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._everyone.discard(self)
+        self._connections.discard(self)
         self._hello.cancel()
 
     def frame_received(self, call: int, kind: int, head: Bytes, body: Bytes) -> None:
-        if self.most_bytes == MAX_FRAME_BYTES:
+        if self.max_bytes == MAX_FRAME_BYTES:
             task = asyncio.create_task(self._answer(call, kind, head, body))
             self.tasks.add(task)
             task.add_done_callback(self.tasks.discard)
         elif hmac.compare_digest(head, self._secret):
             self._hello.cancel()
-            self.most_bytes = MAX_FRAME_BYTES
+            self.max_bytes = MAX_FRAME_BYTES
         else:
             self.transport.abort()
 
@@ -143,28 +143,28 @@ class _Served(_Framed):
         except PlasmaError as error:
             self.send(call, _FAILED, str(error).encode(), b"")
         except Exception:
-            log.error("a call of another server has failed", method=method, exc_info=True)
-            self.send(call, _FAILED, b"an internal error; its log has it", b"")
+            log.error("bulk call handler failed", method=method, exc_info=True)
+            self.send(call, _FAILED, b"internal error; see that server's log", b"")
 
 
 @contextlib.asynccontextmanager
 async def serve_bulk(
     sock: socket.socket, handler: BulkHandler, secret: bytes, tls: ServerTls | None, memory: AlignedMemory | None = None
 ) -> AsyncIterator[None]:
-    """Answer those who know the secret. A `PlasmaError` of the handler reaches the caller as `BulkFailed`.
+    """Serve bulk calls from clients that present ``secret``. A handler's `PlasmaError` reaches them as `BulkFailed`.
 
-    ``memory``: for large bodies that the handler writes to a disk, and then lets go.
+    ``memory`` provides aligned buffers for large bodies that the handler writes to disk and then releases.
     """
-    everyone: set[_Served] = set()
+    connections: set[_Served] = set()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     server = await asyncio.get_running_loop().create_server(
-        lambda: _Served(handler, secret, everyone, memory), sock=sock, ssl=None if tls is None else tls.context
+        lambda: _Served(handler, secret, connections, memory), sock=sock, ssl=None if tls is None else tls.context
     )
     try:
         yield
     finally:
         server.close()
-        for connection in list(everyone):
+        for connection in list(connections):
             connection.transport.abort()
             await cancel_all(*connection.tasks)
 
@@ -184,7 +184,7 @@ class _Calling(_Framed):
 
     def connection_lost(self, exc: Exception | None) -> None:
         for call in self.calls:
-            self.fail(call, "the connection is lost")
+            self.fail(call, "connection lost")
         self._on_lost()
 
     def fail(self, call: int, why: str) -> None:
@@ -192,13 +192,13 @@ class _Calling(_Framed):
             future.set_exception(BulkFailed(f"{self._address}: {why}"))
 
     def give_up(self, call: int, heard_before: int) -> None:
-        self.fail(call, "no answer in time")
-        if self.heard == heard_before:  # after a partition a new connection is there sooner than TCP tries again
+        self.fail(call, "timed out waiting for a response")
+        if self.heard == heard_before:  # after a partition, reconnecting is faster than TCP retransmission
             self.transport.abort()
 
 
 class BulkChannel:
-    """To one server; connects when it has to."""
+    """A bulk RPC client for one server that connects on demand."""
 
     def __init__(self, address: Address, secret: bytes, tls: ClientTls | None) -> None:
         self.address = address
@@ -211,10 +211,13 @@ class BulkChannel:
         self._unanswered_bytes = 0
 
     async def call(self, method: int, head: Bytes, *body: Bytes, timeout_s: float) -> Message:
-        """``body``: one behind the other. Raises `BulkFailed`; at once if the server is far behind, so that a frozen
-        one costs bounded memory."""
+        """Call ``method`` with the concatenated ``body`` parts and return the response.
+
+        Raises `BulkFailed`. The call fails at once if too much data is unanswered, which bounds the memory that a
+        frozen server can tie up.
+        """
         if self._unanswered_bytes > _UNANSWERED_BYTES:
-            raise BulkFailed(f"{self.address}: it does not keep up")
+            raise BulkFailed(f"{self.address}: the server is not keeping up; too much data is unanswered")
         self._unanswered_bytes += (length := sum(map(len, body)))
         try:
             return await self._call(await self._connected(), method, head, body, timeout_s)
@@ -222,7 +225,7 @@ class BulkChannel:
             self._unanswered_bytes -= length
 
     def post(self, method: int, head: Bytes) -> None:
-        """Without an answer. It is dropped unless a `call` has made a connection, and that keeps up."""
+        """Send a one-way request. It is dropped if no `call` has opened a connection or the send buffer is full."""
         connection = self._connection
         if connection is None or connection.transport.is_closing():
             return
@@ -230,7 +233,7 @@ class BulkChannel:
             connection.send(0, method, head, b"")
 
     def close(self) -> None:
-        """Calls under way fail."""
+        """Close the connection. In-flight calls fail."""
         if self._connection is not None:
             self._connection.transport.abort()
 
@@ -256,11 +259,11 @@ class BulkChannel:
                 self._connecting = asyncio.create_task(self._connect())
             problem = await asyncio.shield(self._connecting)
         if self._connection is None or self._connection.transport.is_closing():
-            raise BulkFailed(f"{self.address}: {problem or 'the connection is lost'}")
+            raise BulkFailed(f"{self.address}: {problem or 'connection lost'}")
         return self._connection
 
     async def _connect(self) -> str:
-        """What went wrong."""
+        """Connect, and return an error text, or an empty string on success."""
         tls = None if self._tls is None else self._tls.context
         try:
             async with asyncio.timeout(_CONNECT_S):
@@ -268,7 +271,7 @@ class BulkChannel:
                     lambda: _Calling(self.address, self.on_lost), self.address.host, self.address.port, ssl=tls
                 )
         except OSError as error:
-            return error.strerror or str(error) or "no connection in time"
+            return error.strerror or str(error) or "connection timed out"
         connection.send(0, 0, self._secret, b"")
         self._connection = connection
         return ""

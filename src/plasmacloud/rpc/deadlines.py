@@ -17,17 +17,17 @@ TICK_S: Final = 0.005
 
 
 class Expiring(Protocol):
-    """Something with a deadline."""
+    """An object that `DeadlineWheel` can expire."""
 
     def on_deadline(self) -> None:
-        """The deadline has passed; called at most once, on the event loop."""
+        """Handle the deadline. Called at most once, on the event loop."""
 
 
 Bucket = dict[Expiring, None]
 
 
 class DeadlineWheel:
-    """Buckets of calls by expiry tick. ``add`` returns the bucket; pop the call from it when it is done."""
+    """Calls grouped in buckets by expiry tick. A call that finishes must remove itself from its bucket."""
 
     __slots__ = ("_buckets", "_loop")
 
@@ -36,7 +36,7 @@ class DeadlineWheel:
         self._buckets: dict[int, tuple[Bucket, asyncio.TimerHandle]] = {}
 
     def add(self, call: Expiring, deadline_s: float) -> Bucket:
-        """Watch ``call`` until ``deadline_s`` (``loop.time()`` seconds)."""
+        """Schedule ``call`` to expire at loop time ``deadline_s``, and return its bucket."""
         tick = int(deadline_s / TICK_S) + 1
         known = self._buckets.get(tick)
         if known is None:
@@ -53,11 +53,11 @@ class DeadlineWheel:
             call, _ = bucket.popitem()
             try:
                 call.on_deadline()
-            except Exception:  # else the others in the bucket would never expire
+            except Exception:  # otherwise the rest of the bucket would never expire
                 log.error("deadline handler failed", exc_info=True)
 
     def close(self) -> None:
-        """Cancel all timers; nothing expires any more."""
+        """Cancel all timers."""
         for _, handle in self._buckets.values():
             handle.cancel()
         self._buckets.clear()

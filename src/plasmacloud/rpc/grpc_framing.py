@@ -22,9 +22,9 @@ ACCEPTED: Final = b"identity,deflate,gzip"
 _WBITS: Final = {b"gzip": 31, b"deflate": 15}  # "deflate" is the zlib format (RFC 1950), as everywhere in HTTP
 _WORTH_COMPRESSING: Final = 1024  # bytes
 MAX_COMPRESSED_BYTES: Final = 256 * 1024
-"""Larger messages are sent as they are: to compress them would keep the event loop for more than a few milliseconds."""
+"""Larger messages are sent uncompressed, because compressing would block the event loop for too many milliseconds."""
 MAX_MESSAGE_BYTES: Final = 2**31 - 1
-"""What clients can be told to take; a prefix has room for twice as much."""
+"""The largest receive limit that clients can configure. The length prefix could express twice as much."""
 
 _TIMEOUT_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _MAX_TIMEOUT_DIGITS: Final = 8
@@ -34,7 +34,7 @@ _RESERVED: Final = frozenset(
 
 
 def encode_message(body: bytes, encoding: bytes | None = None) -> bytes:
-    """One message with its prefix, compressed if an encoding was agreed on and the message is worth it."""
+    """Add the length prefix to a message, compressing it if an encoding was negotiated and compression pays off."""
     if encoding is not None and _WORTH_COMPRESSING <= len(body) <= MAX_COMPRESSED_BYTES:
         deflater = zlib.compressobj(1, wbits=_WBITS[encoding])
         packed = deflater.compress(body) + deflater.flush()
@@ -44,16 +44,16 @@ def encode_message(body: bytes, encoding: bytes | None = None) -> bytes:
 
 
 def answer_encoding(encoding: bytes, accepted: bytes) -> bytes | None:
-    """How to compress answers: as the client compresses, if it says that it understands that; None: not at all."""
+    """Return the response encoding: the client's own if it also accepts that, otherwise None for no compression."""
     if encoding in _WBITS and encoding in [name.strip() for name in accepted.split(b",")]:
         return encoding
     return None
 
 
 class MessageAssembler:
-    """Cuts a stream of DATA payloads into messages.
+    """Reassembles gRPC messages from DATA payloads.
 
-    ``feed`` raises RpcError as soon as a prefix announces a message above ``max_bytes``: before it is buffered.
+    ``feed`` raises RpcError as soon as a prefix announces a message above ``max_bytes``, before buffering it.
     """
 
     __slots__ = ("_buffer", "_encoding", "_max_bytes")
@@ -65,11 +65,11 @@ class MessageAssembler:
 
     @property
     def partial_bytes(self) -> int:
-        """Bytes held of a message that is not complete."""
+        """The number of buffered bytes of an incomplete message."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The messages that ``data`` completes, decompressed, in order."""
+        """Return the messages that ``data`` completes, decompressed and in order."""
         buffer = self._buffer
         buffer += data
         messages: list[bytes] = []
@@ -78,7 +78,7 @@ class MessageAssembler:
             flag, length = PREFIX.unpack_from(buffer, position)
             check_size(length, self._max_bytes)
             if flag > 1:
-                raise RpcError(StatusCode.INTERNAL, f"message with compression flag {flag}")
+                raise RpcError(StatusCode.INTERNAL, f"message has the invalid compression flag {flag}")
             stop = position + PREFIX_BYTES + length
             if stop > len(buffer):
                 break
@@ -91,14 +91,14 @@ class MessageAssembler:
 
 
 def check_size(length: int, max_bytes: int) -> None:
-    """Raises RESOURCE_EXHAUSTED for a message above the limit."""
+    """Raise RESOURCE_EXHAUSTED if a message exceeds the limit."""
     if length > max_bytes:
-        said = f"grpc: received message larger than max ({length} vs. {max_bytes})"  # as clients of etcd know it
+        said = f"grpc: received message larger than max ({length} vs. {max_bytes})"  # the text that etcd clients expect
         raise RpcError(StatusCode.RESOURCE_EXHAUSTED, said)
 
 
 def decompress(body: bytes, encoding: bytes, max_bytes: int) -> bytes:
-    """Inflate one message; never produces more than ``max_bytes``."""
+    """Decompress one message. Raises RpcError if it is invalid or expands beyond ``max_bytes``."""
     if encoding == b"identity":
         raise RpcError(StatusCode.INTERNAL, "compressed message on a stream without grpc-encoding")
     if encoding not in _WBITS:
@@ -115,14 +115,14 @@ def decompress(body: bytes, encoding: bytes, max_bytes: int) -> bytes:
         raise RpcError(StatusCode.INTERNAL, f"message is not valid {name}: {error}") from error
     check_size(len(plain), max_bytes)
     if not inflater.eof:
-        raise RpcError(StatusCode.INTERNAL, f"message is truncated {name}")
+        raise RpcError(StatusCode.INTERNAL, f"{name} message is truncated")
     if inflater.unused_data:
-        raise RpcError(StatusCode.INTERNAL, f"bytes behind the end of a {name} message")
+        raise RpcError(StatusCode.INTERNAL, f"unexpected bytes after the end of a {name} message")
     return plain
 
 
 def parse_timeout(value: bytes) -> float | None:
-    """Seconds of a ``grpc-timeout`` value such as ``b"250m"``; None if it is malformed."""
+    """Parse a ``grpc-timeout`` value such as ``b"250m"`` into seconds. Return None if it is malformed."""
     unit = _TIMEOUT_UNITS.get(value[-1:])
     digits = value[:-1]
     if unit is None or not digits.isdigit() or len(digits) > _MAX_TIMEOUT_DIGITS:
@@ -131,9 +131,9 @@ def parse_timeout(value: bytes) -> float | None:
 
 
 def format_timeout(timeout_s: float) -> bytes:
-    """The ``grpc-timeout`` value of a timeout, rounded up by at most 1 %.
+    """Format a timeout as a ``grpc-timeout`` value, rounded up by at most 1 %.
 
-    Coarser than it could be, so that equal calls have equal header blocks, which the server's cache recognises.
+    The rounding gives equal calls identical header blocks, which the server can cache.
     """
     if timeout_s <= 0:
         return b"1n"
@@ -147,7 +147,7 @@ def format_timeout(timeout_s: float) -> bytes:
 
 
 def percent_encode(message: str) -> bytes:
-    """A status text as it travels in ``grpc-message``: printable ASCII, the rest as %XX of UTF-8."""
+    """Encode a status text for ``grpc-message``: printable ASCII as is, other UTF-8 bytes as %XX."""
     raw = message.encode("utf-8", "replace")
     if raw.isascii() and message.isprintable() and b"%" not in raw:
         return raw
@@ -155,7 +155,7 @@ def percent_encode(message: str) -> bytes:
 
 
 def percent_decode(value: bytes) -> str:
-    """The inverse; malformed escapes stay as they are."""
+    """Decode a ``grpc-message`` value, leaving malformed escapes unchanged."""
     if b"%" in value:
         parts = value.split(b"%")
         out = bytearray(parts[0])
@@ -169,7 +169,7 @@ def percent_decode(value: bytes) -> str:
 
 
 def encode_metadata(metadata: Metadata) -> list[Field]:
-    """Metadata as header fields: lower-case names; values of ``-bin`` names in base64.
+    """Convert metadata to header fields, with lower-case names and base64 values for ``-bin`` names.
 
     Raises ValueError for names and values that HTTP/2 cannot carry.
     """
@@ -180,7 +180,7 @@ def encode_metadata(metadata: Metadata) -> list[Field]:
         if name.endswith(b"-bin"):
             raw = base64.b64encode(raw).rstrip(b"=")
         elif any(byte < 0x20 or byte > 0x7E for byte in raw):
-            raise ValueError(f"metadata {key!r} holds bytes that need a name ending in -bin")
+            raise ValueError(f"metadata {key!r} has a binary value, so its name must end in -bin")
         if not name or not all(_is_name_byte(byte) for byte in name):
             raise ValueError(f"metadata name {key!r} is not allowed")
         fields.append((name, raw))
@@ -192,7 +192,7 @@ def _is_name_byte(byte: int) -> bool:
 
 
 def decode_metadata(fields: Sequence[Field]) -> list[tuple[str, bytes | str]]:
-    """The custom metadata among header fields: text, or bytes for ``-bin`` names (comma-joined values split)."""
+    """Extract custom metadata from header fields. ``-bin`` values are split at commas and decoded to bytes."""
     metadata: list[tuple[str, bytes | str]] = []
     for name, value in fields:
         if name.startswith(b":") or name in _RESERVED:

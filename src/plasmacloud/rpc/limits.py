@@ -1,4 +1,4 @@
-"""The numbers that bound what one connection may cost us. Sizes in bytes, times in seconds."""
+"""Resource limits and timeouts of connections. Sizes are in bytes and times in seconds."""
 
 import msgspec
 
@@ -7,7 +7,7 @@ MIB = 1024 * KIB
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds of one HTTP/2 connection, unless one says otherwise; used by both the server and the client side."""
+    """Limits of a client or server, per HTTP/2 connection unless stated otherwise."""
 
     max_recv_bytes: int = 2 * MIB
     """Largest message accepted, after decompression: etcd's request limit (1.5 MiB) plus its slack."""
@@ -17,14 +17,18 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     stream_window_bytes: int = 1 * MIB
     connection_window_bytes: int = 16 * MIB
     max_buffered_bytes: int = 64 * MIB
-    """Total of all partly received and unread messages of one connection; the call that passes it is refused."""
+    """Total size of a connection's partly received and unread messages. The call that exceeds it is refused."""
     max_queued_bytes: int = 32 * MIB
-    """Answers that wait for the client's windows, without the largest: one may be as large as it is. Above it new calls
-    are refused, above twice of it the connection is closed. Both are the client's doing: it asks for more than it
-    reads."""
+    """Total size of the responses waiting for the client's windows, excluding the largest, which may be any size.
+
+    Above it, new calls are refused; above twice that, the connection is closed. Both happen only if the client requests
+    more than it reads.
+    """
     max_held_bytes: int = 2048 * MIB
-    """Unfinished messages and unread answers of *all* connections of a server: above it those that hold the most are
-    closed. It is looked at every second, more often from half of it on."""
+    """Total size of incomplete messages and unread responses on *all* connections of a server.
+
+    Above it, the connections that hold the most are closed. It is checked every second, and more often above half.
+    """
     send_buffer_bytes: int = 64 * KIB
     """A streaming ``send`` waits while more than this is queued on its stream."""
     write_buffer_bytes: int = 1 * MIB
@@ -34,7 +38,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """SETTINGS, empty and ignored frames tolerated beyond those that useful traffic justifies."""
     ping_burst: int = 100
     ping_per_s: float = 1.0
-    """The same for PING; a client that passes it is told ``too_many_pings``, and gRPC clients then ping less often."""
+    """The same for PING. A client that exceeds it gets ``too_many_pings``, which makes gRPC clients ping less."""
     reset_burst: int = 2000
     reset_per_s: float = 200.0
     """Streams that the peer may open and reset again (CVE-2023-44487)."""
@@ -44,34 +48,33 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     frame_timeout_s: float = 30.0
     """How long one frame, one header block or one HTTP/1.1 request may take to arrive."""
     stall_timeout_s: float = 60.0
-    """How long the peer may read nothing of what waits for it."""
+    """How long the peer may go without reading any of its pending data."""
     keepalive_interval_s: float = 60.0
-    """Silence after which a server asks whether the client is still there."""
+    """Idle time after which a server pings the client."""
     keepalive_timeout_s: float = 20.0
-    """How long the answer may take."""
+    """How long the client may take to answer a keepalive ping."""
     idle_timeout_s: float = 3600.0
-    """After so long without a call a connection is told to go away; gRPC clients come back when they need to."""
+    """Time without a call after which a connection gets GOAWAY. gRPC clients reconnect on demand."""
     http1_idle_timeout_s: float = 75.0
-    """The same between two HTTP/1.1 requests."""
+    """Idle time between two HTTP/1.1 requests after which the connection is closed."""
     max_connections: int = 4096
     max_line_s: float = 0.1
-    """Under load, connections are read in turns; what has waited for its turn for longer than this is refused where
-    the service allows that (`Shedding`)."""
+    """Under load, connections queue to be read. Requests that waited longer than this may be shed (`Shedding`)."""
     max_line_turns: int = 4
-    """But not before so many turns of the loop have passed: a process that stood still is not overloaded."""
+    """Event loop iterations that must also pass before shedding, so that a paused process does not look overloaded."""
 
 
 class ChannelOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How a client channel connects and notices a dead peer."""
+    """Connection, backoff and keepalive settings of a client channel."""
 
     keepalive_interval_s: float | None = 2.0
-    """Silence after which a PING is sent while unary calls wait; None: never."""
+    """Idle time after which a PING is sent while unary calls are waiting. None disables it."""
     stream_keepalive_interval_s: float | None = 10.0
-    """The same while only streaming calls are open. etcd punishes pings more frequent than 5 s."""
+    """The same while only streaming calls are open. etcd penalises pings that are less than 5 s apart."""
     keepalive_timeout_s: float = 2.0
-    """Silence after the PING that closes the connection."""
+    """Time without a response to a PING after which the connection is closed."""
     keepalive_gap_s: float = 5.5
-    """Between two PINGs while no call is answered. etcd hangs up on a client that sends more than one in 5 s."""
+    """Minimum time between PINGs while no call is answered. etcd disconnects clients that ping more often than 5 s."""
     connect_timeout_s: float = 3.0
     backoff_initial_s: float = 0.02
     backoff_max_s: float = 0.5
@@ -79,5 +82,7 @@ class ChannelOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 CLIENT_LIMITS = Limits(max_recv_bytes=2048 * MIB - 1, max_buffered_bytes=4096 * MIB, control_burst=200_000)
-"""A client trusts its server with larger answers (a range of a whole store is one message, and this the most that a
-server sends), and with the frames of thousands of answers that come after their deadlines."""
+"""Client limits. A range over a whole store is one message, so clients accept the largest that a server sends.
+
+They also tolerate the frames of thousands of responses that arrive after their deadlines.
+"""

@@ -1,8 +1,8 @@
-"""The half of a call that both sides share: messages in with backpressure, messages out with backpressure.
+"""Message streaming with backpressure in both directions, shared by client and server calls.
 
-Receiving: a stream's window is credited while its inbox is empty or as the application takes messages, so a slow
-reader holds back its peer after one window (plus at most one message). Sending: ``send`` waits while more than
-``Limits.send_buffer_bytes`` of the stream are queued.
+A stream's receive window is credited while its inbox is empty or as the application consumes messages, so a slow reader
+blocks its peer after one window plus at most one message. ``send`` waits while more than ``Limits.send_buffer_bytes``
+are queued on the stream.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Inbound:
         self._unreleased = 0
 
     def feed(self, data: bytes, frame_bytes: int) -> list[bytes]:
-        """The messages that one DATA frame completes. Raises RpcError, StreamFault."""
+        """Return the messages that one DATA frame completes. Raises RpcError or StreamFault."""
         self._window.received(frame_bytes)
         self._unreleased += frame_bytes
         messages = self._assembler.feed(data)
@@ -46,7 +46,7 @@ class Inbound:
         return messages
 
     def _count(self) -> None:
-        """What this stream occupies: its unfinished message, and messages that the application has not taken."""
+        """Charge the connection for this stream's incomplete message and its unconsumed messages."""
         # The two overlap (an unfinished message may be unreleased); the larger is at least half of their union.
         held = max(self._assembler.partial_bytes, self._unreleased)
         self._connection.buffered_bytes += held - self._counted
@@ -72,15 +72,15 @@ class Inbound:
                 self._connection.write(window_update_frame(stream.id, increment))
 
     def close(self) -> None:
-        """Nothing more arrives: what is still held no longer counts."""
-        self._stream = None  # which refers to this: its messages would stay until the next collection of cycles
+        """Stop receiving, and release this stream's share of the connection's buffer."""
+        self._stream = None  # break the reference cycle, so that messages are freed at once
         self._connection.buffered_bytes -= self._counted
         self._counted = 0
         assert self._connection.buffered_bytes >= 0
 
 
 class MessageStream(Stream):
-    """A streaming call as its user sees it: ``async for message in call``, ``await call.send(message)``."""
+    """The user-facing side of a streaming call: ``async for message in call`` and ``await call.send(message)``."""
 
     __slots__ = ("_drained", "_inbound", "_inbox", "_reader", "failure", "remote_ended")
 
@@ -91,10 +91,10 @@ class MessageStream(Stream):
         self._reader: asyncio.Future[None] | None = None
         self._drained: list[asyncio.Future[None]] = []
         self.remote_ended = False
-        self.failure: RpcError | None = None  # why the call ended, if not well
+        self.failure: RpcError | None = None  # the error that ended the call, if any
 
     def deliver(self, data: bytes, frame_bytes: int, encoding: bytes) -> None:
-        """Take one DATA payload in. Raises RpcError for messages that break a limit."""
+        """Receive one DATA payload. Raises RpcError for a message that exceeds a limit."""
         if self._inbound is None:
             self._inbound = Inbound(self, encoding)
         messages = self._inbound.feed(data, frame_bytes)
@@ -105,14 +105,14 @@ class MessageStream(Stream):
             self._inbound.release()
 
     def deliver_end(self) -> None:
-        """The peer will send nothing more."""
+        """Record that the peer has finished sending."""
         if self._inbound is not None and self._inbound.incomplete:
             self.end_with(RpcError(StatusCode.INTERNAL, "the last message is incomplete"))
         self.remote_ended = True
         self._wake_reader()
 
     def end_with(self, failure: RpcError | None) -> None:
-        """The call is over: readers and writers that wait learn why."""
+        """End the call and wake any waiting readers and writers."""
         if self.failure is None:
             self.failure = failure
         self.remote_ended = True
@@ -135,13 +135,13 @@ class MessageStream(Stream):
         return self
 
     async def __anext__(self) -> bytes:
-        """The next message. Raises RpcError if the call failed, StopAsyncIteration at its good end."""
+        """Return the next message. Raises RpcError if the call failed, and StopAsyncIteration if it ended normally."""
         while not self._inbox:
             if self.failure is not None:
                 raise self.failure
             if self.remote_ended:
                 raise StopAsyncIteration
-            assert self._reader is None, "a stream has one reader"
+            assert self._reader is None, "a stream allows only one reader at a time"
             self._reader = self.connection.loop.create_future()
             try:
                 await self._reader
@@ -153,13 +153,13 @@ class MessageStream(Stream):
         return message
 
     async def send(self, body: bytes) -> None:
-        """Send one message; waits while the peer or the network is slower than we are.
+        """Send one message, waiting for flow control if necessary.
 
         Raises RpcError once the call has ended or our side of it is closed.
         """
         if self.state is CLOSED or self.state is HALF_CLOSED_LOCAL or self.tail is not None:
             raise self.failure or RpcError(
-                StatusCode.CANCELLED, "send on a call that has ended", executed=Execution.UNKNOWN
+                StatusCode.CANCELLED, "cannot send: the call has ended", executed=Execution.UNKNOWN
             )
         self.connection.send_data(self, self.pack(body))
         while self.queued_bytes > self.connection.send_buffer_bytes:
@@ -170,5 +170,5 @@ class MessageStream(Stream):
             raise self.failure
 
     def pack(self, body: bytes) -> bytes:
-        """A message as it travels."""
+        """Encode a message for the wire."""
         return encode_message(body)

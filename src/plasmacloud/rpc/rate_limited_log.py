@@ -1,4 +1,4 @@
-"""Log lines that strangers can cause: a few of them tell an operator enough, and thousands would fill a disk."""
+"""Rate limiting for log lines that any client can trigger, so that they cannot fill the disk."""
 
 from collections.abc import Callable
 from typing import Any
@@ -12,24 +12,24 @@ PERIOD_S = 10.0
 
 
 class RateLimitedLog:
-    """At most `BURST` lines in each `PERIOD_S`; the first of the next period says how many were left out."""
+    """Logs at most `BURST` lines per `PERIOD_S`. The next line logged reports how many were suppressed."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        """``clock``: seconds, that never go backwards."""
+        """``clock`` returns monotonic seconds."""
         self._clock = clock
         self._period_ends_s = 0.0
-        self._said = 0
+        self._logged = 0
         self._left_out = 0
 
     def info(self, event: str, **fields: Any) -> None:
-        """Say it, or count it."""
+        """Log an event, or count it as suppressed."""
         now_s = self._clock()
         if now_s >= self._period_ends_s:
-            self._period_ends_s, self._said = now_s + PERIOD_S, 0
-        if self._said >= BURST:
+            self._period_ends_s, self._logged = now_s + PERIOD_S, 0
+        if self._logged >= BURST:
             self._left_out += 1
             return
-        self._said += 1
+        self._logged += 1
         if self._left_out:
             fields["lines_left_out"], self._left_out = self._left_out, 0
         log.info(event, **fields)

@@ -1,4 +1,4 @@
-"""How a call ends: the gRPC status codes, and what the caller knows about execution when it fails.
+"""gRPC status codes, and what the caller knows about the execution of a failed call.
 
 A status code alone does not tell whether a write happened; ``Execution`` does, and retry decisions rest on it.
 Codes: https://grpc.github.io/grpc/core/md_doc_statuscodes.html
@@ -42,7 +42,7 @@ class Execution(Enum):
     UNKNOWN = "unknown"
     """It was sent, and the connection died or the deadline passed before an answer."""
     ANSWERED = "answered"
-    """The server's own status arrived; what it means is the service's contract."""
+    """The server's own status arrived. The service defines what it means."""
 
 
 _EXIT_CODES = {
@@ -53,7 +53,7 @@ _EXIT_CODES = {
 
 
 NOTHING_CHANGED: Metadata = (("plasma-executed", "no"),)
-"""Trailing metadata of a failure whose code and message, which others have chosen, leave that open."""
+"""Trailing metadata that marks a failure as not executed when its code and message, fixed by etcd, do not say."""
 
 
 class RpcError(PlasmaError):

@@ -1,6 +1,6 @@
-"""Status details: messages that travel beside a gRPC status, in ``grpc-status-details-bin``.
+"""gRPC status details, carried in the ``grpc-status-details-bin`` trailer.
 
-The richer error model of https://grpc.io/docs/guides/error/: a ``google.rpc.Status`` with any messages in it.
+This is the richer error model of https://grpc.io/docs/guides/error/: a ``google.rpc.Status`` with embedded messages.
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ DETAILS_KEY: Final = "grpc-status-details-bin"
 
 
 def detailed_error(code: StatusCode, message: str, details: Sequence[Message]) -> RpcError:
-    """An error for a handler to raise: the status, with messages that clients can look at."""
+    """Build an error with status details, for a handler to raise."""
     status = status_pb2.Status(code=int(code), message=message)
     for detail in details:
         status.details.add().Pack(detail)
@@ -25,9 +25,9 @@ def detailed_error(code: StatusCode, message: str, details: Sequence[Message]) -
 
 
 def find_detail(error: RpcError, kind: type[M]) -> M | None:
-    """The first detail of a type that came with an error; None when there is none, or it cannot be read.
+    """Return the error's first detail of type ``kind``, or None if there is no readable one.
 
-    Details of a status that contradicts the trailers' are ignored, as the specification asks.
+    As the specification requires, details are ignored if their status code contradicts the trailers.
     """
     for key, value in error.metadata:
         if key != DETAILS_KEY or not isinstance(value, bytes):

@@ -1,8 +1,7 @@
-"""Dialling with TLS in two steps: the connection, then the handshake.
+"""TLS dialling in two steps: the TCP connection, then the handshake.
 
-In one step they would share one deadline, and a host that is cut off, where a connection has to be tried anew several
-times a second, could not be told from one that takes its time with the handshake. And so, as in `tls_listener`, the
-other side hears why its certificate is not accepted.
+With a shared deadline, an unreachable host, which must be redialled several times a second, could not be told from one
+with a slow handshake. As in `tls_listener`, this also lets the peer learn why its certificate was rejected.
 """
 
 import asyncio
@@ -16,7 +15,7 @@ from plasmacloud.rpc.tls_listener import say_goodbye
 
 
 async def connect(host: str, port: int) -> socket.socket:
-    """A TCP connection to the first address of the host that takes one. Raises OSError."""
+    """Open a TCP connection to the first address of ``host`` that accepts one. Raises OSError."""
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     try:
         return await first_of([partial(_connect_to, *each) for each in found], socket.socket.close)
@@ -38,9 +37,10 @@ async def _connect_to(
 
 
 async def secure(connection: socket.socket, protocol: asyncio.Protocol, tls: ClientTls) -> None:
-    """Hand the connection to the protocol, behind a handshake. Raises OSError. Cancelled or failed, it is closed.
+    """Run the TLS handshake and hand the connection to ``protocol``. Raises OSError.
 
-    No name is checked: ``tls`` was made for those who look at the certificate themselves.
+    The socket is closed on failure or cancellation. The host name is not verified, so the caller must check the peer's
+    certificate itself.
     """
     PartingWord(lambda alert, _: say_goodbye(connection, alert))
     try:
@@ -49,7 +49,7 @@ async def secure(connection: socket.socket, protocol: asyncio.Protocol, tls: Cli
         )
     except ConnectionError as error:
         connection.close()
-        raise ConnectionError(f"{describe_tls_error(error)}; does it speak TLS there?") from error
+        raise ConnectionError(f"{describe_tls_error(error)}; check that the peer uses TLS on this port") from error
     except BaseException:
         connection.close()
         raise

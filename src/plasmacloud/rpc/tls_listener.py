@@ -1,8 +1,8 @@
-"""A listening socket on which every connection begins with a TLS handshake.
+"""A TLS listener that reports failed handshakes.
 
-The event loops can do this by themselves, but then nobody learns of a handshake that failed: not the log here, and not
-the other side. Here both do, which is most of what an operator needs to set certificates up. The certificate is the one
-that lies on disk when the handshake begins, and handshakes that take too long, or are too many, give way.
+The event loops' built-in TLS servers neither log a failed handshake nor tell the client why it failed. This listener
+does both, which is most of what an operator needs to set up certificates. Each handshake uses the certificate currently
+on disk. Handshakes are limited in duration and number.
 """
 
 import asyncio
@@ -20,13 +20,13 @@ from plasmacloud.base.tls_errors import PartingWord, describe_tls_error, speaks_
 HANDSHAKE_S = 10.0
 MAX_HANDSHAKES = 256
 _LINGER_S = 1.0
-_NO_ROOM_S = 0.1  # the process has no file descriptor left, or the machine no memory: try again after this long
+_ACCEPT_RETRY_S = 0.1  # retry delay when out of file descriptors or memory
 
 log = get_logger("rpc")
 
 
 class TlsListener:
-    """Accepts connections until it is closed. Made by `listen`. ``address``: where it listens."""
+    """Accepts TLS connections on ``sockets`` until it is closed. ``address`` is the address of the first socket."""
 
     def __init__(
         self,
@@ -39,9 +39,10 @@ class TlsListener:
         handshake_s: float = HANDSHAKE_S,
         max_handshakes: int = MAX_HANDSHAKES,
     ) -> None:
-        """``on_refused(host:port, reason)``: a handshake failed. The oldest of more than ``max_handshakes`` gives way.
+        """Start accepting connections. Beyond ``max_handshakes`` concurrent handshakes, the oldest is dropped.
 
-        ``to_plaintext``: what somebody gets to read who does not speak TLS.
+        ``on_refused(host:port, reason)`` is called when a handshake fails. ``to_plaintext`` builds the response for a
+        client that does not use TLS.
         """
         self._loop = asyncio.get_running_loop()
         self._tls = tls
@@ -56,7 +57,7 @@ class TlsListener:
         self._accepting = [self._loop.create_task(self._accept(sock)) for sock in sockets]
 
     def close(self) -> None:
-        """Accept nothing more; handshakes under way end, and what came through them stays."""
+        """Stop accepting and cancel pending handshakes. Established connections stay open."""
         for task in (*self._accepting, *self._handshakes):
             task.cancel()
         for sock in self._sockets:
@@ -65,7 +66,7 @@ class TlsListener:
             sock.close()
 
     async def wait_closed(self) -> None:
-        """Behind `close`: until nothing of it runs."""
+        """Wait for all tasks to end after `close`."""
         tasks = [*self._accepting, *self._handshakes]
         await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -73,24 +74,24 @@ class TlsListener:
         while True:
             try:
                 connection, address = await self._loop.sock_accept(listening)
-            except ConnectionError:  # it left before it was taken
+            except ConnectionError:  # the client disconnected before it was accepted
                 continue
             except OSError as error:
                 log.warning("cannot accept connections", reason=error.strerror)
-                await asyncio.sleep(_NO_ROOM_S)
+                await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
             if len(self._handshakes) >= self._max_handshakes:
                 next(iter(self._handshakes)).cancel()
-            task = self._loop.create_task(self._let_in(connection, _place(address)))
+            task = self._loop.create_task(self._let_in(connection, _format_address(address)))
             self._handshakes[task] = None
             task.add_done_callback(partial(self._ended, connection))
 
     def _ended(self, connection: socket.socket, task: "asyncio.Task[None]") -> None:
         self._handshakes.pop(task, None)
         if task.cancelled():
-            connection.close()  # a task that is cancelled before its first step has not
+            connection.close()  # a task cancelled before its first step has not closed it
         else:
-            task.result()  # an error nobody foresaw goes to the loop's exception handler
+            task.result()  # pass an unexpected error to the loop's exception handler
 
     async def _let_in(self, connection: socket.socket, place: str) -> None:
         parted: list[socket.socket] = []
@@ -99,12 +100,12 @@ class TlsListener:
             await self._loop.connect_accepted_socket(
                 self._protocol, connection, ssl=self._tls.latest(), ssl_handshake_timeout=self._handshake_s
             )
-        except OSError as error:  # ssl.SSLError, ConnectionError and TimeoutError are
+        except OSError as error:  # includes ssl.SSLError, ConnectionError and TimeoutError
             connection.close()
             self._on_refused(place, describe_tls_error(error))
             for last in parted:
                 await self._linger(last)
-        except BaseException:  # cancelled; or nobody foresaw it, then it is logged
+        except BaseException:  # cancellation, or an unexpected error that is logged later
             connection.close()
             raise
         finally:
@@ -117,30 +118,30 @@ class TlsListener:
         say_goodbye(connection, self._to_plaintext(error) if speaks_no_tls(error) else alert)
 
     async def _linger(self, connection: socket.socket) -> None:
-        """Wait for the other side to hang up.
+        """Wait for the client to close the connection.
 
-        A client of TLS 1.3 begins to speak before it knows that it was refused. What arrives at a closed socket is
-        answered with a reset, and a reset makes the other side forget what it has not read yet: the reason.
+        A TLS 1.3 client sends data before it knows that it was refused. A closed socket would answer with a TCP reset,
+        which makes the client discard the unread alert.
         """
-        with suppress(OSError):  # TimeoutError is one
+        with suppress(OSError):  # includes TimeoutError
             async with asyncio.timeout(_LINGER_S):
                 while await self._loop.sock_recv(connection, 65536):
                     pass
 
 
 def say_goodbye(connection: socket.socket, farewell: bytes) -> None:
-    """Write straight to the socket of a connection that is closed as soon as this returns."""
-    with suppress(OSError):  # nobody there: then without a word
+    """Write final bytes directly to the socket of a connection that is about to be closed."""
+    with suppress(OSError):  # the peer may already be gone
         os.write(connection.fileno(), farewell)
         connection.shutdown(socket.SHUT_WR)
 
 
-def _place(address: tuple[str, int]) -> str:
+def _format_address(address: tuple[str, int]) -> str:
     return f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"
 
 
 async def bind(host: str, port: int, *, backlog: int) -> list[socket.socket]:
-    """Listening sockets on all addresses of a host name. Raises OSError."""
+    """Return listening sockets for all addresses of ``host``. Raises OSError."""
     loop = asyncio.get_running_loop()
     found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     sockets: list[socket.socket] = []

@@ -1,6 +1,6 @@
-"""Plain HTTP beside gRPC: what a person, a browser or Prometheus asks, whichever version of HTTP carries it.
+"""Plain HTTP endpoints on the gRPC port, for users, browsers and Prometheus.
 
-`Http1Connection` and `WebCall` (HTTP/2) read requests and write answers; what is answered stands in a `WebTable`.
+`Http1Connection` and `WebCall` (HTTP/2) read requests and write responses; a `WebTable` holds the handlers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _BYTE_S: Final = 1e-7  # JSON to protobuf
 
 
 class HttpRequest(msgspec.Struct, frozen=True):
-    """One whole request. Names of headers are in lower case."""
+    """A complete HTTP request. Header names are in lower case."""
 
     method: str
     path: str
@@ -31,51 +31,51 @@ class HttpRequest(msgspec.Struct, frozen=True):
     headers: Mapping[str, str] = {}
     body: bytes = b""
     late: bool = False
-    """It has waited for its turn for too long (`Limits.max_line_s`): refuse it if that is safe to repeat."""
+    """Whether the request was queued for longer than `Limits.max_line_s`. Shed it if it is safe to retry."""
     client_name: str = ""
-    """The common name of the certificate that the client has shown; empty: none."""
+    """The common name of the client certificate, or an empty string."""
 
     @property
     def cost_s(self) -> float:
-        """What answering costs, roughly: tasks have no part in the turns of the loop, so it is charged in advance."""
+        """The estimated time to serve the request. It is charged in advance, since the read scheduler ignores tasks."""
         return _REQUEST_S + _BYTE_S * len(self.body)
 
     def parameters(self) -> dict[str, list[str]]:
-        """The query's parameters; one without a value is there with an empty one."""
+        """Return the query parameters. A parameter without a value maps to an empty string."""
         return parse_qs(self.query, keep_blank_values=True)
 
 
 class HttpResponse(msgspec.Struct, frozen=True):
-    """One answer."""
+    """An HTTP response."""
 
     status: int = 200
     body: bytes = b""
     content_type: str = TEXT
     headers: tuple[tuple[str, str], ...] = ()
     pieces: AsyncGenerator[bytes, None] | None = None
-    """In place of ``body``: one that comes piece by piece, for as long as it lasts. It is closed when nobody reads."""
+    """A streamed body, used instead of ``body``. The generator is closed when the client goes away."""
 
 
 HttpHandler = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 
 def text_response(status: int, text: str, *headers: tuple[str, str]) -> HttpResponse:
-    """A line of text."""
+    """Build a response with one line of text."""
     return HttpResponse(status, text.encode() + b"\n", TEXT, headers)
 
 
 def json_response(value: object, status: int = 200) -> HttpResponse:
-    """A JSON document without spaces, as Go's encoder writes it."""
+    """Build a JSON response without whitespace, as Go's encoder does."""
     return HttpResponse(status, json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(), JSON)
 
 
 class WebTable:
-    """Paths and what answers them. Fill it before the server starts."""
+    """Maps HTTP paths to handlers. Fill it before the server starts."""
 
     def __init__(self) -> None:
         self._handlers: dict[str, tuple[str, HttpHandler]] = {}
         self.patient: set[str] = set()
-        """Paths of requests that may wait for long. Who closes its side of the connection meanwhile is gone."""
+        """Paths of long-running requests. A client that half-closes its connection during one counts as gone."""
         self.requests = 0
         self.shed = 0
         """Requests refused because of load."""
@@ -94,7 +94,7 @@ class WebTable:
         self._handlers[path] = (method, handler)
 
     async def respond(self, request: HttpRequest) -> HttpResponse:
-        """The answer to a request. A handler that fails is logged and hidden."""
+        """Dispatch a request. A handler's exception is logged and answered with a plain 500."""
         self.requests += 1
         known = self._handlers.get(request.path)
         if known is None:
@@ -103,10 +103,10 @@ class WebTable:
         if ("GET" if request.method == "HEAD" else request.method) != method:
             return text_response(405, "Method Not Allowed", ("allow", method))
         if method == "POST" and "origin" in request.headers:
-            # A web page of somebody else's may send POST requests to loopback and private addresses without asking.
+            # Any web page can make a browser POST to loopback and private addresses without a CORS preflight.
             return text_response(403, "requests made by web pages of other origins are refused")
         try:
             return await handler(request)
-        except Exception:  # a bug of ours is one answer, not the end of the connection
+        except Exception:  # a handler's bug must not end the connection
             log.error("handler failed", path=request.path, exc_info=True)
             return text_response(500, "internal error")

@@ -1,4 +1,4 @@
-"""A call as the client sees it, from its first frame to its status, with exact knowledge of what was sent."""
+"""Client-side call state, from the first frame to the status, including whether the request was sent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from plasmacloud.rpc.status import Execution, RpcError, StatusCode
 if TYPE_CHECKING:
     from plasmacloud.rpc.client.connection import ClientConnection
 
-# What a gRPC client makes of an HTTP status that came without a grpc-status.
+# The gRPC status for an HTTP status that arrives without a grpc-status.
 _HTTP_STATUS: Final = {
     400: StatusCode.INTERNAL,
     401: StatusCode.UNAUTHENTICATED,
@@ -37,7 +37,7 @@ _RESET_STATUS: Final = {
 
 
 class ResponseHead:
-    """What one header block of a response says. Shared by identical blocks; immutable."""
+    """A parsed response header block. It is immutable, and shared between identical blocks."""
 
     __slots__ = ("encoding", "fields", "grpc_status", "http_status", "message")
 
@@ -58,7 +58,7 @@ class ResponseHead:
                 self.encoding = value
 
     def error(self) -> RpcError | None:
-        """The failure that this block reports as the end of a call; None for grpc-status 0."""
+        """Return the error with which this block ends a call, or None for grpc-status 0."""
         if self.grpc_status is not None:
             if self.grpc_status == 0:
                 return None
@@ -67,12 +67,12 @@ class ResponseHead:
             return RpcError(code, self.message, metadata=trailing_metadata(self.fields))
         if self.http_status is not None and self.http_status != 200:
             code = _HTTP_STATUS.get(self.http_status, StatusCode.UNKNOWN)
-            return RpcError(code, f"HTTP status {self.http_status} without gRPC", executed=Execution.UNKNOWN)
+            return RpcError(code, f"HTTP status {self.http_status} without a gRPC status", executed=Execution.UNKNOWN)
         return RpcError(StatusCode.UNKNOWN, "the response ended without a grpc-status", executed=Execution.UNKNOWN)
 
 
 def trailing_metadata(fields: Sequence[Field]) -> list[tuple[str, bytes | str]]:
-    """Metadata without the status itself."""
+    """Return the trailers' metadata without the status fields."""
     return [(k, v) for k, v in decode_metadata(fields) if k not in ("grpc-status", "grpc-message")]
 
 
@@ -88,16 +88,16 @@ def _reset_error(code: int) -> RpcError:
 
 
 def _bad_answer(error: RpcError) -> RpcError:
-    """An answer that breaks a limit or a rule. One that is too large would be the same if asked for again.
+    """Wrap an error in the response, so that it is not mistaken for the server's verdict on the request.
 
-    Its words must not be taken for the server's: those would be about the request.
+    An oversized response counts as answered, because a retry would get the same one.
     """
     known = Execution.ANSWERED if error.code is StatusCode.RESOURCE_EXHAUSTED else Execution.UNKNOWN
-    return RpcError(error.code, f"the answer was dropped: {error.message}", executed=known)
+    return RpcError(error.code, f"the response was dropped: {error.message}", executed=known)
 
 
 class ClientUnary(Stream):
-    """A unary call under way; ``future`` gets the reply or an RpcError."""
+    """An in-flight unary call. ``future`` receives the reply or an RpcError."""
 
     __slots__ = ("_body", "_encoding", "_inbound", "_seen_headers", "bucket", "flush_mark", "future", "whole")
 
@@ -143,7 +143,7 @@ class ClientUnary(Stream):
 
     def remote_end(self) -> None:
         self.advance(StreamEvent.RECV_END)
-        if self.state is not CLOSED:  # answered before it had read the whole request
+        if self.state is not CLOSED:  # the server responded before reading the whole request
             self.connection.send_reset(self, ErrorCode.NO_ERROR)
         else:
             self.connection.forget(self)
@@ -160,7 +160,7 @@ class ClientUnary(Stream):
         try:
             for message in self._inbound.feed(data[start:stop], frame_bytes):
                 if self._body is not None:
-                    raise RpcError(StatusCode.INTERNAL, "more than one message answers a unary call")
+                    raise RpcError(StatusCode.INTERNAL, "the server sent more than one message for a unary call")
                 self._body = message
         except RpcError as error:
             self.connection.send_reset(self, ErrorCode.CANCEL)
@@ -177,7 +177,7 @@ class ClientUnary(Stream):
             self.whole = True
 
     def cancel(self) -> None:
-        """The caller no longer waits."""
+        """Reset the stream because the caller has stopped waiting."""
         self.connection.send_reset(self, ErrorCode.CANCEL)
         self._finish(None)
 
@@ -186,7 +186,7 @@ class ClientUnary(Stream):
         executed = Execution.UNKNOWN if self.whole else Execution.NOT_EXECUTED
         self.connection.send_reset(self, ErrorCode.CANCEL)
         self._finish(
-            RpcError(StatusCode.DEADLINE_EXCEEDED, f"no answer from {self.connection.peer} in time", executed=executed)
+            RpcError(StatusCode.DEADLINE_EXCEEDED, f"timed out waiting for {self.connection.peer}", executed=executed)
         )
 
     def on_reset(self, code: int) -> None:
@@ -202,7 +202,7 @@ class ClientUnary(Stream):
 
 
 class ClientStreaming(MessageStream):
-    """A streaming call under way; ``channel.ClientStream`` is what users hold."""
+    """An in-flight streaming call. Callers use it through ``channel.ClientStream``."""
 
     __slots__ = ("_encoding", "bucket", "finished", "flush_mark", "headers", "initial", "trailers")
 
@@ -267,12 +267,12 @@ class ClientStreaming(MessageStream):
             self._finish(ResponseHead(()).error())
 
     def done_sending(self) -> None:
-        """Close our side; idempotent."""
+        """Half-close the stream. A second call does nothing."""
         if self.state is OPEN and self.tail is None:
             self.connection.send_tail(self, data_frame(self.id, b"", end_stream=True))
 
     def cancel(self) -> None:
-        """Give the call up, if it has not ended."""
+        """Cancel the call if it has not ended."""
         self.connection.send_reset(self, ErrorCode.CANCEL)
         self._finish(RpcError(StatusCode.CANCELLED, "the call was cancelled", executed=Execution.UNKNOWN))
 
@@ -282,7 +282,7 @@ class ClientStreaming(MessageStream):
         self._finish(
             RpcError(
                 StatusCode.DEADLINE_EXCEEDED,
-                f"the call to {self.connection.peer} did not end in time",
+                f"the call to {self.connection.peer} timed out",
                 executed=Execution.UNKNOWN,
             )
         )

@@ -1,8 +1,8 @@
-"""The gRPC client: one server address, one HTTP/2 connection, many concurrent calls.
+"""The gRPC channel: concurrent calls to one server address over one HTTP/2 connection.
 
-Every failure says what is known about execution (``RpcError.executed``). A channel does not retry: whoever knows the
-operation decides. While the server cannot be reached, calls fail at once until the next attempt is due, so that a
-client of several endpoints can go on to the next one.
+Every failure reports what is known about execution (``RpcError.executed``). A channel never retries; that is up to the
+caller, who knows the operation. While the server is unreachable, calls fail at once until the next connection attempt
+is due, so that a client with several endpoints can move on to the next.
 """
 
 from __future__ import annotations
@@ -42,18 +42,18 @@ def _too_late(message: str) -> RpcError:
 
 
 def _describe(error: Exception) -> str:
-    """Why there is no connection, in words for an operator."""
+    """Describe a connection failure for an operator."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the server's certificate is not accepted: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
         return describe_tls_error(error)
     if isinstance(error, ConnectionError) and not error.args:
-        return f"{describe_tls_error(error)}; does it speak TLS there?"
-    return str(error) or "no answer in time"
+        return f"{describe_tls_error(error)}; check that the server uses TLS on this port"
+    return str(error) or "connection timed out"
 
 
 class Channel:
-    """A client of one ``host:port``. Connects at the first call; use it on one event loop."""
+    """A gRPC client for one ``host:port`` that connects on the first call. Use it on a single event loop."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Channel:
         self._next_attempt_s = 0.0
         self._last_error = ""
         self._closed = False
-        self._good_address: NumericAddress | None = None  # of several that a name may have, tried first
+        self._good_address: NumericAddress | None = None  # the address that worked last; tried first
         self._wheel: DeadlineWheel | None = None
         self._prefixes: dict[str, bytes] = {}
         self._blocks: dict[tuple[str, float], bytes] = {}
@@ -92,7 +92,7 @@ class Channel:
         return f"{self.host}:{self.port}"
 
     async def connect(self, timeout: float) -> None:
-        """Make one attempt to connect (or join the one under way), whatever the backoff says.
+        """Make one connection attempt regardless of the backoff, or join the attempt in progress.
 
         Raises RpcError(UNAVAILABLE, NOT_EXECUTED).
         """
@@ -111,22 +111,22 @@ class Channel:
         self._connection = None
         if self._wheel is not None:
             self._wheel.close()
-        await _wait_gone(connections)  # with TLS the other side has a word in it
+        await _wait_gone(connections)  # a TLS shutdown waits for the peer
         for connection in connections:
             connection.abort()
         await _wait_gone(connections)
         await asyncio.sleep(0)  # lets the transport of an attempt finish closing
 
     async def unary(self, path: str, body: bytes, *, timeout: float, metadata: Headers = ()) -> bytes:
-        """Call ``path`` with one serialised message; returns the serialised reply.
+        """Call ``path`` with one serialised message and return the serialised reply.
 
-        ``timeout`` in seconds covers connecting as well and is sent to the server. Raises RpcError; its ``executed``
-        tells whether the call may be repeated.
+        ``timeout`` is in seconds, includes connecting, and is sent to the server. Raises RpcError, whose ``executed``
+        field tells whether the call may be retried.
         """
         connection = self._connection
         deadline_s = asyncio.get_running_loop().time() + timeout
         if timeout <= 0:
-            raise _too_late(f"no time left to call {path}")
+            raise _too_late(f"the deadline passed before {path} was called")
         while connection is None or not connection.usable or not connection.has_slot:
             connection = await self._ready(deadline_s)
         call = connection.start_unary(self._block(path, timeout, metadata), body, deadline_s)
@@ -137,11 +137,11 @@ class Channel:
             raise
 
     def stream(self, path: str, *, timeout: float | None = None, metadata: Headers = ()) -> ClientStream:
-        """A streaming call of any kind, opened by ``async with``. ``timeout`` in seconds bounds all of it."""
+        """Return a streaming call to open with ``async with``. ``timeout`` limits the whole call, in seconds."""
         return ClientStream(self, path, timeout, metadata)
 
     async def open_stream(self, path: str, timeout: float | None, metadata: Headers) -> ClientStreaming:
-        """Open a streaming call; ``stream`` is the convenient form."""
+        """Open a streaming call. Most callers should use `stream` instead."""
         now_s = asyncio.get_running_loop().time()
         deadline_s = None if timeout is None else now_s + timeout
         connection = self._connection
@@ -178,7 +178,7 @@ class Channel:
     # Connecting
 
     async def _ready(self, deadline_s: float) -> ClientConnection:
-        """A usable connection with, very likely, a free stream; raises RpcError(NOT_EXECUTED)."""
+        """Return a usable connection, which very likely has a free stream. Raises RpcError(NOT_EXECUTED)."""
         if self._closed:
             raise _unavailable(f"the channel to {self.address} is closed")
         loop = asyncio.get_running_loop()
@@ -202,7 +202,7 @@ class Channel:
                     raise _unavailable(f"{self.address} is unreachable: {error}")
                 return attempt.result()
         except TimeoutError:
-            raise _too_late(f"no connection to {self.address} in time") from None
+            raise _too_late(f"timed out connecting to {self.address}") from None
 
     async def _wait_for_slot(self, connection: ClientConnection) -> None:
         if connection.has_slot:
@@ -213,7 +213,7 @@ class Channel:
             await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled():
-                connection.wake_slots()  # the stream that was ours goes to the next one
+                connection.wake_slots()  # pass our stream slot to the next waiter
             raise
 
     async def _connect(self) -> ClientConnection:
@@ -239,7 +239,7 @@ class Channel:
         return connection
 
     async def _dial(self, address: NumericAddress, wheel: DeadlineWheel) -> ClientConnection:
-        """A connection with one address that speaks HTTP/2. Failed or cancelled, no socket stays behind."""
+        """Open an HTTP/2 connection to one address. No socket is leaked on failure or cancellation."""
         connection: ClientConnection | None = None
         try:
             _, connection = await asyncio.get_running_loop().create_connection(
@@ -249,7 +249,7 @@ class Channel:
                 server_hostname=None if self._tls is None else self.host,
             )
             await connection.established
-            if not connection.usable:  # its first words were its last; the next attempt has to wait, too
+            if not connection.usable:  # closed right after the handshake: count it as a failure, with backoff
                 raise ConnectionError(connection.lost_reason or "the server is going away")
         except BaseException:
             if connection is not None:
@@ -259,19 +259,19 @@ class Channel:
         return connection
 
     def connection_leaving(self, connection: ClientConnection) -> None:
-        """It takes no new calls: the next call connects anew."""
+        """Stop using ``connection`` for new calls; the next call reconnects."""
         if self._connection is connection:
             self._connection = None
         self._leaving.add(connection)
 
     def connection_gone(self, connection: ClientConnection) -> None:
-        """It is closed."""
+        """Forget a closed connection."""
         if self._connection is connection:
             self._connection = None
         self._leaving.discard(connection)
 
     def ping_less(self) -> None:
-        """The server complained about keepalive pings."""
+        """Double the keepalive interval after the server complained about too many pings."""
         self.keepalive_factor = min(self.keepalive_factor * 2, _MAX_KEEPALIVE_FACTOR)
 
 
@@ -282,7 +282,7 @@ async def _wait_gone(connections: Sequence[ClientConnection]) -> None:
 
 
 def _note_outcome(attempt: asyncio.Task[ClientConnection]) -> None:
-    """Look at the outcome even when everybody who waited for the connection has left."""
+    """Retrieve the attempt's exception, in case no caller is waiting for it any more."""
     if not attempt.cancelled():
         attempt.exception()
 
@@ -316,15 +316,15 @@ class ClientStream:
         return self._call
 
     async def send(self, body: bytes) -> None:
-        """Send one message; waits while the server is slower than we are. Raises RpcError."""
+        """Send one message, waiting for flow control if necessary. Raises RpcError."""
         await self.call.send(body)
 
     def done_sending(self) -> None:
-        """Say that no further message follows."""
+        """Half-close the stream."""
         self.call.done_sending()
 
     def cancel(self) -> None:
-        """Give the call up."""
+        """Cancel the call if it has not ended."""
         if not self.call.finished:
             self.call.cancel()
 
@@ -332,11 +332,11 @@ class ClientStream:
         return self
 
     async def __anext__(self) -> bytes:
-        """The next message. Raises RpcError when the call fails, StopAsyncIteration at status OK."""
+        """Return the next message. Raises RpcError if the call fails, and StopAsyncIteration at status OK."""
         return await self.call.__anext__()
 
     async def initial_metadata(self) -> list[tuple[str, bytes | str]]:
-        """The server's initial metadata, once it has sent them; empty if the call ended without."""
+        """Wait for the server's initial metadata and return it. It is empty if the call ended without any."""
         call = self.call
         if call.initial is None and not call.finished:
             if call.headers is None:

@@ -1,4 +1,4 @@
-"""The client's side of a connection: opens streams, understands responses, notices a dead or leaving peer."""
+"""The client side of an HTTP/2 connection: opening streams, parsing responses, GOAWAY and keepalive."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class ClientConnection(Connection):
         self._keepalive: asyncio.TimerHandle | None = None
         self._busy_since_s = 0.0
         self._ping_sent_s: float | None = None
-        self._last_ping = (float("-inf"), 0)  # when, and how many answers had come by then
+        self._last_ping = (float("-inf"), 0)  # its time, and the number of responses received by then
         self._streaming = 0
         self._tick_s = 0.0
 
@@ -122,7 +122,7 @@ class ClientConnection(Connection):
         return super()._useful_frames() + 4 * self._given_up
 
     def send_reset(self, stream: Stream, code: int) -> None:
-        self._given_up += 1  # the answer may be under way: its frames are no flood
+        self._given_up += 1  # the response may be in flight; its frames must not count as a flood
         super().send_reset(stream, code)
 
     def forget(self, stream: Stream) -> None:
@@ -136,7 +136,7 @@ class ClientConnection(Connection):
             self.loop.call_soon(self.close)
 
     def wake_slots(self) -> None:
-        """Let as many waiting calls go as there are free streams."""
+        """Wake as many waiting calls as there are free streams."""
         free = self.peer_settings.max_concurrent_streams - len(self.streams)
         while self.slots and (free > 0 or not self.usable):
             waiter = self.slots.popleft()
@@ -187,7 +187,7 @@ class ClientConnection(Connection):
             self.loop.call_soon(self.close)
 
     def shut_down(self, reason: str) -> None:
-        """Close without waiting for anything; calls in flight fail now."""
+        """Close the connection immediately, failing all in-flight calls."""
         self.leaving = True
         self.lost_reason = reason
         if self.transport is not None:
@@ -216,7 +216,7 @@ class ClientConnection(Connection):
             self._keepalive.cancel()
         if not self.established.done():
             self.established.set_exception(ConnectionError(reason))
-            self.established.exception()  # whoever waited for it may have given up by now
+            self.established.exception()  # mark it as retrieved; the waiter may be gone
         self.wake_slots()
         self.channel.connection_gone(self)
 

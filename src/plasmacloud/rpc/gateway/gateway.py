@@ -1,14 +1,14 @@
-"""JSON over HTTP for gRPC methods, as etcd's gateway speaks it (grpc-gateway version 1).
+"""JSON over HTTP for gRPC methods, compatible with etcd's gateway (grpc-gateway version 1).
 
-Bytes travel in base64, 64-bit integers as strings, enums by name; fields have the names of the .proto file, zero values
-are left out. Requests may name fields in either spelling; unknown fields are ignored. Unlike etcd's gateway this one
-refuses base64 with stray characters (protobuf's own reader would skip them and write to another key).
+Bytes are base64, 64-bit integers are strings, and enums are names. Fields use their .proto names, and zero values are
+omitted. Requests may also use camelCase names; unknown fields are ignored. Unlike etcd's gateway, this one rejects
+base64 with stray characters, which protobuf's parser would skip, writing to a different key.
 
-What is large is converted on a thread, one at a time: a list of a hundred thousand keys takes a second, and the event
-loop has other things to do.
+Large messages are converted on a thread, one at a time, because a list of 100,000 keys would block the event loop for a
+second.
 
-A call that is shed because of load is answered with 503 and ``Retry-After``, its body unread: it was not executed.
-(etcd's gateway says 429, as it does when a request is too large, which no repetition helps.)
+A call that is shed under load is not parsed or executed, and gets 503 with ``Retry-After``. (etcd's gateway returns
+429, which it also uses for oversized requests that no retry can fix.)
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ T = TypeVar("T")
 _SHED: Final = StatusCode.RESOURCE_EXHAUSTED
 _LARGE_BYTES: Final = 16 * 1024
 _MAX_WAITING_BYTES: Final = 64 * MIB
-_MAX_REPLY_BYTES: Final = 256 * MIB  # in the form of gRPC; small values take up ten times as much on their way to JSON
+_MAX_REPLY_BYTES: Final = 256 * MIB  # as protobuf; converting small values to JSON takes ten times as much memory
 
 
 class Gateway:
@@ -60,20 +60,20 @@ class Gateway:
         self._converter = _Converter()
 
     def bind_missing(self, paths: Mapping[str, str]) -> None:
-        """HTTP path to gRPC path of methods that clients may look for and that nobody serves."""
+        """Answer with UNIMPLEMENTED at these paths. ``paths`` maps HTTP paths to gRPC paths."""
         for http_path, path in paths.items():
             self._web.post(http_path, partial(_answer_missing, path))
 
     def bind_streams(
         self, bindings: Mapping[str, str], file: FileDescriptor, server: Callable[[], Server | None]
     ) -> None:
-        """As `bind`, for methods that answer with many messages. ``server`` finds who serves them."""
+        """Bind streaming methods, as `bind` does for unary ones. ``server`` returns the server that handles them."""
         for http_path, path in bindings.items():
             request, reply = _messages(file, path)
             self._web.post(http_path, BoundStream(path, request, reply, server, self._converter.convert))
 
     def bind(self, bindings: Mapping[str, str], file: FileDescriptor) -> None:
-        """``bindings``: HTTP path to gRPC path; ``file`` describes the services."""
+        """Bind unary methods. ``bindings`` maps HTTP paths to gRPC paths, and ``file`` describes the services."""
         for http_path, path in bindings.items():
             request, reply = _messages(file, path)
             self._web.post(http_path, _Bound(self._table, self._web, self._converter, path, request, reply))
@@ -90,18 +90,18 @@ async def _answer_missing(path: str, _: HttpRequest) -> HttpResponse:
 
 
 class _Converter:
-    """Does what is large on a thread, one after the other, and knows how much waits for that."""
+    """Runs large conversions on one worker thread and tracks the backlog."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "plasma-json")
         self._waiting_bytes = 0
 
     def close(self) -> None:
-        """Wait for what is under way, and end the thread."""
+        """Wait for pending conversions and stop the thread."""
         self._thread.shutdown()
 
     def is_occupied(self) -> bool:
-        """Whether so much waits that further large answers had better not come."""
+        """Return whether the backlog is so large that further large responses should wait."""
         return self._waiting_bytes > _MAX_WAITING_BYTES
 
     async def convert(self, convert: Callable[[bytes], T], data: bytes) -> T:
@@ -115,7 +115,7 @@ class _Converter:
 
 
 class _Bound:
-    """One method."""
+    """The HTTP handler of one unary method."""
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class _Bound:
                 return self._shed(shedding)
             return error_response(error.code, error.message)
         if len(reply) > _MAX_REPLY_BYTES:
-            return error_response(_SHED, f"the answer has {len(reply)} bytes, ask for a part of it, or use gRPC")
+            return error_response(_SHED, f"response of {len(reply)} bytes is too large; request less or use gRPC")
         return HttpResponse(200, await self._converter.convert(self._render, reply), JSON)
 
     def _parse(self, body: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Messages of protobuf as JSON, in the form of grpc-gateway version 1."""
+"""Conversion between protobuf messages and the JSON format of grpc-gateway version 1."""
 
 from __future__ import annotations
 
@@ -42,29 +42,28 @@ _encoder = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 
 class BadJson(ValueError):
-    """A body that is no JSON form of its message."""
+    """A request body is not a valid JSON encoding of its message type."""
 
 
 def error_response(code: StatusCode, message: str) -> HttpResponse:
-    """An error as etcd's gateway words it."""
+    """Build an error response in the format of etcd's gateway."""
     return json_response({"error": message, "code": int(code), "message": message}, HTTP_STATUS[code])
 
 
 def to_json(message: Message) -> dict[str, Any]:
-    """The JSON form of a message."""
     return json_format.MessageToDict(message, preserving_proto_field_name=True)
 
 
 def parse_message(kind: type[Message], body: bytes) -> Message:
-    """The message that a JSON body means; an empty body is an empty message. Raises `BadJson`.
+    """Parse a JSON body into a message. An empty body gives an empty message. Raises `BadJson`.
 
-    What follows the first JSON value is ignored, as etcd does.
+    As in etcd, anything after the first JSON value is ignored.
     """
     return next(parse_messages(kind, body), kind())
 
 
 def parse_messages(kind: type[Message], body: bytes) -> Iterator[Message]:
-    """The messages that the JSON values of a body mean, one after the other. Raises `BadJson` where one is none."""
+    """Yield one message for each JSON value in ``body``. Raises `BadJson` at the first invalid one."""
     try:
         text = body.decode("utf-8").strip()
         while text:
@@ -76,7 +75,7 @@ def parse_messages(kind: type[Message], body: bytes) -> Iterator[Message]:
     except (ValueError, RecursionError) as error:
         if isinstance(error, BadJson):
             raise
-        raise BadJson(f"the body does not describe a {kind.DESCRIPTOR.name}: {error}"[:500]) from error
+        raise BadJson(f"the body is not a valid {kind.DESCRIPTOR.name}: {error}"[:500]) from error
 
 
 def _parse(kind: type[Message], value: object) -> Message:
@@ -87,14 +86,14 @@ def _parse(kind: type[Message], value: object) -> Message:
     except BadJson:
         raise
     except (json_format.ParseError, DecodeError, ValueError, TypeError, AttributeError, RecursionError) as error:
-        raise BadJson(f"the body does not describe a {kind.DESCRIPTOR.name}: {error}"[:500]) from error
+        raise BadJson(f"the body is not a valid {kind.DESCRIPTOR.name}: {error}"[:500]) from error
     return message
 
 
 def _check(described: Descriptor, value: object) -> None:
-    """What protobuf's reader would let pass: every bytes field must be whole base64, every enum have a known name."""
+    """Reject what protobuf's parser would accept silently: malformed base64 and unknown enum names."""
     if not isinstance(value, dict):
-        raise BadJson(f"a {described.name} is a JSON object")
+        raise BadJson(f"{described.name} must be a JSON object")
     for name, item in value.items():
         field = described.fields_by_name.get(name) or described.fields_by_camelcase_name.get(name)
         if field is None or item is None:
@@ -113,7 +112,7 @@ def _check(described: Descriptor, value: object) -> None:
 
 def _check_base64(field: str, value: object) -> None:
     if not isinstance(value, str):
-        raise BadJson(f"{field}: bytes are a base64 string")
+        raise BadJson(f"{field}: bytes must be a base64 string")
     try:
         b64decode(value.replace("-", "+").replace("_", "/"), validate=True)
     except (binascii.Error, ValueError) as error:
@@ -121,12 +120,14 @@ def _check_base64(field: str, value: object) -> None:
 
 
 def encode_json(message: Message) -> bytes:
-    """As pieces: the encoder's quick way, all at once, would keep the interpreter to itself."""
+    """Encode a message as JSON incrementally, because the encoder's one-shot fast path would hold the GIL
+    throughout.
+    """
     return "".join(_encoder.iterencode(to_json(message))).encode()
 
 
 def forwarded_metadata(request: HttpRequest) -> list[tuple[str, bytes | str]]:
-    """What a request says to the gRPC method behind it."""
+    """Return the request headers that are forwarded to the gRPC method as metadata."""
     metadata: list[tuple[str, bytes | str]] = []
     for name, value in request.headers.items():
         if name.startswith(_FORWARDED) and not name.endswith("-bin"):

@@ -1,4 +1,4 @@
-"""A unary call that did not come as gRPC: the same handlers answer it, and its caller awaits the outcome."""
+"""In-process unary calls, which let the gateway use the same handlers as gRPC requests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from plasmacloud.rpc.status import Metadata, RpcError, StatusCode
 
 
 class LocalCall:
-    """What a unary handler may use of a `UnaryCall`; there is no stream behind it."""
+    """The handler-facing interface of `UnaryCall`, without an HTTP/2 stream."""
 
     congested = False
 
@@ -35,12 +35,12 @@ class LocalCall:
 
     @property
     def done(self) -> bool:
-        """Answered, or no longer wanted."""
+        """Whether the call has been answered or cancelled."""
         return self.outcome.done()
 
     @property
     def occupied(self) -> bool:
-        """The caller has as many bytes of answers as it can hold: a large one had better wait."""
+        """Whether the caller's response backlog is full, so that a large response should wait."""
         return self._occupied()
 
     def reply(self, body: bytes, trailers: Metadata = ()) -> None:
@@ -49,11 +49,11 @@ class LocalCall:
             self.outcome.set_result(body)
 
     def reply_in_pieces(self, pieces: list[bytes]) -> None:
-        """`reply` with a message that is not put together yet."""
+        """Reply with a message given as a list of pieces."""
         self.reply(b"".join(pieces))
 
     def fail(self, code: StatusCode, message: str, metadata: Metadata = ()) -> None:
-        """Answer with another status. Ignored if the call is already done."""
+        """Answer with an error status. Ignored if the call is already done."""
         if not self.outcome.done():
             self.outcome.set_exception(RpcError(code, message, metadata=metadata))
 
@@ -78,10 +78,10 @@ async def call_locally(
     shed: bool = True,
     occupied: Callable[[], bool] = lambda: False,
 ) -> bytes:
-    """Call a unary method of a table. Raises `RpcError`; cancelling it cancels the call.
+    """Call a unary method of ``table`` in this process. Raises `RpcError`; cancellation cancels the call.
 
-    Without ``shed`` it is not refused because of load: for those who ask how the server is. ``occupied`` is asked
-    whether a large answer should wait.
+    ``shed=False`` exempts the call from load shedding, for health and status requests. ``occupied`` reports whether a
+    large response should wait.
     """
     route = table.routes.get(path.encode())
     if route is None or route.unary is None:

@@ -1,6 +1,6 @@
-"""A gRPC client of the server in the same process, for streaming calls that did not come as gRPC.
+"""An in-process gRPC client, used by the gateway for streaming calls.
 
-It speaks over a pair of sockets, so that such a call has the same flow control, limits and end as any other.
+It connects over a socket pair, so these calls get the same flow control, limits and teardown as any other.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class LocalChannel(Channel):
     """A `Channel` whose connection does not leave the process."""
 
     def __init__(self, server: Server, client_name: str = "") -> None:
-        """``client_name``: of the certificate that was shown where the call came in."""
+        """``client_name`` is the name in the client certificate of the original HTTP request."""
         super().__init__("127.0.0.1", 0, options=_NO_KEEPALIVE)
         self._server = server
         self._client_name = client_name

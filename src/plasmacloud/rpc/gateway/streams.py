@@ -1,7 +1,7 @@
-"""Streaming gRPC methods as JSON over HTTP: requests in one body, answers line by line while the call lasts.
+"""Streaming gRPC methods as JSON over HTTP: requests in one body, and one response per line while the call lasts.
 
-Each line is ``{"result": …}``, or at the end ``{"error": …}`` when the call failed. As in etcd's gateway a body may
-hold several requests, one after the other; unlike there, nothing is answered before the body has ended.
+Each line is ``{"result": …}``; a failed call ends with ``{"error": …}``. As in etcd's gateway, a body may hold several
+requests. Unlike in etcd, no response is sent before the body has ended.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Convert = Callable[[Callable[[bytes], Any], bytes], Awaitable[Any]]
 
 
 class BoundStream:
-    """One method."""
+    """The HTTP handler of one streaming method."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class BoundStream:
         server: Callable[[], Server | None],
         convert: Convert,
     ) -> None:
-        """``convert`` runs a conversion of some bytes, wherever it harms nobody."""
+        """``convert`` runs a conversion function on bytes, off the event loop if they are large."""
         self._path = path
         self._request = request
         self._reply = reply
@@ -50,7 +50,7 @@ class BoundStream:
         self._convert = convert
 
     async def __call__(self, request: HttpRequest) -> HttpResponse:
-        """The status is that of the first answer, which is waited for."""
+        """Wait for the first response, which determines the HTTP status, and stream the rest."""
         try:
             messages = await self._convert(self._parse, request.body)
         except BadJson as error:
@@ -74,13 +74,13 @@ class BoundStream:
     async def _answers(
         self, messages: Sequence[bytes], metadata: Metadata, client_name: str
     ) -> AsyncGenerator[bytes, None]:
-        """The lines of a call, which ends when nobody wants more of them. Raises `RpcError`."""
+        """Yield the response lines of a call. Closing the generator ends the call. Raises `RpcError`."""
         server = self._server()
-        assert server is not None, "the request came through it"
+        assert server is not None, "a gateway request needs a running server"
         channel = LocalChannel(server, client_name)
         try:
             async with channel.stream(self._path, metadata=metadata) as call:
-                sending = asyncio.create_task(_send(call, messages))  # answers may have to be read meanwhile
+                sending = asyncio.create_task(_send(call, messages))  # responses may have to be read meanwhile
                 try:
                     async for reply in call:
                         yield await self._convert(self._render, reply)
@@ -96,7 +96,7 @@ async def _send(call: ClientStream, messages: Sequence[bytes]) -> None:
             await call.send(message)
         call.done_sending()
     except RpcError:
-        return  # whoever reads the answers learns it
+        return  # the response reader gets the same error
 
 
 async def _lines(first: bytes | None, answers: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:

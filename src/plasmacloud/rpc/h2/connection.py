@@ -1,9 +1,8 @@
-"""One HTTP/2 connection, either side: the read loop, control frames, and the rules of RFC 9113 that span streams.
+"""The HTTP/2 connection shared by client and server: read loop, control frames and connection-level RFC 9113 rules.
 
-``data_received`` parses the complete frames of a read in one pass (a server's in shares, see
-``rpc/server/read_scheduler.py``); whatever that produced leaves in one write at its end. A fault of the peer ends its
-stream
-or its connection with the code the RFC asks for, and nothing else. The two sides differ in who opens streams: see
+``data_received`` parses all complete frames of a read in one pass (a server does so in slices; see
+``rpc/server/read_scheduler.py``) and sends the resulting output in one write. A protocol error by the peer ends only
+its stream or connection, with the code that the RFC requires. The two sides differ in which opens streams; see
 ``rpc/server/connection.py`` and ``rpc/client/connection.py``.
 """
 
@@ -52,7 +51,7 @@ class Connection(Outbound):
         self.settings_acked = False
         self.buffered_bytes = 0  # in partly received messages
         self.requests = 0
-        self.requests_refused = 0  # those that the peer should not have made
+        self.requests_refused = 0  # requests refused through the peer's fault
         self.bytes_received = 0
         self.max_block_bytes = 2 * limits.max_header_list_bytes
         self._partial = b""
@@ -68,7 +67,7 @@ class Connection(Outbound):
         self._pings = FloodGuard("too_many_pings", limits.ping_burst, limits.ping_per_s, loop.time, self._useful_frames)
 
     def move(self, event: ConnectionEvent) -> None:
-        """Move along the table of the connection's states."""
+        """Apply ``event`` to the connection state."""
         self.state = state = next_connection_state(self.state, event)
         self.failed = state >= ConnectionState.FAILED
         self.lost = state is ConnectionState.CLOSED
@@ -76,26 +75,26 @@ class Connection(Outbound):
     def _useful_frames(self) -> int:
         return 2 * (self.requests - self.requests_refused + self.frames_sent) + self.bytes_received // 4096
 
-    # What the two sides implement.
+    # Hooks for the client and server subclasses
 
     def on_block(self, stream_id: int, block: bytes, end_stream: bool) -> None:
-        """A complete header block arrived."""
+        """Handle a complete header block."""
         raise NotImplementedError
 
     def on_batch_end(self) -> None:
-        """Everything of one read has been dispatched; must not raise."""
+        """Run after all frames of one read have been dispatched. Must not raise."""
 
     def on_goaway(self, last_stream_id: int, code: int, debug: bytes) -> None:
-        """The peer will not process streams above ``last_stream_id``."""
+        """Handle GOAWAY: the peer will not process streams above ``last_stream_id``."""
 
     def on_ping_ack(self, payload: bytes) -> None:
-        """The peer answered one of our PINGs."""
+        """Handle the acknowledgement of a PING."""
 
     def on_settings(self) -> None:
-        """The peer's settings changed."""
+        """Handle a change of the peer's settings."""
 
     def on_close(self, reason: str) -> None:
-        """The connection is gone; all streams have been told."""
+        """Handle the end of the connection, after all streams have been notified."""
 
     # asyncio.Protocol
 
@@ -115,7 +114,7 @@ class Connection(Outbound):
         self.handle_received()
 
     def handle_received(self) -> None:
-        """Handle what has arrived and is not handled yet; an incomplete frame stays."""
+        """Process the buffered input, keeping any incomplete frame."""
         data, self._partial = self._partial, b""
         self.flush_pending = True  # this method flushes
         try:
@@ -158,12 +157,14 @@ class Connection(Outbound):
     # The read loop
 
     def _consume(self, data: bytes) -> int:
-        """Handle every complete frame in ``data``; returns how many bytes that were."""
+        """Handle every complete frame in ``data`` and return the number of bytes consumed."""
         return self._handle_frames(data, 0, sys.maxsize)[0]
 
     def _handle_frames(self, data: bytes, position: int, limit: int) -> tuple[int, bool]:
-        """Handle the complete frames from ``position``, up to ``limit`` of them; where that ended, and whether there
-        may be more."""
+        """Handle up to ``limit`` complete frames from ``position``.
+
+        Return the new position and whether more may follow.
+        """
         end = len(data)
         while limit:
             limit -= 1
@@ -173,7 +174,7 @@ class Connection(Outbound):
             high, low, kind, flags, stream_id = _unpack_header(data, position)
             length = high << 8 | low
             if length > 16_384:
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"frame of {length} bytes")
+                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"frame of {length} bytes is too large")
             stop = start + length
             if stop > end:
                 return position, False
@@ -241,7 +242,7 @@ class Connection(Outbound):
         self._control.spend()
         block += payload
         if len(block) > self.max_block_bytes:
-            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, f"header block of more than {len(block)} bytes")
+            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, f"header block too large: {len(block)} bytes so far")
         if flags & END_HEADERS:
             self._assembly = None
             self.on_block(stream_id, bytes(block), first_flags & END_STREAM != 0)
@@ -260,7 +261,7 @@ class Connection(Outbound):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
         self._control.spend()
         if len(payload) != 5:
-            raise StreamFault(stream_id, ErrorCode.FRAME_SIZE_ERROR, f"PRIORITY of {len(payload)} bytes")
+            raise StreamFault(stream_id, ErrorCode.FRAME_SIZE_ERROR, f"invalid PRIORITY length: {len(payload)} bytes")
 
     def _on_rst_stream(self, stream_id: int, flags: int, payload: bytes) -> None:
         code = frames.parse_u32(payload, "RST_STREAM")
@@ -274,7 +275,7 @@ class Connection(Outbound):
         stream.on_reset(code)
 
     def on_peer_reset(self) -> None:
-        """The peer gave up a live stream; the server watches how often."""
+        """Handle the peer's reset of an open stream. The server rate-limits these."""
 
     def _on_settings(self, stream_id: int, flags: int, payload: bytes) -> None:
         if stream_id:
@@ -309,7 +310,7 @@ class Connection(Outbound):
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"PING of {len(payload)} bytes")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"invalid PING length: {len(payload)} bytes")
         if flags & frames.ACK:
             self.on_ping_ack(payload)
         else:
@@ -327,13 +328,13 @@ class Connection(Outbound):
         self._control.spend()
         if not stream_id:
             if not increment:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0")
             if not self.credit_connection(increment):
                 raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "connection window over 2^31-1")
             return
         self._check_known(stream_id, "WINDOW_UPDATE")
         if not increment:
-            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
+            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0")
         stream = self.streams.get(stream_id)
         if stream is not None and not self.credit_stream(stream, increment):
             raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window over 2^31-1")
@@ -342,26 +343,26 @@ class Connection(Outbound):
         raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE, though push is disabled")
 
     def _check_known(self, stream_id: int, what: str) -> None:
-        """Frames other than HEADERS and PRIORITY must not arrive on idle streams."""
+        """Raise a fault if the stream is idle, where only HEADERS and PRIORITY are allowed."""
         if not stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, f"{what} on stream 0")
         if self.is_idle(stream_id):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, f"{what} on idle stream {stream_id}")
 
     def is_idle(self, stream_id: int) -> bool:
-        """Whether nobody has opened this stream yet."""
+        """Return whether this stream has never been opened."""
         raise NotImplementedError
 
     # Sending
 
     def start_sending(self, settings: list[tuple[int, int]], preface: bytes = b"") -> None:
-        """Our side's first flight: SETTINGS, and the connection window beyond the RFC's default."""
+        """Send the initial SETTINGS, and enlarge the connection window beyond the RFC's default."""
         self.write(preface + frames.settings_frame(settings))
         if self._window_bytes > DEFAULT_WINDOW_BYTES:
             self.write(frames.window_update_frame(0, self._window_bytes - DEFAULT_WINDOW_BYTES))
 
     def send_headers(self, stream: Stream, block: bytes, *, end_stream: bool = False) -> None:
-        """Send a header block; with ``end_stream`` it leaves behind the stream's queued DATA."""
+        """Send a header block. With ``end_stream``, it is sent after the stream's queued DATA."""
         encoded = self.headers_bytes(stream.id, block, end_stream)
         if end_stream:
             self.send_tail(stream, encoded)
@@ -370,19 +371,19 @@ class Connection(Outbound):
             stream.advance(StreamEvent.SEND_HEADERS)
 
     def headers_bytes(self, stream_id: int, block: bytes, end_stream: bool) -> bytes:
-        """The frames of a header block, led by the table size update if we owe one."""
+        """Return the frames of a header block, preceded by a table size update if one is due."""
         if self.table_update_due:
             self.table_update_due = False
             block = TABLE_SIZE_ZERO + block
         return frames.headers_frames(stream_id, block, end_stream=end_stream, max_frame_bytes=self.peer_max_frame)
 
     def receive_window(self, stream_id: int) -> ReceiveWindow:
-        """A fresh receive window for one stream."""
+        """Create the receive window of a stream."""
         size = self.limits.stream_window_bytes
         return ReceiveWindow(stream_id, size, overrun_bytes=0 if self.settings_acked else DEFAULT_WINDOW_BYTES)
 
     def reset(self, stream_id: int, code: int) -> None:
-        """Give up a stream, known or not, and tell its owner if there is one."""
+        """Reset a stream, known or not, and notify its owner if it has one."""
         stream = self.streams.get(stream_id)
         self.ignore_rest_of(stream_id)
         if stream is None:
@@ -392,7 +393,7 @@ class Connection(Outbound):
         stream.on_reset(code)
 
     def ignore_rest_of(self, stream_id: int) -> None:
-        """Frames still under way on a stream that we ended early are no fault."""
+        """Tolerate frames that are still in flight on a stream that we ended early."""
         resets = self._recent_resets
         resets[stream_id] = None
         if len(resets) > _RECENT_RESETS:
@@ -401,17 +402,17 @@ class Connection(Outbound):
     def was_reset(self, stream_id: int) -> bool:
         return stream_id in self._recent_resets
 
-    # Ending
+    # Closing
 
     def fail(self, code: ErrorCode, message: str) -> None:
-        """End this connection because of the peer's fault (or our own): GOAWAY, then close."""
+        """End the connection after a fault on either side: send GOAWAY, then close."""
         if self.failed or self.transport is None:
             return
         self.move(ConnectionEvent.FAULT)
         self._partial = b""
         self._assembly = None
         if code is not ErrorCode.NO_ERROR:
-            self.note("connection refused further service", code=code_name(code), reason=message)
+            self.note("closing HTTP/2 connection after an error", code=code_name(code), reason=message)
         self.out.append(frames.goaway_frame(self.last_peer_stream, code, message.encode()[:200]))
         self.flush_pending = True
         self.flush()
@@ -426,11 +427,11 @@ class Connection(Outbound):
             self.transport.close()
 
     def note(self, event: str, **fields: str) -> None:
-        """Log what happened to this connection."""
+        """Log an event of this connection."""
         log.info(event, peer=self.peer, **fields)
 
     def close(self) -> None:
-        """Close politely: what is queued in the transport still leaves."""
+        """Close the connection after sending what is queued in the transport."""
         if self.transport is not None:
             self.flush()
         if self.transport is not None:
@@ -443,7 +444,7 @@ class Connection(Outbound):
 
 
 def _check_first_frame(data: bytes) -> None:
-    """The peer's preface ends with SETTINGS (RFC 9113 section 3.4). ``data`` begins with its first frame."""
+    """Check that the first frame in ``data`` is SETTINGS (RFC 9113 section 3.4)."""
     if len(data) >= frames.FRAME_HEADER_BYTES and (data[3] != frames.SETTINGS or data[4] & frames.ACK):
         raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
 

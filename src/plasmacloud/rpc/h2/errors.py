@@ -1,4 +1,4 @@
-"""HTTP/2 error codes (RFC 9113 section 7) and the two kinds of fault: of a connection, of one stream."""
+"""HTTP/2 error codes (RFC 9113 section 7), connection errors and stream errors."""
 
 from enum import IntEnum
 
@@ -25,7 +25,7 @@ class ErrorCode(IntEnum):
 
 
 def code_name(code: int) -> str:
-    """The name of an error code; unknown codes keep their number."""
+    """Return the name of an error code, or its number if it is unknown."""
     return ErrorCode(code).name if code in ErrorCode._value2member_map_ else f"error {code:#x}"
 
 
@@ -38,7 +38,7 @@ class ConnectionFault(PlasmaError):
 
 
 class StreamFault(PlasmaError):
-    """The peer broke the protocol on one stream: RST_STREAM with ``code``; the connection goes on."""
+    """The peer broke the protocol on one stream: RST_STREAM with ``code``; the connection stays open."""
 
     def __init__(self, stream_id: int, code: ErrorCode, message: str) -> None:
         super().__init__(message)

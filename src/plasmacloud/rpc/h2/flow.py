@@ -1,20 +1,20 @@
-"""The receive windows (RFC 9113 section 5.2): what the peer may still send, credited back in batches."""
+"""HTTP/2 receive windows (RFC 9113 section 5.2), with batched window updates."""
 
 from plasmacloud.rpc.h2.errors import ConnectionFault, ErrorCode, StreamFault
 
 
 class ReceiveWindow:
-    """One receive window of ``size_bytes``; stream 0 is the connection.
+    """A receive window of ``size_bytes``. Stream 0 is the connection.
 
-    ``received`` counts bytes off; ``release`` says which of them no longer occupy memory. ``take_update`` hands out
-    the credit once half a window has been released, so that updates are few and the sender never stalls on a
-    reader that keeps up: what is neither held nor released is always less than half the window.
+    ``received`` charges bytes to the window, and ``release`` marks those that no longer occupy memory. ``take_update``
+    returns credit once half a window has been released. This keeps updates rare, and the sender never stalls on a
+    reader that keeps up, because less than half the window is ever released but unannounced.
     """
 
     __slots__ = ("_limit_bytes", "_outstanding", "_released", "_size_bytes", "_stream_id")
 
     def __init__(self, stream_id: int, size_bytes: int, *, overrun_bytes: int = 0) -> None:
-        """``overrun_bytes``: what a peer that has not yet seen our SETTINGS may take the window to be."""
+        """``overrun_bytes`` is the window size that a peer may assume before it has seen our SETTINGS."""
         self._stream_id = stream_id
         self._size_bytes = size_bytes
         self._limit_bytes = max(size_bytes, overrun_bytes)
@@ -22,7 +22,7 @@ class ReceiveWindow:
         self._released = 0
 
     def received(self, size: int) -> None:
-        """Raises the fault that RFC 9113 section 6.9.1 asks for if the peer overran the window."""
+        """Charge ``size`` bytes, and raise a flow control fault on overrun (RFC 9113 section 6.9.1)."""
         self._outstanding += size
         if self._outstanding > self._limit_bytes:
             message = f"stream {self._stream_id}: {self._outstanding} bytes sent into a window of {self._size_bytes}"
@@ -35,7 +35,7 @@ class ReceiveWindow:
         assert self._released <= self._outstanding
 
     def take_update(self) -> int:
-        """The increment to announce now; 0 while it is not worth a frame."""
+        """Return the window increment to announce now, or 0 if it is not yet worth a frame."""
         increment = self._released
         if increment * 2 < self._size_bytes:
             return 0

@@ -32,7 +32,7 @@ FRAME_HEADER_BYTES: Final = 9
 DEFAULT_MAX_FRAME_BYTES: Final = 16_384
 MAX_STREAM_ID: Final = 0x7FFF_FFFF
 
-# Length is 24 bits: its upper 16 and lower 8 are two fields, so that one precompiled struct reads all of it.
+# The 24-bit length is split into 16 and 8 bits, so that one precompiled struct reads the whole header.
 FRAME_HEADER: Final = struct.Struct(">HBBBI")
 _U32: Final = struct.Struct(">I")
 _SETTING: Final = struct.Struct(">HI")
@@ -41,12 +41,12 @@ _pack = FRAME_HEADER.pack
 
 
 def frame_header(length: int, kind: int, flags: int, stream_id: int) -> bytes:
-    """The nine bytes that precede a payload of ``length`` bytes."""
+    """Build the nine-byte header for a payload of ``length`` bytes."""
     return _pack(length >> 8, length & 0xFF, kind, flags, stream_id)
 
 
 def settings_frame(pairs: Sequence[tuple[int, int]]) -> bytes:
-    """SETTINGS with (identifier, value) pairs."""
+    """Build a SETTINGS frame from (identifier, value) pairs."""
     payload = b"".join(_SETTING.pack(name, value) for name, value in pairs)
     return frame_header(len(payload), SETTINGS, 0, 0) + payload
 
@@ -55,34 +55,33 @@ SETTINGS_ACK: Final = frame_header(0, SETTINGS, ACK, 0)
 
 
 def ping_frame(payload: bytes, *, ack: bool = False) -> bytes:
-    """PING; ``payload`` is exactly eight opaque bytes."""
+    """Build a PING frame with eight opaque bytes."""
     assert len(payload) == 8
     return frame_header(8, PING, ACK if ack else 0, 0) + payload
 
 
 def goaway_frame(last_stream_id: int, code: int, debug: bytes = b"") -> bytes:
-    """GOAWAY: streams above ``last_stream_id`` were not and will not be processed."""
+    """Build a GOAWAY frame: streams above ``last_stream_id`` were not and will not be processed."""
     return frame_header(8 + len(debug), GOAWAY, 0, 0) + _GOAWAY.pack(last_stream_id, code) + debug
 
 
 def rst_stream_frame(stream_id: int, code: int) -> bytes:
-    """RST_STREAM: the sender gives up this stream."""
     return frame_header(4, RST_STREAM, 0, stream_id) + _U32.pack(code)
 
 
 def window_update_frame(stream_id: int, increment: int) -> bytes:
-    """WINDOW_UPDATE; stream 0 is the connection's own window."""
+    """Build a WINDOW_UPDATE frame. Stream 0 is the connection's window."""
     assert 0 < increment <= MAX_STREAM_ID
     return frame_header(4, WINDOW_UPDATE, 0, stream_id) + _U32.pack(increment)
 
 
 def data_frame(stream_id: int, payload: bytes, *, end_stream: bool = False) -> bytes:
-    """One DATA frame without padding."""
+    """Build a DATA frame without padding."""
     return frame_header(len(payload), DATA, END_STREAM if end_stream else 0, stream_id) + payload
 
 
 def headers_frames(stream_id: int, block: bytes, *, end_stream: bool, max_frame_bytes: int) -> bytes:
-    """A header block as HEADERS and as many CONTINUATION frames as it needs."""
+    """Split a header block into a HEADERS frame and any necessary CONTINUATION frames."""
     flags = END_STREAM if end_stream else 0
     if len(block) <= max_frame_bytes:
         return frame_header(len(block), HEADERS, flags | END_HEADERS, stream_id) + block
@@ -95,7 +94,7 @@ def headers_frames(stream_id: int, block: bytes, *, end_stream: bool, max_frame_
 
 
 def strip_padding(flags: int, data: bytes, start: int, stop: int, *, headers: bool) -> tuple[int, int]:
-    """The bounds of the content of a padded and/or prioritised payload ``data[start:stop]``.
+    """Return the bounds of the payload ``data[start:stop]`` without its padding and priority fields.
 
     Raises ConnectionFault when padding or priority fields do not fit (RFC 9113 sections 6.1 and 6.2).
     """
@@ -115,23 +114,23 @@ def strip_padding(flags: int, data: bytes, start: int, stop: int, *, headers: bo
 
 
 def parse_settings(payload: bytes) -> list[tuple[int, int]]:
-    """The (identifier, value) pairs of a SETTINGS payload, in order."""
+    """Return the (identifier, value) pairs of a SETTINGS payload, in order."""
     if len(payload) % 6:
-        raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"SETTINGS of {len(payload)} bytes")
+        raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"invalid SETTINGS length: {len(payload)} bytes")
     return list(_SETTING.iter_unpack(payload))
 
 
 def parse_u32(payload: bytes, what: str) -> int:
-    """The single 32-bit field of RST_STREAM or WINDOW_UPDATE."""
+    """Parse the single 32-bit field of RST_STREAM or WINDOW_UPDATE."""
     if len(payload) != 4:
-        raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"{what} of {len(payload)} bytes")
+        raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"invalid {what} length: {len(payload)} bytes")
     value: int = _U32.unpack(payload)[0]
     return value
 
 
 def parse_goaway(payload: bytes) -> tuple[int, int, bytes]:
-    """(last stream id, error code, debug data) of a GOAWAY payload."""
+    """Parse a GOAWAY payload into (last stream ID, error code, debug data)."""
     if len(payload) < 8:
-        raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"GOAWAY of {len(payload)} bytes")
+        raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, f"invalid GOAWAY length: {len(payload)} bytes")
     last, code = _GOAWAY.unpack_from(payload)
     return last & MAX_STREAM_ID, code, payload[8:]

@@ -1,7 +1,7 @@
-"""A budget for frames that cost us work and carry none: resets, pings, settings, empty frames.
+"""Flood protection against frames that cost work but carry no request: resets, pings, settings and empty frames.
 
-Useful traffic earns budget, because honest clients send such frames in proportion to it (grpc-go probes bandwidth
-with pings, window updates follow data). Only what exceeds burst, rate and earnings is a flood.
+Useful traffic adds to the budget, because well-behaved clients send such frames in proportion to it (grpc-go probes
+bandwidth with pings, and window updates follow data). Only what exceeds burst, rate and earned budget is a flood.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ class FloodGuard:
     def __init__(
         self, complaint: str, burst: int, per_s: float, clock: Callable[[], float], useful: Callable[[], int]
     ) -> None:
-        self._complaint = complaint  # travels in the GOAWAY
+        self._complaint = complaint  # sent in the GOAWAY
         self._burst = burst
         self._per_s = per_s
         self._clock = clock

@@ -1,9 +1,9 @@
-"""HPACK (RFC 7541) as this server needs it: a lean decoder that says when its table changed, a stateless encoder.
+"""HPACK (RFC 7541): a fast decoder that reports table changes, and a stateless encoder.
 
-The decoder is ours because two things matter that the ``hpack`` package does not offer: knowing whether a block
-touched the dynamic table (whole blocks are cached while it did not), and about 2 µs instead of 12-17 per block for
-clients whose every request inserts something, such as a new ``grpc-timeout``. The static table and Huffman decoding
-are the package's; the tests compare both decoders on generated blocks.
+The ``hpack`` package's decoder is not used for two reasons. It does not report whether a block changed the dynamic
+table, which is needed to cache whole blocks. And it takes 12-17 µs per block instead of about 2 for clients that insert
+a field with every request, such as a new ``grpc-timeout``. The static table and Huffman decoding do come from that
+package, and the tests compare both decoders on generated blocks.
 
 The encoder never inserts into the peer's table, so encoded blocks are constants that can be prepared and shared.
 """
@@ -37,7 +37,7 @@ def _fault(message: str) -> ConnectionFault:
 class HeaderDecoder:
     """Decodes the header blocks of one direction of one connection, in the order they arrive.
 
-    ``version`` changes with every change of the dynamic table: a block decodes to the same fields while it stays.
+    ``version`` increases whenever the dynamic table changes. Within a version, a block always decodes the same way.
     """
 
     __slots__ = ("_huffman", "_max_list_bytes", "_max_table_bytes", "_table", "_table_bytes", "version")
@@ -51,11 +51,11 @@ class HeaderDecoder:
         self.version = 0
 
     def decode(self, block: bytes) -> list[Field] | None:
-        """The fields of one complete header block; None if they exceed the list limit.
+        """Decode one complete header block. Return None if its fields exceed the list limit.
 
-        An oversized block is still decoded to its end, so that the table stays in step with the peer's encoder and
-        only that one request has to be refused. Raises ConnectionFault(COMPRESSION_ERROR) on malformed blocks, and
-        ENHANCE_YOUR_CALM on those that would decode to several times the limit: no honest mistake does.
+        An oversized block is still decoded to its end, so that the table stays in sync with the peer's encoder and only
+        that request is refused. Raises ConnectionFault with COMPRESSION_ERROR for a malformed block, and with
+        ENHANCE_YOUR_CALM for one that expands to several times the limit, which indicates abuse.
         """
         fields: list[Field] = []
         total = 0
@@ -88,7 +88,7 @@ class HeaderDecoder:
                 if total <= self._max_list_bytes:
                     fields.append(field)
                 elif total > _BOMB_FACTOR * self._max_list_bytes:
-                    raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, f"a header list of more than {total} bytes")
+                    raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, f"header list too large: {total} bytes so far")
         except IndexError:
             raise _fault("truncated header block or index out of the table") from None
         return fields if total <= self._max_list_bytes else None
@@ -143,7 +143,7 @@ class HeaderDecoder:
 
     def _resize(self, size: int) -> None:
         if size > DEFAULT_TABLE_BYTES:
-            raise _fault(f"dynamic table of {size} bytes, more than we allow")
+            raise _fault(f"dynamic table size of {size} bytes exceeds the limit")
         self.version += 1
         self._max_table_bytes = size
         self._evict()
@@ -156,7 +156,7 @@ class HeaderDecoder:
 
 
 def _integer(block: bytes, pos: int, value: int) -> tuple[int, int]:
-    """The continuation bytes of a prefixed integer (RFC 7541 section 5.1) that starts at ``value``."""
+    """Decode the continuation bytes of a prefixed integer (RFC 7541 section 5.1) that starts at ``value``."""
     shift = 0
     while True:
         byte = block[pos]
@@ -183,7 +183,7 @@ def _encode_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
 
 
 def encode_field(name: bytes, value: bytes) -> bytes:
-    """One field without touching the peer's table: a static index, or a literal without indexing."""
+    """Encode one field as a static index or a literal without indexing, leaving the peer's table unchanged."""
     index = _STATIC_FIELDS.get((name, value))
     if index is not None:
         return _encode_integer(index, 7, 0x80)
@@ -198,9 +198,9 @@ def _encode_string(text: bytes) -> bytes:
 
 
 def encode_fields(fields: Iterable[Field]) -> bytes:
-    """A header block of ``fields``, in order."""
+    """Encode ``fields``, in order, as a header block."""
     return b"".join([encode_field(name, value) for name, value in fields])
 
 
 TABLE_SIZE_ZERO: Final = b"\x20"
-"""The size update an encoder owes a peer that lowered SETTINGS_HEADER_TABLE_SIZE (RFC 7541 section 4.2)."""
+"""The size update that must be sent to a peer that lowered SETTINGS_HEADER_TABLE_SIZE (RFC 7541 section 4.2)."""

@@ -1,7 +1,7 @@
-"""A connection's life as a table: what it waits for, what it still takes, when it is over (RFC 9113: 3, 5.4, 6.8).
+"""The state machine of an HTTP/2 connection (RFC 9113 sections 3, 5.4 and 6.8).
 
-An event that the table does not list changes nothing and raises: it would be a mistake of ours, not of the peer,
-whose own mistakes are the event FAULT.
+An event that is not in the transition table raises and changes nothing. That would be a local bug, since the peer's
+errors arrive as the FAULT event.
 """
 
 from enum import IntEnum
@@ -9,7 +9,7 @@ from typing import Final
 
 
 class ConnectionState(IntEnum):
-    """Where a connection is."""
+    """The state of an HTTP/2 connection."""
 
     GREETING = 0
     """A server waits for the client's preface."""
@@ -17,26 +17,26 @@ class ConnectionState(IntEnum):
     """The peer's SETTINGS must come before any other frame."""
     OPEN = 2
     LEAVING = 3
-    """The end is announced: the peer should open nothing more, but what crosses that on the wire is served."""
+    """Shutdown has been announced. The peer should open no more streams, but those already in flight are served."""
     DRAINING = 4
-    """The end is binding: streams above the last GOAWAY are refused, the others finish."""
+    """The final GOAWAY has been sent. Streams above its ID are refused, and the others may finish."""
     FAILED = 5
     """GOAWAY with an error has been sent: whatever still arrives is read and ignored."""
     CLOSED = 6
 
 
 class ConnectionEvent(IntEnum):
-    """What can happen to a connection as a whole."""
+    """An event that changes the connection state."""
 
     PREFACE = 0
     SETTINGS = 1
     """The first SETTINGS of the peer."""
     ANNOUNCE = 2
-    """We announce that we shall close."""
+    """We announce a graceful shutdown."""
     BIND = 3
     """The peer has seen the announcement."""
     FAULT = 4
-    """The peer broke the protocol or a limit, or we have a bug: no more service."""
+    """The peer violated the protocol or a limit, or an internal error occurred."""
     LOST = 5
 
 
@@ -61,7 +61,7 @@ class IllegalConnectionEvent(Exception):
 
 
 def next_connection_state(state: ConnectionState, event: ConnectionEvent) -> ConnectionState:
-    """The state after ``event``; raises `IllegalConnectionEvent`."""
+    """Return the state after ``event``, or raise `IllegalConnectionEvent`."""
     after = CONNECTION_TRANSITIONS.get((state, event))
     if after is None:
         raise IllegalConnectionEvent(f"{event.name} in state {state.name}")

@@ -1,7 +1,7 @@
-"""What leaves a connection: one write per loop iteration, DATA as far as windows and transport allow, fairly.
+"""The send path of an HTTP/2 connection: batched writes, flow control and fair scheduling of DATA.
 
-Frames collect in ``out`` and leave in a single ``transport.write``. DATA that does not fit a window right now waits
-in its stream's queue; streams with something to send take turns, one frame each, so that a large answer cannot
+Frames collect in ``out`` and are sent in a single ``transport.write`` per loop iteration. DATA that does not fit a
+window waits in its stream's queue. Streams are served round-robin, one frame each, so that a large response cannot
 starve a small one.
 """
 
@@ -21,7 +21,7 @@ from plasmacloud.rpc.h2.frames import (
 from plasmacloud.rpc.h2.settings import DEFAULT_WINDOW_BYTES
 from plasmacloud.rpc.h2.stream import CLOSED, Stream, StreamEvent
 
-_WRITE_BUDGET_BYTES: Final = 256 * 1024  # DATA of one loop iteration; the loop gets its turn between two of them
+_WRITE_BUDGET_BYTES: Final = 256 * 1024  # DATA per loop iteration, so that other callbacks get to run
 
 
 class Outbound(asyncio.Protocol):
@@ -47,7 +47,7 @@ class Outbound(asyncio.Protocol):
         self._budget = _WRITE_BUDGET_BYTES
 
     def write(self, frame: bytes) -> None:
-        """Send complete frames that need no window, with everything else of this loop iteration."""
+        """Queue complete frames that are not flow controlled, to be sent with this loop iteration's write."""
         self.out.append(frame)
         if not self.flush_pending:
             self.schedule_flush()
@@ -57,7 +57,7 @@ class Outbound(asyncio.Protocol):
         self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Hand everything that may leave now to the transport, in one write."""
+        """Pass everything that can be sent now to the transport, in one write."""
         self.flush_pending = False
         transport = self.transport
         if transport is None or self.muted:
@@ -76,10 +76,9 @@ class Outbound(asyncio.Protocol):
             self.schedule_flush()
 
     def send_data(self, stream: Stream, payload: bytes) -> None:
-        """Send ``payload`` as DATA, now if the windows allow, else when they do; order is kept.
+        """Send ``payload`` as DATA, in order, as soon as the windows allow.
 
-        ``stream.queued_bytes`` tells how much waits: a well-behaved sender waits for ``on_writable`` above
-        ``send_buffer_bytes``.
+        While ``stream.queued_bytes`` exceeds ``send_buffer_bytes``, the sender should wait for ``on_writable``.
         """
         assert payload
         size = len(payload)
@@ -112,7 +111,7 @@ class Outbound(asyncio.Protocol):
         self.on_queued()
 
     def send_tail(self, stream: Stream, frames: bytes) -> None:
-        """End our side of ``stream`` with ``frames`` (they carry END_STREAM), behind all queued DATA."""
+        """End our side of ``stream`` with ``frames`` (they carry END_STREAM), after all queued DATA."""
         assert stream.tail is None
         if stream.queued_bytes:
             stream.tail = frames
@@ -121,7 +120,7 @@ class Outbound(asyncio.Protocol):
             self._local_end(stream)
 
     def send_reset(self, stream: Stream, code: int) -> None:
-        """Give a stream up: RST_STREAM; queued DATA is dropped."""
+        """Send RST_STREAM and drop the stream's queued DATA."""
         if stream.state is CLOSED:
             return
         self.write(rst_stream_frame(stream.id, code))
@@ -138,7 +137,7 @@ class Outbound(asyncio.Protocol):
         stream.tail = None
 
     def credit_stream(self, stream: Stream, increment: int) -> bool:
-        """Grow (or, after a SETTINGS change, shrink) a stream's send window; False if it passes 2**31-1."""
+        """Adjust a stream's send window (SETTINGS can shrink it). Return False if it exceeds 2**31-1."""
         stream.send_window += increment
         if stream.send_window > MAX_STREAM_ID:
             return False
@@ -147,14 +146,14 @@ class Outbound(asyncio.Protocol):
         return True
 
     def credit_connection(self, increment: int) -> bool:
-        """Grow the connection's send window; False if it passes 2**31-1."""
+        """Grow the connection's send window. Return False if it exceeds 2**31-1."""
         self.send_window += increment
         if self._ready and not self.flush_pending:
             self.schedule_flush()
         return self.send_window <= MAX_STREAM_ID
 
     def set_paused(self, paused: bool) -> None:
-        """The transport's buffer is full (or has room again): hold DATA back meanwhile."""
+        """Pause sending DATA while the transport's buffer is full, or resume it."""
         self._paused = paused
         if not paused and not self.flush_pending:
             self.schedule_flush()
@@ -216,7 +215,7 @@ class Outbound(asyncio.Protocol):
         self.on_local_end(stream)
 
     def on_local_end(self, stream: Stream) -> None:
-        """Our side of ``stream`` has left entirely."""
+        """Run after the last frame of our side of ``stream`` has been queued for writing."""
 
     def on_queued(self) -> None:
-        """More waits for the peer's windows than before."""
+        """Run after more DATA has been queued to wait for the peer's windows."""

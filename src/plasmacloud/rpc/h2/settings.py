@@ -1,4 +1,4 @@
-"""SETTINGS (RFC 9113 section 6.5): which exist, their bounds, and what the peer told us."""
+"""HTTP/2 SETTINGS (RFC 9113 section 6.5): identifiers, bounds and the peer's current values."""
 
 from enum import IntEnum
 
@@ -23,7 +23,7 @@ class Setting(IntEnum):
 
 
 class PeerSettings(msgspec.Struct):
-    """What the other side accepts from us; starts at the RFC's defaults."""
+    """The peer's settings, starting at the RFC's defaults."""
 
     header_table_bytes: int = DEFAULT_TABLE_BYTES
     enable_push: int = 1
@@ -33,18 +33,18 @@ class PeerSettings(msgspec.Struct):
     max_header_list_bytes: int = MAX_STREAM_ID
 
     def apply(self, name: int, value: int) -> None:
-        """Take one setting over; raises ConnectionFault for a value out of bounds, ignores unknown names."""
+        """Apply one setting, ignoring unknown ones. Raises ConnectionFault for a value out of bounds."""
         if name == Setting.INITIAL_WINDOW_SIZE:
             if value > MAX_STREAM_ID:
-                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, f"initial window of {value} bytes")
+                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, f"invalid INITIAL_WINDOW_SIZE: {value}")
             self.initial_window_bytes = value
         elif name == Setting.MAX_FRAME_SIZE:
             if not DEFAULT_MAX_FRAME_BYTES <= value <= 0xFF_FFFF:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, f"maximum frame size of {value} bytes")
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, f"invalid MAX_FRAME_SIZE: {value}")
             self.max_frame_bytes = value
         elif name == Setting.ENABLE_PUSH:
             if value > 1:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, f"ENABLE_PUSH = {value}")
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, f"invalid ENABLE_PUSH: {value}")
             self.enable_push = value
         elif name == Setting.HEADER_TABLE_SIZE:
             self.header_table_bytes = value

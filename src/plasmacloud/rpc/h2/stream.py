@@ -1,4 +1,4 @@
-"""A stream's life as a table (RFC 9113 section 5.1), and what the connection keeps per stream.
+"""The state machine of an HTTP/2 stream (RFC 9113 section 5.1), and the base class of streams.
 
 An event that the table does not list is a protocol error and changes nothing. Push is disabled on both sides, so
 the reserved states do not exist here.
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class StreamState(IntEnum):
-    """Where a stream is; "local" is our side."""
+    """The state of a stream. "Local" is our side."""
 
     IDLE = 0
     OPEN = 1
@@ -25,7 +25,7 @@ class StreamState(IntEnum):
 
 
 class StreamEvent(IntEnum):
-    """What can happen to a stream."""
+    """An event that changes the stream state."""
 
     SEND_HEADERS = 0
     RECV_HEADERS = 1
@@ -79,7 +79,7 @@ TRANSITIONS: Final[dict[tuple[StreamState, StreamEvent], StreamState]] = {
 
 
 def next_state(state: StreamState, event: StreamEvent) -> StreamState:
-    """The state after ``event``; raises IllegalStreamEvent."""
+    """Return the state after ``event``, or raise IllegalStreamEvent."""
     after = TRANSITIONS.get((state, event))
     if after is None:
         raise IllegalStreamEvent(state, event)
@@ -87,10 +87,10 @@ def next_state(state: StreamState, event: StreamEvent) -> StreamState:
 
 
 class Stream:
-    """One stream of a connection: its state, its send window, and the bytes that wait for that window.
+    """One HTTP/2 stream with its state, send window and send queue.
 
-    Calls of both sides derive from it. The connection calls the ``on_*`` methods; they must not raise for anything
-    that the peer does, except StreamFault and ConnectionFault.
+    Client and server calls derive from it. The connection calls the ``on_*`` methods, which may raise only StreamFault
+    or ConnectionFault in response to the peer's behaviour.
     """
 
     __slots__ = ("__weakref__", "connection", "id", "queue", "queued_bytes", "ready", "send_window", "state", "tail")
@@ -103,27 +103,27 @@ class Stream:
         self.queue: deque[bytes | memoryview] | None = None  # DATA payload that waits for a window
         self.queued_bytes = 0
         self.ready = False  # in the connection's round-robin
-        self.tail: bytes | None = None  # frames with END_STREAM, to leave right behind the queue
+        self.tail: bytes | None = None  # frames with END_STREAM, sent right after the queue
 
     def advance(self, event: StreamEvent) -> None:
-        """Move along the table; raises IllegalStreamEvent and changes nothing if it cannot."""
+        """Apply ``event`` to the stream state, or raise IllegalStreamEvent and change nothing."""
         self.state = next_state(self.state, event)
 
     def on_data(self, flags: int, data: bytes, start: int, stop: int, frame_bytes: int) -> None:
-        """DATA arrived: ``data[start:stop]``; ``frame_bytes`` counts against the receive windows."""
+        """Handle the DATA payload ``data[start:stop]``. ``frame_bytes`` counts against the receive windows."""
         raise NotImplementedError
 
     def on_headers(self, fields: list[tuple[bytes, bytes]] | None, end_stream: bool) -> None:
-        """A header block after the one that opened the stream; None if it exceeded the limit."""
+        """Handle a header block after the one that opened the stream. ``fields`` is None if it exceeded the limit."""
         raise NotImplementedError
 
     def on_reset(self, code: int) -> None:
-        """The peer sent RST_STREAM; the stream is already closed and forgotten by the connection."""
+        """Handle RST_STREAM. The connection has already closed and forgotten the stream."""
         raise NotImplementedError
 
     def on_lost(self, reason: str) -> None:
-        """The connection is gone; the stream is closed."""
+        """Handle the loss of the connection. The stream is already closed."""
         raise NotImplementedError
 
     def on_writable(self) -> None:
-        """The queue fell below the send buffer limit, or everything including ``tail`` has left."""
+        """Run when the queue falls below the send buffer limit, or everything including ``tail`` has been sent."""

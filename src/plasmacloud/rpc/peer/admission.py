@@ -1,13 +1,13 @@
-"""The door of the transport between members: who may come in, and when the first word may be said.
+"""Admission control for connections between cluster members.
 
-Both sides of a connection are judged in its handshake, before a frame passes: the caller by its HELLO, the member that
-answers by its WELCOME. First come the facts of the protocol (version, cluster, member ids), with TLS the certificate
-(`certificate`), then the `PeerValidator`, who knows the members, remembers the other side's earlier lives and may need
-a moment to make a new one durable.
+Both sides are validated during the handshake, before any frame passes: the caller by its HELLO and the responder by its
+WELCOME. The protocol fields (version, cluster, member IDs) are checked first, then the TLS certificate (`certificate`),
+and last the `PeerValidator`. The validator knows the membership and the peer's earlier incarnations, and may need time
+to make a new incarnation durable.
 
-Settling: a member that was just started may itself be the one that nobody should talk to, and only some of its peers
-may know. So what is let in is *held*, silent in both directions, until every peer has given its verdict or is known to
-be out of reach; a member that one reachable peer refuses has not voted with the help of another one meanwhile.
+*Settling.* A member that has just started may itself be unfit to take part, and only some of its peers may know that.
+Admitted links are therefore *held*, silent in both directions, until every peer has given its verdict or is known to be
+unreachable. A member that one reachable peer refuses thus cannot vote through another in the meantime.
 """
 
 import asyncio
@@ -23,34 +23,34 @@ from plasmacloud.rpc.peer.log_filter import OncePerReason
 from plasmacloud.rpc.peer.wire import Hello, Identity, PeerClaim, PeerRefusal, Welcome
 
 PeerValidator: TypeAlias = Callable[[PeerClaim], "PeerRefusal | asyncio.Future[None] | None"]
-"""May this member be who it says it is? None: yes. A refusal: no. A future: yes, once it is done without an error."""
+"""Validates a peer's claim. Returns None to accept, a refusal, or a future whose success accepts the peer."""
 
 log = get_logger("peer")
 
 
 class PeerAdmission:
-    """Lets members in or says why not; keeps those let in waiting while the own member settles."""
+    """Admits or refuses peers, and holds admitted links while the local member settles."""
 
     def __init__(
         self, identity: Identity, judge: PeerValidator | None, logged: OncePerReason, opened: Callable[[PeerLink], None]
     ) -> None:
-        """``opened`` is called with every link that was let in, when frames may pass."""
-        self.removed: set[int] = set()  # members that are told so
+        """``opened`` is called for each admitted link once frames may pass."""
+        self.removed: set[int] = set()  # members that are refused as removed
         self._identity = identity
         self._judge = judge
         self._logged = logged
         self._opened = opened
-        self._awaited: set[int] = set()  # members whose first answer is not there yet
+        self._awaited: set[int] = set()  # members whose first verdict is outstanding
         self._held: dict[PeerLink, None] = {}
 
     def speak_as(self, identity: Identity) -> None:
-        """What the own member says of itself from now on."""
+        """Replace the identity that the local member presents."""
         self._identity = identity
 
     # Verdicts
 
     def greeted(self, link: IncomingLink, hello: Hello) -> None:
-        """Decide about a caller."""
+        """Admit or refuse an incoming connection based on its HELLO."""
         verdict = self._identity.judge_hello(hello, sender_removed=hello.member_id in self.removed)
         if not isinstance(verdict, PeerRefusal) and link.certificate is not None:
             verdict = link.certificate.refusal(hello.name) or verdict
@@ -60,7 +60,7 @@ class PeerAdmission:
             self._admit(link, hello.claim, hello.name, partial(link.accept, verdict))
 
     def welcomed(self, link: OutgoingLink, welcome: Welcome) -> None:
-        """Decide about a member that answered our call."""
+        """Admit or refuse an outgoing connection based on the peer's WELCOME."""
         refusal = self._identity.judge_founding(welcome.release)
         if link.certificate is not None:
             refusal = link.certificate.refusal(None) or refusal
@@ -89,18 +89,18 @@ class PeerAdmission:
     # Settling
 
     def wait_for(self, members: Iterable[int]) -> None:
-        """Hold what is let in until each of these was `heard_from`."""
+        """Hold admitted links until `heard_from` has been called for each of ``members``."""
         self._awaited = set(members)
 
     def heard_from(self, member_id: int) -> None:
-        """The member has given its verdict, or cannot be reached."""
+        """Record that a member has given its verdict or is unreachable."""
         if member_id in self._awaited:
             self._awaited.remove(member_id)
             if not self._awaited:
                 self.settle()
 
     def let_in(self, link: PeerLink) -> None:
-        """The handshake succeeded: open now, or when settled."""
+        """Open a link whose handshake succeeded, or hold it until settling ends."""
         if not self._awaited:
             self._opened(link)
             return
@@ -109,7 +109,7 @@ class PeerAdmission:
             link.pause()
 
     def settle(self) -> None:
-        """Wait no longer: frames flow."""
+        """End settling and open all held links."""
         self._awaited.clear()
         held, self._held = self._held, {}
         for link in held:
@@ -119,26 +119,26 @@ class PeerAdmission:
                     link.resume()
 
     def holds(self, link: PeerLink) -> bool:
-        """Whether the link was let in and nobody knows of it yet."""
+        """Return whether the link was admitted but is still held."""
         return link in self._held
 
     def drop(self, member_id: int) -> None:
-        """End what is held of this member."""
+        """Close the held links of a member."""
         for link in self._held:
             if link.member_id == member_id:
                 link.give_up()
 
     def forget(self, link: PeerLink) -> None:
-        """The link does not exist any more."""
+        """Forget a closed link."""
         self._held.pop(link, None)
 
 
 def _remembered(link: PeerLink, accept: Callable[[], None], future: "asyncio.Future[None]") -> None:
-    """What the other side claims is durable now, or could not be made so."""
+    """Accept the link once the peer's claim is durable, or close it if the write failed."""
     failed = future.cancelled() or future.exception() is not None
     if link.over:
         return
     if failed:
-        link.lose("its identity could not be written to disk here")
+        link.lose("cannot write the peer's identity to the local disk")
     else:
         accept()

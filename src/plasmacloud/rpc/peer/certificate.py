@@ -1,10 +1,9 @@
-"""The certificate of the other side of a connection between members, and whether it is one of a member.
+"""Validation of a peer's TLS certificate as a member certificate.
 
-TLS has checked that the cluster's authority signed it and that it is valid today. That is not enough: clients have such
-certificates, too. A member is server and client at once, and its certificate allows both; one of a client does not
-(`plasma pki issue --client`), and so never passes here. Whose it is the common name says. That the name belongs to the
-member id of the greeting only those can judge who know the members
-(`plasmacloud.chainfire.membership.peer_certificates`).
+TLS has already checked that the certificate is signed by the cluster's CA and currently valid. That is not enough,
+because clients have such certificates too. A member certificate allows both server and client use; a client certificate
+(`plasma pki issue --client`) does not, and is refused here. The common name identifies the holder.
+`plasmacloud.chainfire.membership.peer_certificates`, which knows the members, checks that name against the member ID.
 """
 
 import ssl
@@ -17,38 +16,38 @@ ALPN = "plasma-peer"
 
 
 class PeerCertificate(msgspec.Struct, frozen=True):
-    """``name``: the common name. ``problem``: why this is no certificate of a member, empty if it is one."""
+    """A peer's certificate. ``name`` is its common name; ``problem``, if set, says why it is not valid for a member."""
 
     name: str
     problem: str = ""
 
     def refusal(self, greeted_as: str | None) -> PeerRefusal | None:
-        """Why its holder is not let in, or None. ``greeted_as``: the name in its greeting, None: there is none."""
+        """Return the reason to refuse the holder, or None. ``greeted_as`` is the name in its handshake, if any."""
         if self.problem:
             return PeerRefusal(RefusalCode.CERTIFICATE, self.problem)
         if greeted_as is not None and greeted_as != self.name:
             return PeerRefusal(
-                RefusalCode.CERTIFICATE, f"it calls itself {greeted_as!r}, and its certificate is that of {self.name!r}"
+                RefusalCode.CERTIFICATE, f"peer claims to be {greeted_as!r}, but its certificate is for {self.name!r}"
             )
         return None
 
 
 def read_certificate(connection: ssl.SSLObject) -> PeerCertificate:
-    """Of the other side, behind the handshake."""
+    """Read the peer's certificate after the TLS handshake."""
     from plasmacloud.base.pki import read_holder  # members without TLS need not load all this
 
     shown = connection.getpeercert(binary_form=True)
     if not shown:
-        return PeerCertificate("", "it shows no certificate")
+        return PeerCertificate("", "the peer presented no certificate")
     try:
         holder = read_holder(shown)
     except ValueError as error:
-        return PeerCertificate("", f"its certificate cannot be read: {error}")
+        return PeerCertificate("", f"the peer's certificate cannot be read: {error}")
     if not holder.name:
-        return PeerCertificate("", "its certificate has no common name")
+        return PeerCertificate("", "the peer's certificate has no common name")
     if not (holder.server and holder.client):
         missing = "servers" if holder.client else "clients"
         return PeerCertificate(
-            holder.name, f"the certificate of {holder.name!r} is no member's: it may not be used by {missing}"
+            holder.name, f"the certificate of {holder.name!r} is not a member certificate: not valid for {missing}"
         )
     return PeerCertificate(holder.name)

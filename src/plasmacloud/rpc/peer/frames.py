@@ -1,4 +1,4 @@
-"""The frames between members: cutting them out of a stream of bytes (see `wire` for what they say)."""
+"""Framing of the peer protocol. See `wire` for the payloads."""
 
 import struct
 from collections.abc import Iterator, Mapping
@@ -16,7 +16,7 @@ Expected = Mapping[int, tuple[int, int]]
 
 
 class PeerProtocolError(PlasmaError):
-    """What arrived is not this protocol, or not allowed at this point. The connection has to be closed."""
+    """The peer sent invalid or unexpected data. The connection must be closed."""
 
 
 class FrameType(IntEnum):
@@ -31,7 +31,7 @@ class FrameType(IntEnum):
 
 
 class FrameParser:
-    """Bytes in any slicing -> frames. Never holds more than one unfinished frame of an expected type and size."""
+    """An incremental frame parser. It buffers at most one incomplete frame, of an expected type and size."""
 
     def __init__(self, expected: Expected, *, magic: bool) -> None:
         self.expected = expected  # may be replaced between two frames, also in the middle of a `feed`
@@ -42,13 +42,13 @@ class FrameParser:
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes kept of an unfinished frame."""
+        """The number of buffered bytes of an incomplete frame."""
         return len(self._partial)
 
     def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield (type, payload) of every frame that ``data`` completes. Run it to its end before the next call.
+        """Yield the (type, payload) of every frame that ``data`` completes. Exhaust it before the next call.
 
-        Raises `PeerProtocolError` behind the last good frame; from then on every call raises it.
+        Raises `PeerProtocolError` after the last valid frame, and on every later call.
         """
         if self._failure is not None:
             raise PeerProtocolError(self._failure)
@@ -77,15 +77,15 @@ class FrameParser:
                 break
             at = body_at + size
             yield kind, bytes(buffer[body_at:at])
-        assert not self._partial, "a feed was not run to its end"
+        assert not self._partial, "the previous feed() was not exhausted"
         if at < end:
             self._partial += buffer[at:]
 
     def _check_magic(self, buffer: bytes | memoryview) -> int:
-        """Offset behind the magic bytes; 0 while some are missing."""
+        """Return the offset after the magic bytes, or 0 if they are incomplete."""
         head = bytes(buffer[: len(MAGIC)])
         if head != MAGIC[: len(head)]:
-            raise self._fail("the first bytes are not a member's greeting")
+            raise self._fail("the first bytes are not a peer protocol handshake")
         if len(head) < len(MAGIC):
             self._partial += head
             self._need = len(MAGIC)
@@ -104,5 +104,5 @@ def _describe_refused_header(kind: int, size: int, limits: tuple[int, int] | Non
     except ValueError:
         return f"frame of unknown type {kind}"
     if limits is None:
-        return f"{name} frame where none is allowed"
-    return f"{name} frame of {size} bytes, allowed are {limits[0]} to {limits[1]}"
+        return f"unexpected {name} frame"
+    return f"{name} frame of {size} bytes; the allowed size is {limits[0]} to {limits[1]}"

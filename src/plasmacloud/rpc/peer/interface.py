@@ -1,4 +1,4 @@
-"""What a replica needs of the transport between members. `interface.PeerTransport` is the one over TCP."""
+"""The interface between a replica and its peer transport. `transport.PeerTransport` implements it over TCP."""
 
 from collections.abc import Callable
 from typing import Protocol
@@ -10,44 +10,44 @@ from plasmacloud.rpc.peer.wire import PeerRefusal
 
 
 class Transport(Protocol):
-    """Frames to and from the other members; what the callbacks mean is said in `interface.PeerTransport`."""
+    """Sends and receives frames between members. `transport.PeerTransport` documents the callbacks."""
 
     on_round_trip: Callable[[int, float, float], None] | None
 
     @property
     def keepalive_s(self) -> float:
-        """How often each member is asked for a sign of life, in seconds."""
+        """The interval between keepalive pings to each member, in seconds."""
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen, and dial the peers known so far. Returns the address in use. Raises `ConfigError`."""
+        """Start listening and dial the known peers. Return the bound address. Raises `ConfigError`."""
 
     async def close(self) -> None:
-        """Stop, close everything. No callback comes."""
+        """Stop and close all connections, without invoking callbacks."""
 
     def set_peer(self, member_id: int, host: str, port: int) -> None:
         """Add a peer, or change its address."""
 
     def remove_peer(self, member_id: int) -> None:
-        """Forget a member: end its connections without a report, refuse its calls until `set_peer` names it again."""
+        """Close a member's connections without calling ``on_lost``, and refuse it until `set_peer` adds it again."""
 
     def require_version(self, version_min: int) -> None:
-        """Speak no older protocol any more; connections on which one is spoken end, with a report."""
+        """Raise the minimum protocol version. Connections with an older one are closed and reported as lost."""
 
     def peers(self) -> list[PeerState]:
-        """The peers that were set, by member id."""
+        """Return the state of each configured peer, sorted by member ID."""
 
     def is_connected(self, member_id: int) -> bool:
-        """Whether our connection to the member stands, so that `send` works."""
+        """Return whether the outgoing connection to the member is open, so that `send` works."""
 
     def send(self, member_id: int, frame: bytes) -> bool:
-        """Queue a frame. False, and the frame is dropped, when there is no connection or its buffer is full."""
+        """Queue a frame. Drop it and return False if there is no connection or its buffer is full."""
 
     def flush(self) -> None:
-        """Write out now what is queued."""
+        """Write the queued frames now."""
 
 
 class TransportFactory(Protocol):
-    """Makes the transport of one life of one member, on the running event loop."""
+    """Creates the transport for one incarnation of a member, on the running event loop."""
 
     def __call__(
         self,

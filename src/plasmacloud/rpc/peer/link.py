@@ -1,7 +1,7 @@
-"""One TCP connection between two members: the dialling side, which sends, and the listening side, which receives.
+"""One TCP connection between two members. The dialling side sends frames, and the listening side receives them.
 
-A link knows its handshake, its outgoing queue and when it last heard from the other side. What a loss means, who may
-call and when to dial again is decided by its owner, `plasmacloud.rpc.peer.transport.PeerTransport`.
+A link handles its handshake, its outgoing queue and the time of last contact. Its owner,
+`plasmacloud.rpc.peer.transport.PeerTransport`, decides about admission, loss reports and reconnection.
 """
 
 import asyncio
@@ -44,38 +44,38 @@ _ALIVE = encode_stamp(FrameType.PONG, 0)
 
 
 class LinkOwner(Protocol):
-    """What a link tells the transport. All calls come from the event loop."""
+    """The callbacks through which a link reports to its transport. All are called on the event loop."""
 
     on_frame: Callable[[int, bytes], None]  # a DATA frame arrived from this member
     on_batch_end: Callable[[], None]  # all DATA frames of one read were handed over
 
     def link_made(self, link: "PeerLink") -> None:
-        """The TCP connection exists; the handshake begins."""
+        """Register a new TCP connection, before its handshake."""
 
     def link_greeted(self, link: "IncomingLink", hello: Hello) -> None:
-        """Decide about a caller: call ``link.accept`` or ``link.refuse``, now or later."""
+        """Handle a HELLO by calling ``link.accept`` or ``link.refuse``, now or later."""
 
     def link_welcomed(self, link: "OutgoingLink", welcome: Welcome) -> None:
-        """Decide about the member that answered: call ``link.accept`` or ``link.refuse``, now or later."""
+        """Handle a WELCOME by calling ``link.accept`` or ``link.refuse``, now or later."""
 
     def link_refused(self, link: "PeerLink", refusal: PeerRefusal) -> None:
-        """The other side does not accept us. The link is over."""
+        """Handle the peer's refusal of this member. The link has ended."""
 
     def link_open(self, link: "PeerLink") -> None:
-        """The handshake succeeded; ``link.member_id`` and ``link.incarnation`` are known."""
+        """Handle a successful handshake. ``link.member_id`` and ``link.incarnation`` are now known."""
 
     def link_measured(self, link: "PeerLink", took_s: float) -> None:
-        """A ping came back after so many seconds, at ``link.last_received``."""
+        """Record the round-trip time of a ping that was answered at ``link.last_received``."""
 
     def link_lost(self, link: "PeerLink", reason: str) -> None:
-        """The connection is over and it was not us who ended it. Called at most once."""
+        """Handle the loss of a connection that the owner did not close. Called at most once."""
 
     def link_closed(self, link: "PeerLink") -> None:
-        """The transport is gone, whoever ended it. Called exactly once for each `link_made`."""
+        """Forget a closed connection, whichever side closed it. Called exactly once for each `link_made`."""
 
 
 class PeerLink(asyncio.Protocol):
-    """What both sides have in common."""
+    """Base class of outgoing and incoming links."""
 
     def __init__(self, owner: LinkOwner, loop: asyncio.AbstractEventLoop, parser: FrameParser) -> None:
         self.member_id = 0
@@ -83,11 +83,11 @@ class PeerLink(asyncio.Protocol):
         self.open = False
         self.over = False  # lost or given up; nothing is sent or delivered any more
         self.version = 0
-        self.release: Release | None = None  # of the other side's program
+        self.release: Release | None = None  # the peer's software release
         self.made_at = loop.time()
         self.last_received = self.made_at
-        self.covered_since: float | None = None  # its member was reported lost while this link still stood
-        self.ended: asyncio.Future[None] = loop.create_future()  # as soon as the link is over
+        self.covered_since: float | None = None  # when its member was reported lost while this link was still open
+        self.ended: asyncio.Future[None] = loop.create_future()  # completes as soon as the link has ended
         self.remote = "?"
         self.certificate: PeerCertificate | None = None  # None: without TLS
         self._owner = owner
@@ -96,7 +96,7 @@ class PeerLink(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one in all but name
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports are compatible but not a subclass
         _tune(transport.get_extra_info("socket"))
         self.remote = format_address(transport.get_extra_info("peername"))
         secured = transport.get_extra_info("ssl_object")
@@ -124,33 +124,33 @@ class PeerLink(asyncio.Protocol):
         self._owner.link_closed(self)
 
     def lose(self, reason: str) -> None:
-        """The link is of no use any more: tell the owner, drop the connection."""
+        """Drop the connection and report the loss to the owner."""
         if not self.over:
             self.over = True
             self._end()
             self._owner.link_lost(self, reason)
 
     def give_up(self) -> None:
-        """Drop the connection without a word to the owner. What is still queued is lost."""
+        """Drop the connection without reporting a loss. Queued data is discarded."""
         self.over = True
         self._end()
 
     def finish(self) -> None:
-        """As `give_up`, but let what is queued leave first. Follow with `give_up` after a while."""
+        """Like `give_up`, but send the queued data first. Follow it with `give_up` after a grace period."""
         self.over = True
         self._set_ended()
         if self._transport is not None:
             self._transport.close()
 
     def refuse(self, refusal: PeerRefusal) -> None:
-        """Tell the other side why it is not accepted, and end the connection."""
+        """Send a REFUSAL and close the connection."""
         assert self._transport is not None
         if not self.over:
             self._transport.write(encode_refusal(refusal))
             self.finish()
 
     def buffered_bytes(self) -> int:
-        """Bytes accepted for sending that the kernel has not taken."""
+        """Return the number of bytes accepted for sending that the kernel has not taken yet."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def _receive(self, data: bytes) -> None:
@@ -167,7 +167,7 @@ class PeerLink(asyncio.Protocol):
 
 
 class OutgoingLink(PeerLink):
-    """The dialling side. ``refusal`` is set when one of the two sides said no."""
+    """The dialling side of a connection. ``refusal`` is set if either side refused the other."""
 
     def __init__(
         self,
@@ -191,7 +191,7 @@ class OutgoingLink(PeerLink):
         self._clock_ns = clock_ns
         self._queue: list[bytes] = []
         self._queued_bytes = 0
-        self._room_bytes = 0  # for what may still be queued before the next flush
+        self._room_bytes = 0  # bytes that may be queued before the next flush
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -199,7 +199,10 @@ class OutgoingLink(PeerLink):
             self._transport.write(encode_hello(self._identity.hello_to(self.member_id)))
 
     def send(self, frame: bytes) -> bool:
-        """Queue one DATA frame; False when what already waits has reached the limit, whatever the size of this one."""
+        """Queue one DATA frame.
+
+        Return False if the backlog has already reached the limit, whatever the frame's size.
+        """
         if self.over or self._transport is None:
             return False
         queue = self._queue
@@ -217,7 +220,7 @@ class OutgoingLink(PeerLink):
         return True
 
     def flush(self) -> None:
-        """Hand what is queued to the transport in one write."""
+        """Pass the queued frames to the transport in one write."""
         queue = self._queue
         if not queue:
             return
@@ -237,7 +240,7 @@ class OutgoingLink(PeerLink):
         super().finish()
 
     def ping(self) -> None:
-        """Ask for a sign of life, unless bytes already wait: those will show whether the other side lives."""
+        """Send a PING, unless unsent data is waiting, whose delivery will show whether the peer is alive."""
         if self._transport is not None and not self.over and not self.buffered_bytes():
             self._transport.write(encode_stamp(FrameType.PING, self._clock_ns()))
 
@@ -258,7 +261,7 @@ class OutgoingLink(PeerLink):
                 self._owner.link_refused(self, self.refusal)
 
     def accept(self, welcome: Welcome) -> None:
-        """The member that answered may be heard and spoken to."""
+        """Accept the peer's WELCOME and open the link."""
         assert not self.over
         self._parser.expected = DIALER_OPEN
         self.incarnation = welcome.incarnation
@@ -288,18 +291,18 @@ class OutgoingLink(PeerLink):
 
 
 class IncomingLink(PeerLink):
-    """The listening side."""
+    """The listening side of a connection."""
 
     def __init__(self, owner: LinkOwner, loop: asyncio.AbstractEventLoop, max_data_bytes: int = MAX_DATA_BYTES) -> None:
         super().__init__(owner, loop, FrameParser(LISTENER_GREETING, magic=True))
         self.name = ""
-        self.address = ""  # where it says that it can be dialled
-        self.greeted = False  # its HELLO has come; whether it may speak is decided or being decided
+        self.address = ""  # the peer's advertised address
+        self.greeted = False  # its HELLO has arrived; admission may still be pending
         self._max_data_bytes = max_data_bytes
-        self._heard = False  # since our last answer
+        self._heard = False  # data has arrived since our last response
 
     def show_life(self) -> None:
-        """Tell a sender whose pings are stuck behind a long frame that its bytes are arriving."""
+        """Send an unsolicited PONG, for a sender whose pings are stuck behind a large frame."""
         if self.open and self._heard:
             self._answer(_ALIVE)
 
@@ -339,7 +342,7 @@ class IncomingLink(PeerLink):
         self._owner.link_greeted(self, hello)
 
     def accept(self, welcome: Welcome) -> None:
-        """The caller may be heard."""
+        """Send ``welcome`` and open the link."""
         assert not self.over
         self._parser.expected = listener_open(self._max_data_bytes)
         self.version = welcome.version
@@ -348,26 +351,26 @@ class IncomingLink(PeerLink):
         self._owner.link_open(self)
 
     def pause(self) -> None:
-        """Take nothing more from the other side until `resume`; what it sends waits in the kernel."""
+        """Stop reading until `resume`. Incoming data waits in the kernel."""
         self._parser.expected = NOTHING
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
 
     def resume(self) -> None:
-        """Read on after `pause`."""
+        """Resume reading after `pause`."""
         self._parser.expected = listener_open(self._max_data_bytes)
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
     def _answer(self, frame: bytes) -> None:
-        """A sender that does not read its answers gets no more of them: the backlog stays bounded."""
+        """Send a response, unless the peer is not reading them; this bounds the backlog."""
         if self._transport is not None and not self.over and self.buffered_bytes() < _MAX_PONG_BACKLOG_BYTES:
             self._heard = False
             self._transport.write(frame)
 
 
 def _tune(sock: socket.socket | None) -> None:
-    """No delay for small frames; and lost ones are sent again at an even pace, since heartbeats are few and urgent."""
+    """Disable Nagle's algorithm and enable linear retransmission timeouts, since heartbeats are few and urgent."""
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -376,7 +379,7 @@ def _tune(sock: socket.socket | None) -> None:
 
 
 def format_address(address: object) -> str:
-    """``host:port`` of a socket name or a (host, port) pair, IPv6 in brackets."""
+    """Format a socket name or (host, port) pair as ``host:port``, with IPv6 addresses in brackets."""
     if not isinstance(address, tuple) or len(address) < 2:
         return "?"
     host, port = address[0], address[1]

@@ -1,4 +1,4 @@
-"""Where a member waits for the others, in plaintext or with TLS, and what can be wrong with an address."""
+"""The listener for peer connections, in plaintext or with TLS, and its error messages."""
 
 import asyncio
 import errno
@@ -17,17 +17,19 @@ from plasmacloud.rpc.peer.wire import PeerRefusal, RefusalCode, encode_refusal
 from plasmacloud.rpc.tls_listener import TlsListener, bind
 
 _BACKLOG = 128
-_SPEAK_TLS = encode_refusal(PeerRefusal(RefusalCode.CERTIFICATE, "members talk to each other over TLS here (--tls)"))
+_SPEAK_TLS = encode_refusal(
+    PeerRefusal(RefusalCode.CERTIFICATE, "this member requires TLS for peer connections (--tls)")
+)
 
 
 class Listening(Protocol):
-    """What accepts connections."""
+    """A listener that accepts connections."""
 
     def close(self) -> None:
-        """Accept no more."""
+        """Stop accepting connections."""
 
     async def wait_closed(self) -> None:
-        """Until that is done."""
+        """Wait until the listener has closed."""
 
 
 async def listen(
@@ -39,9 +41,9 @@ async def listen(
     options: PeerOptions,
     on_refused: Callable[[str, str], None],
 ) -> tuple[Listening, tuple[str, int]]:
-    """Accept connections from now on; the second value is the address. Raises OSError.
+    """Start accepting connections, and return the listener and its address. Raises OSError.
 
-    ``on_refused(host:port, reason)``: somebody could not even finish the handshake of TLS.
+    ``on_refused(host:port, reason)`` is called when a TLS handshake fails.
     """
     if tls is not None:
         sockets = await bind(host, port, backlog=_BACKLOG)
@@ -62,14 +64,14 @@ async def listen(
 
 
 def describe(error: OSError | UnicodeError) -> str:
-    """Why there is no connection, in one line."""
+    """Describe a connection failure in one line."""
     if isinstance(error, OSError) and not isinstance(error, (ssl.SSLError, socket.gaierror)) and error.errno:
-        return os.strerror(error.errno)  # the same words whatever the event loop
+        return os.strerror(error.errno)  # the same text on every event loop implementation
     return describe_tls_error(error)
 
 
 def listen_refused(host: str, port: int, error: OSError) -> ConfigError:
-    """What an operator has to know when a member cannot listen."""
+    """Convert a failure to listen into a `ConfigError` with a hint for the operator."""
     address = format_address((host, port))
     if error.errno == errno.EADDRINUSE:
         hint = "another process (an earlier instance of this member?) listens there; stop it or change --listen-peer"

@@ -1,13 +1,13 @@
-"""What the transport between members keeps in mind so that it says things once, and says them at all."""
+"""Deduplication of the peer transport's log lines, and detection of duplicate members."""
 
 from collections import deque
 
 _MAX_REASONS = 256
-_MAX_LIVES = 8
+_MAX_INCARNATIONS = 8
 
 
 class OncePerReason:
-    """Answers whether something is new, with a bounded memory."""
+    """Remembers a bounded number of recent reasons, so that each is logged only once."""
 
     def __init__(self) -> None:
         self._seen: dict[tuple[object, ...], None] = {}
@@ -26,9 +26,9 @@ class OncePerReason:
 
 
 class Takeovers:
-    """Notices two processes that take one member's place from each other, again and again.
+    """Detects two running processes that claim the same member ID and keep replacing each other.
 
-    A restart replaces a process for good. When one that was replaced comes back, both are alive.
+    A restart replaces a process permanently, so if a replaced incarnation comes back, both are running.
     """
 
     def __init__(self) -> None:
@@ -36,11 +36,11 @@ class Takeovers:
         self._told: set[int] = set()
 
     def replaced(self, member_id: int, old: int, new: int) -> bool:
-        """Incarnation ``new`` took the place of ``old``. True when two processes are at it, once per member."""
-        lives = self._replaced.setdefault(member_id, deque(maxlen=_MAX_LIVES))
-        both_alive = new in lives and member_id not in self._told
+        """Record that incarnation ``new`` replaced ``old``. Return True, once per member, if both are running."""
+        previous = self._replaced.setdefault(member_id, deque(maxlen=_MAX_INCARNATIONS))
+        both_alive = new in previous and member_id not in self._told
         if both_alive:
             self._told.add(member_id)
-        if old not in lives:
-            lives.append(old)
+        if old not in previous:
+            previous.append(old)
         return both_alive

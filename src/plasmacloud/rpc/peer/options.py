@@ -1,4 +1,4 @@
-"""What can be set about the transport between members, and what can be read from it."""
+"""Options and observable state of the peer transport."""
 
 import msgspec
 
@@ -7,7 +7,7 @@ from plasmacloud.rpc.peer.wire import MAX_DATA_BYTES
 
 
 class PeerOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Times in seconds, sizes in bytes. The defaults suit one site."""
+    """Peer transport settings. Times are in seconds and sizes in bytes; the defaults suit a single site."""
 
     keepalive_s: float = 0.25
     dead_after_s: float = 2.0
@@ -19,8 +19,8 @@ class PeerOptions(msgspec.Struct, frozen=True, kw_only=True):
     refused_retry_max_s: float = 5.0
     send_buffer_bytes: int = 32 * 1024 * 1024
     max_frame_bytes: int = MAX_DATA_BYTES
-    settle_s: float = 0.5  # at the start: wait this long for the verdict of everybody, before a word to anybody
-    max_unauthenticated: int = 64  # connections without a finished handshake; the oldest gives way
+    settle_s: float = 0.5  # at startup, wait up to this long for all peers' verdicts before sending frames
+    max_unauthenticated: int = 64  # connections still in the handshake; the oldest is dropped first
 
 
 class PeerState(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,10 +28,10 @@ class PeerState(msgspec.Struct, frozen=True, kw_only=True):
 
     member_id: int
     address: str
-    connected: bool  # our connection to it stands: `send` works
-    incoming: bool  # its connection to us stands
+    connected: bool  # our connection to the peer is open, so `send` works
+    incoming: bool  # the peer's connection to us is open
     version: int | None = None
-    release: Release | None = None  # of its program, when connected and it has said so
+    release: Release | None = None  # the peer's software release, if connected and reported
     last_error: str | None = None
     rtt_s: float | None = None
     buffered_bytes: int = 0

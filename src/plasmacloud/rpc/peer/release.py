@@ -1,12 +1,12 @@
-"""What a member says of its program in the handshake, so that a cluster can be upgraded one member after the other.
+"""Release information in the peer handshake, which enables rolling upgrades.
 
-It comes behind everything else in HELLO and WELCOME (little endian)::
+It is the last part of HELLO and WELCOME (little endian)::
 
-    u16 accepts   the newest version of clusters that the member is ready for; 0: it holds the present one
-    u16 founding  the version that its cluster was founded with; 0: it does not know yet
-    u8 len  program, for people
+    u16 accepts   the newest cluster version that the member is ready for; 0: it holds the current one
+    u16 founding  the version that its cluster was bootstrapped with; 0: not known yet
+    u8 len  program, the human-readable release
 
-Members of 0.1.0 do not send it, and ignore what they do not know at the end of a greeting.
+Release 0.1.0 does not send it, and ignores unknown trailing bytes in a handshake.
 """
 
 import struct
@@ -19,20 +19,20 @@ MAX_BYTES = _FIXED.size + MAX_PROGRAM_BYTES
 
 
 class Release(msgspec.Struct, frozen=True):
-    """``program``: the release that runs, as ``0.2.0``; the numbers are explained above."""
+    """A member's release information. ``program`` is a version such as ``0.2.0``; see the module for the rest."""
 
     program: str
     accepts: int
     founding: int
 
     def encode(self) -> bytes:
-        """As the end of a greeting."""
+        """Serialize for the end of a HELLO or WELCOME."""
         program = self.program.encode("ascii", errors="replace")[:MAX_PROGRAM_BYTES]
         return _FIXED.pack(self.accepts, self.founding, len(program)) + program
 
 
 def decode_release(payload: bytes, at: int) -> Release | None:
-    """What begins at ``at``; None when there is nothing, or not all of it."""
+    """Decode the release information at offset ``at``. Return None if it is missing or truncated."""
     if len(payload) < at + _FIXED.size:
         return None
     accepts, founding, size = _FIXED.unpack_from(payload, at)

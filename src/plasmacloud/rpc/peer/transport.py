@@ -1,13 +1,13 @@
-"""The transport between the members of one cluster: frames over TCP, and a prompt word when a member is gone.
+"""The transport between cluster members: frames over TCP, with immediate detection of lost members.
 
-Each member dials every other one and sends on the connection it dialled; it receives on the connections that others
-dialled. A process that dies closes its sockets, so a closed connection is the earliest sign of a dead member:
-`on_lost` reports it in the same loop iteration, once per loss, whichever of the two directions broke first.
+Each member dials every other member and sends on that connection; it receives on the connections that others dialled. A
+process that dies closes its sockets, so a closed connection is the earliest sign of a dead member. `on_lost` reports it
+in the same loop iteration, once per loss, whichever direction broke first.
 
-Plain connection failures are retried within milliseconds, because the time to rejoin counts; refusals (another
-cluster, another protocol, a removed member) are retried slowly and logged once, because only an operator can end them.
+Connection failures are retried within milliseconds, so that members rejoin quickly. Refusals (wrong cluster,
+incompatible protocol, removed member) need an operator, so they are retried slowly and logged once.
 
-Who may come in is decided by the `plasmacloud.rpc.peer.admission`, in both directions, before a frame passes.
+`plasmacloud.rpc.peer.admission` validates connections in both directions before any frame passes.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ from plasmacloud.rpc.tls_dial import connect, secure
 __all__ = ["PeerOptions", "PeerState", "PeerTransport"]
 
 _CLOSE_GRACE_S = 0.5
-_STEADY_S = 1.0  # a connection that lasted this long ends the growth of the retry delay
+_STEADY_S = 1.0  # a connection that lasts this long resets the retry delay
 
 log = get_logger("peer")
 
@@ -46,8 +46,8 @@ class _Peer:
         self.member_id = member_id
         self.host = host
         self.port = port
-        self.link: OutgoingLink | None = None  # open only
-        self.dialling: OutgoingLink | None = None  # open or on its way
+        self.link: OutgoingLink | None = None  # set only while open
+        self.dialling: OutgoingLink | None = None  # open or still connecting
         self.task: asyncio.Task[None] | None = None
         self.last_error: str | None = None
         self.wake = asyncio.Event()
@@ -58,25 +58,23 @@ class _Peer:
 
 
 class PeerTransport:
-    """Frames to and from the other members. Belongs to one event loop; every callback is called on it.
+    """Sends and receives frames between members. It belongs to one event loop, on which all callbacks run.
 
-    ``on_frame(member, frame)``, then ``on_batch_end()`` behind the last frame of one read. ``on_connected(member)``:
-    from now on `send` to it works. ``on_lost(member)``: a connection with it, in either direction, ended without our
-    doing (closed, reset, silent for ``dead_after_s``, or answered by a newer process). Frames sent before may not
-    have arrived. The loss of the second direction is the same loss and not reported again. A `PlasmaError` raised by
-    ``on_frame`` ends that connection.
+    - ``on_frame(member, frame)`` delivers a frame. If it raises `PlasmaError`, that connection is closed.
+    - ``on_batch_end()`` follows the last frame of one read.
+    - ``on_connected(member)``: `send` to that member now works.
+    - ``on_lost(member)``: a connection in either direction was closed, reset, silent for ``dead_after_s``, or replaced
+      by a newer process. Earlier frames may not have arrived. The loss of the second direction is not reported again.
+    - ``on_stranger(member, address)``: an admitted member that is not a configured peer advertises this unverified
+      ``host:port``. The ``address`` argument of the constructor is what this member advertises.
+    - ``on_refused(member, refusal)``: that member refused *this* one with one of the `FINAL` codes.
+    - ``on_round_trip(member, received_at, took_s)``, an attribute: a ping was answered at that loop time.
 
-    ``on_stranger(member, address)``: a member that is none of the peers was let in, and says where it can be dialled
-    (``host:port``, unchecked). ``address`` is what this member says of itself.
-    ``on_round_trip(member, received_at, took_s)``, an attribute: a ping was answered, at that time of the loop.
-
-    ``judge`` is asked about the other side of every connection, see `admission.PeerValidator`. ``on_refused(member,
-    refusal)``: that member says, with one of the `FINAL` codes, that *we* are the problem. Peers set before `start` are
-    waited for (at most ``settle_s``): until each has given its verdict or is out of reach, no frame passes. Without
-    ``store_id`` and ``incarnation`` they are drawn at random, which suits tests. ``rng`` spreads the attempts to dial,
-    ``clock_ns`` stamps the pings, to measure round trips: the clock of a loop may only tick in milliseconds.
-    ``server_tls`` has to ask for certificates: by them the two sides are told apart (`certificate`), not by the
-    addresses dialled.
+    ``judge`` validates the other side of every connection; see `admission.PeerValidator`. No frame passes until every
+    peer set before `start` has given its verdict or is unreachable, or ``settle_s`` has passed. ``store_id`` and
+    ``incarnation`` default to random values, for tests. ``rng`` adds jitter to reconnects. ``clock_ns`` timestamps
+    pings, because a loop's clock may have only millisecond resolution. ``server_tls`` must request client certificates,
+    because peers are identified by certificate (`certificate`), not by address.
     """
 
     def __init__(
@@ -147,17 +145,17 @@ class PeerTransport:
 
     @property
     def keepalive_s(self) -> float:
-        """How often each member is asked for a sign of life, in seconds."""
+        """The interval between keepalive pings to each member, in seconds."""
         return self.options.keepalive_s
 
-    # Life
+    # Lifecycle
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen, and dial the peers known so far. Returns the address in use (port 0: one is chosen).
+        """Start listening and dial the known peers. Return the bound address; port 0 picks a free port.
 
-        Raises `ConfigError` when the address cannot be used.
+        Raises `ConfigError` if the address cannot be used.
         """
-        assert self._loop is None, "a transport starts once"
+        assert self._loop is None, "a transport can be started only once"
         loop = asyncio.get_running_loop()
         try:
             self._server, address = await listen(
@@ -180,7 +178,7 @@ class PeerTransport:
         return address
 
     async def close(self) -> None:
-        """Stop listening and dialling, let queued frames leave for a moment, close everything. No callback comes."""
+        """Stop listening and dialling, and close all connections after a short grace period. No callbacks run."""
         if self._server is None:
             return
         server, self._server = self._server, None
@@ -216,7 +214,7 @@ class PeerTransport:
     # Peers
 
     def set_peer(self, member_id: int, host: str, port: int) -> None:
-        """Add a peer, or change its address. A changed address ends the present connection without a report."""
+        """Add a peer or change its address. A change closes the current connection without calling ``on_lost``."""
         assert member_id not in (0, self._identity.member_id), "a member does not dial itself"
         assert 0 < port < 65536
         self._admission.removed.discard(member_id)
@@ -231,7 +229,7 @@ class PeerTransport:
             self._admission.heard_from(member_id)
 
     def remove_peer(self, member_id: int) -> None:
-        """Forget a member: end its connections without a report, refuse its calls until `set_peer` names it again."""
+        """Close a member's connections without calling ``on_lost``, and refuse it until `set_peer` adds it again."""
         self._admission.removed.add(member_id)
         peer = self._peers.pop(member_id, None)
         if peer is not None:
@@ -243,20 +241,20 @@ class PeerTransport:
         self._admission.heard_from(member_id)
 
     def require_version(self, version_min: int) -> None:
-        """Speak no older protocol any more; connections on which one is spoken end, with a report."""
+        """Raise the minimum protocol version. Connections with an older one are closed and reported as lost."""
         self._identity = msgspec.structs.replace(self._identity, version_min=version_min)
         self._admission.speak_as(self._identity)
         for link in list(self._links):
             if link.open and link.version < version_min:
-                link.lose("its plasmacloud is too old for the cluster now")
+                link.lose("the peer's plasmacloud is too old for the new cluster version")
 
     def is_connected(self, member_id: int) -> bool:
-        """Whether our connection to the member stands, so that `send` works."""
+        """Return whether the outgoing connection to the member is open, so that `send` works."""
         peer = self._peers.get(member_id)
         return peer is not None and peer.link is not None
 
     def peers(self) -> list[PeerState]:
-        """The peers that were set, by member id."""
+        """Return the state of each configured peer, sorted by member ID."""
         return [self._state(self._peers[member_id]) for member_id in sorted(self._peers)]
 
     def _state(self, peer: _Peer) -> PeerState:
@@ -278,20 +276,20 @@ class PeerTransport:
     # Sending
 
     def send(self, member_id: int, frame: bytes) -> bool:
-        """Queue a frame; the frames of one loop iteration leave in one write.
+        """Queue a frame. The frames of one loop iteration are sent in one write.
 
-        False, and the frame is dropped, when there is no connection or its buffer is full. Raises
-        `PeerProtocolError` for a frame above ``max_frame_bytes``, which no receiver would take.
+        Drop the frame and return False if there is no connection or its buffer is full. Raises `PeerProtocolError` for
+        a frame larger than ``max_frame_bytes``, which no receiver would accept.
         """
         peer = self._peers.get(member_id)
         if peer is None or peer.link is None:
             return False
         if len(frame) > self.options.max_frame_bytes:
-            raise PeerProtocolError(f"a frame of {len(frame)} bytes is above {self.options.max_frame_bytes}")
+            raise PeerProtocolError(f"frame of {len(frame)} bytes exceeds the limit of {self.options.max_frame_bytes}")
         return peer.link.send(frame)
 
     def flush(self) -> None:
-        """Write out now what is queued, instead of in the next loop iteration."""
+        """Write the queued frames now instead of in the next loop iteration."""
         for peer in self._peers.values():
             if peer.link is not None:
                 peer.link.flush()
@@ -307,7 +305,7 @@ class PeerTransport:
     def _dial_ended(self, task: asyncio.Task[None]) -> None:
         self._dials.pop(task, None)
         if not task.cancelled():
-            task.result()  # a dial never returns: an error nobody foresaw goes to the loop's exception handler
+            task.result()  # the task never returns: pass its unexpected error to the loop's exception handler
 
     def _stop_dialling(self, peer: _Peer) -> None:
         peer.link = None
@@ -337,7 +335,7 @@ class PeerTransport:
             peer.wake.clear()
 
     async def _dial(self, peer: _Peer) -> OutgoingLink:
-        """One connection, from dialling to its end."""
+        """Dial a peer, and return the link once it has ended."""
         assert self._loop is not None
         link = OutgoingLink(
             self,
@@ -365,8 +363,8 @@ class PeerTransport:
             elif link.refusal is not None:
                 self._note_error(peer, f"refused: {link.refusal.reason}", refusal=True)
         except TimeoutError:
-            self._note_error(peer, "no greeting in time" if link.remote != "?" else "no connection in time")
-        except (OSError, UnicodeError) as error:  # the latter: a host name that cannot be one
+            self._note_error(peer, "handshake timed out" if link.remote != "?" else "connection timed out")
+        except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
             self._note_error(peer, describe(error))
         finally:
             if not link.over:
@@ -380,7 +378,7 @@ class PeerTransport:
             write = log.warning if refusal else log.info
             write("cannot connect to peer", member=f"{peer.member_id:016x}", address=peer.address, reason=text)
 
-    # What the links report
+    # Link callbacks
 
     def link_made(self, link: PeerLink) -> None:
         if not self._running:
@@ -406,7 +404,7 @@ class PeerTransport:
     def _opened(self, link: PeerLink) -> None:
         if not self._running:
             return
-        if link.version < self._identity.version_min:  # it has risen while the handshake was under way
+        if link.version < self._identity.version_min:  # the minimum was raised during the handshake
             link.give_up()
             return
         member_id = link.member_id
@@ -415,7 +413,7 @@ class PeerTransport:
         self._end_older_links(link, peer)
         if (
             self._peers.get(member_id) is not peer or member_id in self._admission.removed
-        ):  # by a callback of the line above
+        ):  # changed by a callback from _end_older_links
             link.give_up()
             return
         log.info(
@@ -432,12 +430,12 @@ class PeerTransport:
         elif isinstance(link, IncomingLink):
             self._incoming[member_id] = link
             if peer is not None and peer.link is None:
-                peer.wake.set()  # it lives: no reason to wait before dialling it
+                peer.wake.set()  # the peer is alive: dial it without waiting
             elif peer is None and link.address and self._on_stranger is not None:
                 self._on_stranger(member_id, link.address)
 
     def _end_older_links(self, link: PeerLink, peer: _Peer | None) -> None:
-        """The newest incoming connection counts; and a newer process means that the older one is gone."""
+        """Close superseded links: an older incoming connection, and any link to the member's previous incarnation."""
         old_in = self._incoming.get(link.member_id)
         old_out = peer.link if peer is not None else None
         for old in (old_in, old_out):
@@ -452,7 +450,7 @@ class PeerTransport:
 
     def _warn_of_two(self, link: PeerLink, old: PeerLink) -> None:
         log.warning(
-            "two processes claim to be one member, each in turn; stop one of them",
+            "two running processes claim the same member ID; stop one of them",
             member=f"{link.member_id:016x}",
             one=link.remote,
             other=old.remote,
@@ -518,7 +516,7 @@ class PeerTransport:
         now = self._loop.time()
         interval_s = self.options.keepalive_s
         self._ticker = self._loop.call_later(interval_s, self._tick)
-        # A process that was frozen itself finds every peer silent, and their bytes still waiting to be read.
+        # After this process was paused, every peer looks silent although its data is waiting to be read.
         we_were_stopped = now - self._ticked_at > 2 * interval_s + 0.1
         self._ticked_at = now
         for link in list(self._links):
@@ -529,13 +527,13 @@ class PeerTransport:
             if not link.open:
                 late = now - link.made_at > self.options.handshake_timeout_s
                 if isinstance(link, IncomingLink) and late and not link.greeted:
-                    link.lose("no greeting in time")
+                    link.lose("handshake timed out")
                 continue
             if now - link.last_received > self.options.dead_after_s:
                 link.lose(f"silent for {now - link.last_received:.1f} s")
                 continue
             if link.covered_since is not None and link.last_received > link.covered_since + interval_s:
-                link.covered_since = None  # it outlived the loss of its sibling; its own end will be news
+                link.covered_since = None  # it outlived the other direction, so report its loss separately
             if isinstance(link, OutgoingLink):
                 link.ping()
             elif isinstance(link, IncomingLink):

@@ -1,4 +1,4 @@
-"""The protocol between cluster members, as bytes and decisions: no socket, no clock.
+"""The peer protocol between cluster members: encoding and handshake decisions, without I/O or clocks.
 
 A member that wants to send opens a TCP connection, writes eight magic bytes and a HELLO; the other side answers
 WELCOME or REFUSAL and, after a WELCOME, only listens and answers pings. Everything is a frame (little endian)::
@@ -13,20 +13,20 @@ too long for it, is refused when its header is read, before anything is buffered
     HELLO    u16 version_min  u16 version_max  u64 cluster  u64 member  u64 incarnation  u64 receiver  u8 len  name
              u64 store id  u8 count  count times u64 earlier incarnation, newest first      (since version 2)
              u8 len  address, where the caller can be dialled; may be missing
-             what the caller says of its program; may be missing (`release`)
+             the caller's release information; may be missing (`release`)
     WELCOME  u16 version  u64 cluster  u64 member  u64 incarnation
              u64 store id  u8 count  count times u64 earlier incarnation, newest first      (since version 2)
-             what the member says of its program; may be missing
+             the member's release information; may be missing
     REFUSAL  u8 code  reason (UTF-8)
     DATA     what the sender passed
     PING     u64 of the sender's choice        PONG  the same u64; 0: "no ping, but your bytes are arriving"
 
 The layouts of HELLO, WELCOME and REFUSAL stay as they are in every version, so that any two versions can tell each
-other why they disagree; bytes behind the known fields are ignored. DATA carries no checksum: the log records inside
+other why they disagree; bytes after the known fields are ignored. DATA carries no checksum: the log records inside
 have their own.
 
-Who may speak is decided on both sides: the listener answers a HELLO that it does not accept with a REFUSAL, and the
-dialler a WELCOME. In both cases not a single DATA frame has passed.
+Both sides validate the handshake: the listener answers an unacceptable HELLO with a REFUSAL, and the dialler does the
+same for a WELCOME. In either case no DATA frame has passed.
 """
 
 import struct
@@ -38,37 +38,40 @@ from plasmacloud.rpc.peer.frames import FRAME_HEADER, MAGIC, Expected, FrameType
 from plasmacloud.rpc.peer.release import Release, decode_release
 
 PROTOCOL_VERSION = 3
-"""2: members say which data directory they have (`store_id`) and which lives came before this one. 3: the frames are
-the same, and in what they carry are leases, which members that speak only 2 do not understand (`cluster_version`)."""
+"""The peer protocol version.
+
+Version 2 adds the data directory's ``store_id`` and the earlier incarnations to the handshake. Version 3 has the same
+frames, but their payloads may contain leases, which version 2 members do not understand (`cluster_version`).
+"""
 MAX_NAME_BYTES = 255
 MAX_REASON_BYTES = 1024
 MAX_GREETING_BYTES = 2048
 MAX_EARLIER = 200
-"""As many earlier lives as fit into a greeting; older ones are left out."""
+"""The number of earlier incarnations that fit into a handshake. Older ones are omitted."""
 MAX_DATA_BYTES = 128 * 1024 * 1024
 
 _HELLO = struct.Struct("<HHQQQQB")
 _WELCOME = struct.Struct("<HQQQ")
-_LIFE = struct.Struct("<QB")
-_LIFE_SINCE = 2
+_HISTORY = struct.Struct("<QB")
+_HISTORY_SINCE = 2
 _STAMP = struct.Struct("<Q")
 
 
 class RefusalCode(IntEnum):
     """Why a HELLO or a WELCOME was not accepted."""
 
-    OTHER = 0  # a code of a later version
+    OTHER = 0  # a code from a newer version
     VERSION = 1
     CLUSTER = 2
-    RECEIVER = 3  # the sender thinks that somebody else lives here
-    SENDER = 4  # the sender carries an impossible member id, or ours
+    RECEIVER = 3  # the sender dialled a different member ID
+    SENDER = 4  # the sender's member ID is zero or our own
     REMOVED = 5  # the sender is no longer a member
-    AMNESIA = 6  # the sender's disk has forgotten what this member remembers of it
-    CERTIFICATE = 7  # the sender's certificate is not that of the member it says it is
+    AMNESIA = 6  # the sender's disk has lost state that this member remembers
+    CERTIFICATE = 7  # the sender's certificate does not match its claimed identity
 
 
 FINAL = frozenset({RefusalCode.REMOVED, RefusalCode.AMNESIA})
-"""Codes that are about the sender itself: it must not go on, here or with anybody else."""
+"""Refusals that disqualify the sender itself: it must stop taking part in the cluster altogether."""
 
 
 LISTENER_GREETING: Expected = {FrameType.HELLO: (_HELLO.size, MAX_GREETING_BYTES)}
@@ -76,12 +79,12 @@ DIALER_GREETING: Expected = {
     FrameType.WELCOME: (_WELCOME.size, MAX_GREETING_BYTES),
     FrameType.REFUSAL: (1, MAX_GREETING_BYTES),
 }
-NOTHING: Expected = {}  # while a greeting is being judged
+NOTHING: Expected = {}  # while a handshake is being validated
 DIALER_OPEN: Expected = {FrameType.PONG: (_STAMP.size, _STAMP.size)}
 
 
 def listener_open(max_data_bytes: int) -> Expected:
-    """What a listener expects after its WELCOME."""
+    """Return the frames that a listener accepts after its WELCOME."""
     return {
         FrameType.DATA: (0, max_data_bytes),
         FrameType.PING: (_STAMP.size, _STAMP.size),
@@ -90,38 +93,38 @@ def listener_open(max_data_bytes: int) -> Expected:
 
 
 class PeerClaim(msgspec.Struct, frozen=True):
-    """Who the other side says it is. Whether that can be is for a judge who remembers."""
+    """The identity that a peer claims, to be checked by a `PeerValidator`."""
 
     member_id: int
     store_id: int  # drawn at random when its data directory was made
-    incarnation: int  # of this life; grows from life to life of one data directory
-    earlier: tuple[int, ...] = ()  # incarnations of the lives before, as its disk has them; newest first
-    certified: str = ""  # the name on the certificate that it has shown; empty without TLS
+    incarnation: int  # increases with each start from the same data directory
+    earlier: tuple[int, ...] = ()  # earlier incarnations recorded on its disk, newest first
+    certified: str = ""  # the name in its certificate; empty without TLS
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The first frame on a connection: who calls, from which cluster, and whom."""
+    """The first frame on a connection, which identifies the caller, its cluster and the intended receiver."""
 
     version_min: int
     version_max: int
     cluster_id: int
     member_id: int
-    incarnation: int  # another one per process start: two of them never belong to one living process
+    incarnation: int  # unique to each process start
     receiver_id: int
     name: str = ""  # with TLS the one on its certificate; without, for log lines only
     store_id: int = 0
     earlier: tuple[int, ...] = ()
-    address: str = ""  # host:port where the caller listens; empty when it does not say
+    address: str = ""  # host:port where the caller listens; empty if not advertised
     release: Release | None = None
 
     @property
     def claim(self) -> PeerClaim:
-        """Who the caller says it is."""
+        """The caller's claimed identity."""
         return PeerClaim(self.member_id, self.store_id, self.incarnation, self.earlier)
 
 
 class Welcome(msgspec.Struct, frozen=True):
-    """The answer that opens the connection."""
+    """The response that accepts a connection."""
 
     version: int
     cluster_id: int
@@ -133,24 +136,23 @@ class Welcome(msgspec.Struct, frozen=True):
 
     @property
     def claim(self) -> PeerClaim:
-        """Who the answering side says it is."""
+        """The responder's claimed identity."""
         return PeerClaim(self.member_id, self.store_id, self.incarnation, self.earlier)
 
 
 class PeerRefusal(msgspec.Struct, frozen=True):
-    """The answer that closes it, in words for an operator."""
+    """The response that rejects a connection, with a reason for the operator."""
 
     code: RefusalCode
     reason: str
 
 
 def encode_frame(kind: FrameType, payload: bytes) -> bytes:
-    """One frame with its header."""
     return FRAME_HEADER.pack(len(payload), kind) + payload
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Magic bytes and HELLO frame."""
+    """Encode the magic bytes and a HELLO frame."""
     name = _clip(hello.name, MAX_NAME_BYTES)
     fixed = _HELLO.pack(
         hello.version_min,
@@ -161,7 +163,7 @@ def encode_hello(hello: Hello) -> bytes:
         hello.receiver_id,
         len(name),
     )
-    payload = fixed + name + _encode_life(hello.store_id, hello.earlier)
+    payload = fixed + name + _encode_history(hello.store_id, hello.earlier)
     address = hello.address.encode(errors="replace")
     release = b"" if hello.release is None else hello.release.encode()
     if len(address) > 255 or len(payload) + 1 + len(address) + len(release) > MAX_GREETING_BYTES:
@@ -172,20 +174,20 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(payload: bytes) -> Hello:
-    """Raises `PeerProtocolError` when the payload is no HELLO."""
+    """Decode a HELLO payload. Raises `PeerProtocolError` if it is malformed."""
     if len(payload) < _HELLO.size:
-        raise PeerProtocolError("HELLO is cut short")
+        raise PeerProtocolError("HELLO is truncated")
     version_min, version_max, cluster_id, member_id, incarnation, receiver_id, name_bytes = _HELLO.unpack_from(payload)
     name = payload[_HELLO.size : _HELLO.size + name_bytes]
     if len(name) < name_bytes:
-        raise PeerProtocolError("HELLO is cut short inside the name")
+        raise PeerProtocolError("HELLO is truncated inside the name")
     if not 0 < version_min <= version_max:
-        raise PeerProtocolError(f"HELLO with impossible versions {version_min} to {version_max}")
-    life_at = _HELLO.size + name_bytes
-    store_id, earlier = _decode_life("HELLO", payload, life_at, version_max)
+        raise PeerProtocolError(f"HELLO has the invalid version range {version_min} to {version_max}")
+    history_at = _HELLO.size + name_bytes
+    store_id, earlier = _decode_history("HELLO", payload, history_at, version_max)
     address, release = "", None
-    if version_max >= _LIFE_SINCE:
-        address_at = life_at + _LIFE.size + 8 * len(earlier)
+    if version_max >= _HISTORY_SINCE:
+        address_at = history_at + _HISTORY.size + 8 * len(earlier)
         address = _decode_address(payload, address_at)
         release = decode_release(payload, address_at + 1 + sum(payload[address_at : address_at + 1]))
     return Hello(
@@ -209,49 +211,47 @@ def _decode_address(payload: bytes, at: int) -> str:
     return _printable(payload[at + 1 : at + 1 + payload[at]])
 
 
-def _encode_life(store_id: int, earlier: tuple[int, ...]) -> bytes:
+def _encode_history(store_id: int, earlier: tuple[int, ...]) -> bytes:
     listed = earlier[:MAX_EARLIER]
-    return _LIFE.pack(store_id, len(listed)) + struct.pack(f"<{len(listed)}Q", *listed)
+    return _HISTORY.pack(store_id, len(listed)) + struct.pack(f"<{len(listed)}Q", *listed)
 
 
-def _decode_life(what: str, payload: bytes, at: int, version: int) -> tuple[int, tuple[int, ...]]:
-    if version < _LIFE_SINCE:
+def _decode_history(what: str, payload: bytes, at: int, version: int) -> tuple[int, tuple[int, ...]]:
+    if version < _HISTORY_SINCE:
         return 0, ()
-    if len(payload) >= at + _LIFE.size:
-        store_id, count = _LIFE.unpack_from(payload, at)
-        if len(payload) >= at + _LIFE.size + 8 * count:
-            return store_id, struct.unpack_from(f"<{count}Q", payload, at + _LIFE.size)
-    raise PeerProtocolError(f"{what} is cut short behind the fields of version 1")
+    if len(payload) >= at + _HISTORY.size:
+        store_id, count = _HISTORY.unpack_from(payload, at)
+        if len(payload) >= at + _HISTORY.size + 8 * count:
+            return store_id, struct.unpack_from(f"<{count}Q", payload, at + _HISTORY.size)
+    raise PeerProtocolError(f"{what} is truncated after the fields of version 1")
 
 
 def encode_welcome(welcome: Welcome) -> bytes:
-    """WELCOME frame."""
     payload = _WELCOME.pack(welcome.version, welcome.cluster_id, welcome.member_id, welcome.incarnation)
-    payload += _encode_life(welcome.store_id, welcome.earlier)
+    payload += _encode_history(welcome.store_id, welcome.earlier)
     if welcome.release is not None:
         payload += welcome.release.encode()
     return encode_frame(FrameType.WELCOME, payload)
 
 
 def decode_welcome(payload: bytes) -> Welcome:
-    """Raises `PeerProtocolError` when the payload is no WELCOME."""
+    """Decode a WELCOME payload. Raises `PeerProtocolError` if it is malformed."""
     if len(payload) < _WELCOME.size:
-        raise PeerProtocolError("WELCOME is cut short")
+        raise PeerProtocolError("WELCOME is truncated")
     version, cluster_id, member_id, incarnation = _WELCOME.unpack_from(payload)
-    store_id, earlier = _decode_life("WELCOME", payload, _WELCOME.size, version)
+    store_id, earlier = _decode_history("WELCOME", payload, _WELCOME.size, version)
     release = None
-    if version >= _LIFE_SINCE:
-        release = decode_release(payload, _WELCOME.size + _LIFE.size + 8 * len(earlier))
+    if version >= _HISTORY_SINCE:
+        release = decode_release(payload, _WELCOME.size + _HISTORY.size + 8 * len(earlier))
     return Welcome(version, cluster_id, member_id, incarnation, store_id, earlier, release)
 
 
 def encode_refusal(refusal: PeerRefusal) -> bytes:
-    """REFUSAL frame."""
     return encode_frame(FrameType.REFUSAL, bytes([refusal.code]) + _clip(refusal.reason, MAX_REASON_BYTES))
 
 
 def decode_refusal(payload: bytes) -> PeerRefusal:
-    """Raises `PeerProtocolError` when the payload is no REFUSAL."""
+    """Decode a REFUSAL payload. Raises `PeerProtocolError` if it is empty."""
     if not payload:
         raise PeerProtocolError("REFUSAL is empty")
     code = RefusalCode(payload[0]) if payload[0] <= max(RefusalCode) else RefusalCode.OTHER
@@ -259,30 +259,30 @@ def decode_refusal(payload: bytes) -> PeerRefusal:
 
 
 def encode_stamp(kind: FrameType, stamp: int) -> bytes:
-    """PING or PONG frame."""
+    """Encode a PING or PONG frame."""
     assert kind in (FrameType.PING, FrameType.PONG)
     return encode_frame(kind, _STAMP.pack(stamp))
 
 
 def decode_stamp(payload: bytes) -> int:
-    """The number inside a PING or PONG, whose length the parser has checked."""
+    """Decode a PING or PONG payload, whose length the parser has already checked."""
     (stamp,) = _STAMP.unpack(payload)
     assert isinstance(stamp, int)
     return stamp
 
 
 def _printable(text: bytes) -> str:
-    """Text of a stranger, safe to show on a terminal."""
+    """Decode untrusted text so that it is safe to show on a terminal."""
     return "".join(c if c.isprintable() else "?" for c in text.decode(errors="replace"))
 
 
 def _clip(text: str, limit_bytes: int) -> bytes:
-    """UTF-8, cut at a whole character."""
+    """Encode as UTF-8, truncated to ``limit_bytes`` at a character boundary."""
     return text.encode(errors="replace")[:limit_bytes].decode(errors="ignore").encode()
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """Who we are in the handshake."""
+    """The local member's identity in the handshake."""
 
     cluster_id: int
     member_id: int
@@ -296,7 +296,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     release: Release | None = None
 
     def hello_to(self, receiver_id: int) -> Hello:
-        """The greeting for one peer."""
+        """Build the HELLO for one peer."""
         return Hello(
             version_min=self.version_min,
             version_max=self.version_max,
@@ -312,7 +312,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def judge_hello(self, hello: Hello, *, sender_removed: bool = False) -> Welcome | PeerRefusal:
-        """Accept a caller, or say why not. The highest version that both speak is chosen."""
+        """Accept a caller with the highest common protocol version, or return a refusal."""
         version = min(self.version_max, hello.version_max)
         if version < max(self.version_min, hello.version_min):
             return PeerRefusal(RefusalCode.VERSION, self._no_common_version(hello))
@@ -328,7 +328,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
             )
         if hello.member_id in (0, self.member_id):
             return PeerRefusal(
-                RefusalCode.SENDER, f"the caller calls itself member {hello.member_id:016x}, which it cannot be"
+                RefusalCode.SENDER, f"the caller claims the invalid or duplicate member ID {hello.member_id:016x}"
             )
         if sender_removed:
             return PeerRefusal(RefusalCode.REMOVED, f"member {hello.member_id:016x} was removed from the cluster")
@@ -340,23 +340,24 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def judge_founding(self, other: Release | None) -> PeerRefusal | None:
-        """Why the other side's cluster is not this one although it has the same founders, or None.
+        """Return a refusal if the peer's cluster was bootstrapped with a different version, otherwise None.
 
-        A founder that starts for the first time when the others have been upgraded meanwhile founds another cluster.
+        An initial member that first starts after the others were upgraded bootstraps a different cluster, although the
+        member list is the same.
         """
         founding = (self.release.founding if self.release else 0, other.founding if other else 0)
         if 0 in founding or founding[0] == founding[1]:
             return None
         return PeerRefusal(
             RefusalCode.CLUSTER,
-            f"one of the two belongs to a cluster founded with version {founding[0]}, the other to one founded with "
-            f"version {founding[1]}: a founder that starts for the first time only now has to join: remove it from the "
-            "members, then start it with an empty --data-dir and --join",
+            f"the two members' clusters were founded with different versions ({founding[0]} and {founding[1]}); an "
+            "initial member that first starts after an upgrade has to join: remove it from the cluster, then start it "
+            "with an empty --data-dir and --join",
         )
 
     def _no_common_version(self, hello: Hello) -> str:
         spoken = (
-            f"protocol versions {self.version_min} to {self.version_max} are spoken here, the caller speaks "
+            f"this member speaks protocol versions {self.version_min} to {self.version_max}, the caller speaks "
             f"{hello.version_min} to {hello.version_max}"
         )
         if hello.version_max < self.version_min:
@@ -365,12 +366,12 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
                 f"members run ({spoken})"
             )
         return (
-            f"the plasmacloud of the member that was called is too old for the caller's cluster: upgrade it, start it "
-            f"with the version that the other members run ({spoken})"
+            "the called member's plasmacloud is too old for the caller's cluster: upgrade it to the version that the "
+            f"other members run ({spoken})"
         )
 
     def check_welcome(self, welcome: Welcome, expected_member: int) -> None:
-        """Raises `PeerProtocolError` when the answer contradicts what our HELLO asked for."""
+        """Raise `PeerProtocolError` if the WELCOME has the wrong cluster, member or protocol version."""
         if (
             welcome.cluster_id != self.cluster_id
             or welcome.member_id != expected_member

@@ -1,8 +1,8 @@
-"""The server's side of a connection: requests come in, find their route, and become calls.
+"""The server side of an HTTP/2 connection, which routes requests and turns them into calls.
 
-Header blocks repeat: a client sends the same few blocks all day. Whole blocks are therefore cached (bytes to parsed
-request) as long as the decoder's dynamic table has not changed; behind that, field lists are cached without their
-``grpc-timeout``, for clients that insert a new timeout with every request.
+Clients send the same few header blocks repeatedly, so parsed requests are cached by their raw block while the decoder's
+dynamic table is unchanged. A second cache holds field lists without ``grpc-timeout``, for clients that insert a new
+timeout with every request.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ log = get_logger("rpc")
 _MAX_CACHED_HEADS: Final = 512
 _MAX_CACHED_BLOCK_BYTES: Final = 2048
 _MAX_CACHE_BYTES: Final = 128 * 1024
-_CALL_BYTES: Final = 1024  # of a call that waits for its message or its answer, roughly
+_CALL_BYTES: Final = 1024  # approximate memory of a pending call
 _UNWANTED_S: Final = 2.0
 _DRAIN_PING: Final = b"drain\0\0\0"
 _ALIVE_PING: Final = b"alive\0\0\0"
@@ -59,10 +59,10 @@ _OVERSIZED.refusal = (StatusCode.RESOURCE_EXHAUSTED, "the request's headers exce
 
 
 class UnwantedBody(Stream):
-    """What is left of a call that was answered before its request had ended: the rest is read and dropped.
+    """Discards the rest of a request whose call has already been answered.
 
-    Resetting at once would be legal (RFC 9113 section 8.1), but clients, curl among them, then lose the answer. What
-    may still come is bounded by the stream's window, which is not credited any more, and by time.
+    An immediate reset would be legal (RFC 9113 section 8.1), but some clients, including curl, then lose the response.
+    The remaining data is bounded by a timeout and by the stream's window, which is no longer credited.
     """
 
     __slots__ = ("_bucket", "_left_bytes", "_server_side")
@@ -105,7 +105,7 @@ class ServerConnection(Connection):
     def __init__(self, server: Server) -> None:
         super().__init__(asyncio.get_running_loop(), server.limits)
         self.server = server
-        self.client_name = ""  # of the certificate that the client has shown
+        self.client_name = ""  # common name of the client certificate
         self.wheel = server.wheel
         self._routes = server.services.routes
         self._batch_end = server.services.batch_end
@@ -116,9 +116,9 @@ class ServerConnection(Connection):
         self._greeting = b""
         self._timeouts = Timeouts(self.limits, self.received_s)
         self._turns = server.turns
-        self._in_line = False  # for a turn, and not read meanwhile
-        self._arrived_in = 0  # the turn in which what is handled now has arrived
-        self._late = False  # what is handled now has stood in line for too long
+        self._in_line = False  # queued in the read scheduler; reading is paused
+        self._arrived_in = 0  # the scheduler turn in which the current input arrived
+        self._late = False  # the current input was queued for too long
         self._writing_paused = False
         self._handshake: asyncio.TimerHandle | None = None
         self._drained: asyncio.Future[None] | None = None
@@ -168,7 +168,7 @@ class ServerConnection(Connection):
             self.drain()
 
     def _refuse_greeting(self) -> None:
-        """No HTTP/2: HTTP/1.1 goes on elsewhere, anything else ends here."""
+        """Handle a connection that is not HTTP/2: pass HTTP/1.1 to `Http1Connection`, and close anything else."""
         greeting, self._greeting = self._greeting, b""
         if self._handshake is not None:
             self._handshake.cancel()
@@ -183,7 +183,7 @@ class ServerConnection(Connection):
             self.transport.write(_HTTP1_ANSWER)
             self.transport.close()
         else:
-            from plasmacloud.rpc.server.http1_connection import Http1Connection  # with h11: many servers never need it
+            from plasmacloud.rpc.server.http1_connection import Http1Connection  # lazy: imports h11
 
             successor = Http1Connection(self.server, web, self.transport, self.peer, self.client_name)
             self.server.succeed(self, successor)
@@ -192,7 +192,7 @@ class ServerConnection(Connection):
             if greeting:
                 successor.data_received(greeting)
 
-    # Reading: in turns with the other connections, and not from a client that does not read its answers
+    # Reading: scheduled fairly between connections, and paused while the client does not read its responses
 
     def pause_writing(self) -> None:
         super().pause_writing()
@@ -213,7 +213,7 @@ class ServerConnection(Connection):
             self.transport.resume_reading()
 
     def handle_received(self) -> None:
-        if self._in_line:  # the transport had more than it was asked for
+        if self._in_line:  # the transport delivered data after it was paused
             return
         self._arrived_in = self._turns.number
         if self._turns.may_begin():
@@ -235,7 +235,7 @@ class ServerConnection(Connection):
         self._set_reading()
 
     def take_turn(self) -> None:
-        """The head of the line is reached: handle a share of what has arrived."""
+        """Handle one share of the buffered input, when the read scheduler reaches this connection."""
         self._in_line = False
         if self.failed or self.transport is None:
             return
@@ -296,7 +296,7 @@ class ServerConnection(Connection):
         return fields
 
     def _make_room(self, size: int) -> None:
-        """Keep what the caches hold within bounds, however a client varies its headers."""
+        """Clear the caches when they grow too large, however a client varies its headers."""
         self._cache_bytes += size
         if self._cache_bytes > _MAX_CACHE_BYTES or len(self._heads) + len(self._templates) >= _MAX_CACHED_HEADS:
             self._heads.clear()
@@ -366,7 +366,7 @@ class ServerConnection(Connection):
         return self.goaway_sent is not None and stream_id > self.goaway_sent
 
     def _refuse(self, stream_id: int, head: RequestHead, end_stream: bool) -> None:
-        """Answer a request that has no call: a status in one header block, and no interest in its body."""
+        """Reject a request that cannot be dispatched with a single header block, ignoring its body."""
         if head.http_status != 200:
             fields = [(b":status", b"%d" % head.http_status)]
             if head.http_status == 405:
@@ -379,7 +379,7 @@ class ServerConnection(Connection):
         self.end_call(Stream(self, stream_id, HALF_CLOSED_REMOTE if end_stream else OPEN), block)
 
     def _shed(self, stream_id: int, message: str, end_stream: bool) -> None:
-        """Refuse a call because of load, for a fraction of what it would cost, body unseen: there are many of them."""
+        """Refuse a call under load as cheaply as possible, without reading its body."""
         self.server.counters.shed += 1
         block = failure_block(StatusCode.RESOURCE_EXHAUSTED, message)
         if self.table_update_due:
@@ -399,7 +399,7 @@ class ServerConnection(Connection):
             raise ConnectionFault(ErrorCode.STREAM_CLOSED, f"HEADERS on closed stream {stream_id}")
 
     def check_trailers(self, stream: Stream, end_stream: bool) -> None:
-        """Trailers of a request: allowed once, as its end; their content means nothing in gRPC."""
+        """Validate a request's trailers, which must end the stream. gRPC ignores their content."""
         stream.advance(StreamEvent.RECV_HEADERS)
         if not end_stream:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, f"second HEADERS without END_STREAM on {stream.id}")
@@ -421,17 +421,17 @@ class ServerConnection(Connection):
     def on_queued(self) -> None:
         most = 2 * self.limits.max_queued_bytes
         if self.queued_bytes > most and not self.failed and self._backlog_bytes() > most:
-            reason = f"{self.queued_bytes} bytes of answers are not read"
+            reason = f"{self.queued_bytes} bytes of responses have not been read"
             self.loop.call_soon(self.fail, ErrorCode.ENHANCE_YOUR_CALM, reason)
 
     @property
     def is_congested(self) -> bool:
-        """Whether the client reads less than it asks for: another large answer would only wait in memory."""
+        """Whether the client requests more than it reads, so that another large response would only use memory."""
         most = self.limits.max_queued_bytes
         return self.queued_bytes > most and self._backlog_bytes() > most
 
     def _backlog_bytes(self) -> int:
-        """What waits to be sent, without the largest answer."""
+        """Return the number of queued bytes, excluding the largest response."""
         return self.queued_bytes - max([stream.queued_bytes for stream in self.streams.values()], default=0)
 
     def on_peer_reset(self) -> None:
@@ -441,7 +441,7 @@ class ServerConnection(Connection):
         return stream_id > self.last_peer_stream or not stream_id & 1
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a handler in a task that the server knows."""
+        """Run a handler in a task that the server tracks."""
         return self.server.spawn(work)
 
     def note(self, event: str, **fields: str) -> None:
@@ -450,9 +450,9 @@ class ServerConnection(Connection):
     # Shutting down
 
     def drain(self) -> None:
-        """Ask the client to open nothing more; streams that cross this on the wire are still served.
+        """Begin a graceful shutdown. Streams that the client has already sent are still served.
 
-        The first GOAWAY announces, a PING makes sure the client has seen it, the second one is binding
+        A first GOAWAY announces the shutdown, a PING confirms that the client has seen it, and a second GOAWAY is final
         (RFC 9113 section 6.8).
         """
         if self.state is ConnectionState.GREETING or self.failed:
@@ -474,7 +474,7 @@ class ServerConnection(Connection):
         self.loop.call_soon(self.close)  # after the flush that carries the last reply
 
     def check(self, now_s: float) -> None:
-        """Look whether the client gets on; the server does so about once a second."""
+        """Enforce the connection's timeouts. The server calls this about once a second."""
         if self.transport is None or self.failed or self.state is ConnectionState.GREETING:
             return  # other timers watch these
         buffered = self.transport.get_write_buffer_size()
@@ -497,7 +497,7 @@ class ServerConnection(Connection):
             if self.state is ConnectionState.OPEN:
                 self.drain()
         elif overdue is Overdue.PING or (overdue is Overdue.READER and buffered):
-            self.note("connection given up", reason=overdue.value)
+            self.note("closing unresponsive connection", reason=overdue.value)
             self.abort()
         elif overdue is not None:
             code = ErrorCode.SETTINGS_TIMEOUT if overdue is Overdue.SETTINGS else ErrorCode.ENHANCE_YOUR_CALM
@@ -505,7 +505,7 @@ class ServerConnection(Connection):
 
     @property
     def held_bytes(self) -> int:
-        """Memory that messages of this client, and answers to it, take up."""
+        """The memory used by this client's requests and responses."""
         unsent = 0 if self.transport is None else self.transport.get_write_buffer_size()
         if self.failed:
             return unsent
@@ -513,7 +513,7 @@ class ServerConnection(Connection):
         return len(self._partial) + self.buffered_bytes + self.queued_bytes + unsent + calls
 
     def close_to_free_memory(self, reason: str) -> None:
-        """Close, and let go of what is held. It is told why where it may still hear that."""
+        """Close the connection to release its memory, sending ``reason`` if the client can still receive it."""
         if self.transport is not None and self.transport.get_write_buffer_size():
             self.abort()
         else:

@@ -1,4 +1,4 @@
-"""The standard gRPC health service (grpc.health.v1): Check answers now, Watch tells every change.
+"""The standard gRPC health service (grpc.health.v1): Check returns the status, and Watch streams its changes.
 
 Specification: https://github.com/grpc/grpc/blob/master/doc/health-checking.md
 """
@@ -21,7 +21,7 @@ SERVICE_UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class HealthService:
-    """Health of a server (service name "") and of its services; set by whoever knows."""
+    """The health status of a server (service name "") and of its services, updated through `set`."""
 
     def __init__(self) -> None:
         self._statuses: dict[str, ServingStatus] = {"": NOT_SERVING}
@@ -33,13 +33,13 @@ class HealthService:
         table.stream("/grpc.health.v1.Health/Watch", self._watch)
 
     def set(self, service: str, status: ServingStatus) -> None:
-        """Change a status; watchers hear of it when it differs from what they last heard."""
+        """Set a status. Watchers are notified if it differs from the last one they received."""
         self._statuses[service] = status
         for event in self._watchers.get(service, ()):
             event.set()
 
     def get(self, service: str) -> ServingStatus | None:
-        """The status of a service; None if it was never set."""
+        """Return the status of a service, or None if it was never set."""
         return self._statuses.get(service)
 
     def _check(self, call: Call, body: bytes) -> None:
@@ -52,12 +52,12 @@ class HealthService:
 
     async def _watch(self, call: StreamCall) -> None:
         async for body in call:
-            await self._tell(call, _service_name(body))
+            await self._send_updates(call, _service_name(body))
         if not call.done:
             raise RpcError(StatusCode.INVALID_ARGUMENT, "Watch needs one HealthCheckRequest")
 
-    async def _tell(self, call: StreamCall, service: str) -> None:
-        """Every change, for as long as the call lasts."""
+    async def _send_updates(self, call: StreamCall, service: str) -> None:
+        """Send the current status and every change until the call ends."""
         event = asyncio.Event()
         watchers = self._watchers.setdefault(service, set())
         watchers.add(event)

@@ -1,11 +1,10 @@
-"""HTTP/1.1 on the port of gRPC: one request at a time, strictly read by h11, answered from the server's `WebTable`.
+"""HTTP/1.1 on the gRPC port: one request at a time, parsed strictly by h11 and answered from a `WebTable`.
 
-A body that comes in pieces is sent in chunks, at the pace of the client. Who closes a connection meanwhile is gone; in
-front of a whole answer it may have closed its own side only.
+A streaming body is sent in chunks at the client's pace. A client that closes its side during a streaming response
+counts as gone; before an ordinary response, it may only have half-closed.
 
-A connection holds one request, one answer, and a little of what the client sends ahead; beyond that it is not read. It
-takes its turns with the connections of HTTP/2 (`read_scheduler`): one request is a share. Nor is it read while its
-client does not read the answers.
+A connection buffers one request, one response and a little pipelined input; beyond that, and while the client does not
+read its responses, reading is paused. It shares the `read_scheduler` with HTTP/2 connections, at one request per share.
 """
 
 from __future__ import annotations
@@ -59,13 +58,13 @@ class Http1Connection(asyncio.Protocol):
         self.requests = 0
         self.bytes_received = 0
         self.bytes_sent = 0
-        self.streams: dict[int, HttpRequest] = {}  # as a connection of HTTP/2 has them: what is being answered
+        self.streams: dict[int, HttpRequest] = {}  # the request being served, in the same shape as for HTTP/2
         self._request: h11.Request | None = None
         self._body = bytearray()
         self._task: asyncio.Task[None] | None = None
         self._turns = server.turns
         self._in_line = False
-        self._arrived = (0, 0.0)  # in which turn, and when, what stands in line came
+        self._arrived = (0, 0.0)  # scheduler turn and loop time at which the queued input arrived
         self._late = False
         self._write_paused = False
         self._may_write = asyncio.Event()
@@ -95,7 +94,7 @@ class Http1Connection(asyncio.Protocol):
         return False
 
     def _waits_long(self) -> bool:
-        """Whether the answer may take so long that nobody would keep half a connection open for it."""
+        """Return whether the response is long-running, in which case a half-close means that the client is gone."""
         return self._streaming or any(request.path in self._web.patient for request in self.streams.values())
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -116,10 +115,10 @@ class Http1Connection(asyncio.Protocol):
         self._may_write.set()
         self._handle()
 
-    # Reading, in turns with the other connections
+    # Reading, scheduled fairly between connections
 
     def _handle(self) -> None:
-        """Look at what has arrived, now or when it is this connection's turn."""
+        """Process the buffered input now, or queue this connection in the read scheduler."""
         if not (self._in_line or self._write_paused or self._task is not None or self._refused):
             if self._turns.may_begin():
                 self._read()
@@ -130,7 +129,7 @@ class Http1Connection(asyncio.Protocol):
         self._set_reading()
 
     def take_turn(self) -> None:
-        """The head of the line is reached: handle one request, or as much of one as there is."""
+        """Handle up to one request, when the read scheduler reaches this connection."""
         self._in_line = False
         if self._refused or self._transport.is_closing():
             return
@@ -143,7 +142,7 @@ class Http1Connection(asyncio.Protocol):
             self._read()
         self._late = False
         if self._leaving and self._task is None and not self._refused:
-            self._transport.close()  # what stood in line was no whole request
+            self._transport.close()  # the queued input was not a complete request
         self._set_reading()
 
     def _set_reading(self) -> None:
@@ -168,7 +167,7 @@ class Http1Connection(asyncio.Protocol):
                 self._on_event(event)
         except h11.RemoteProtocolError as error:
             self._refuse(text_response(error.error_status_hint, f"malformed request: {error}"))
-        except Exception:  # nobody else would end this connection
+        except Exception:  # nothing else would close this connection
             log.error("connection failed", peer=self.peer, exc_info=True)
             self.abort()
 
@@ -195,7 +194,7 @@ class Http1Connection(asyncio.Protocol):
             if name == b"content-length" and int(value) > self._limits.max_recv_bytes:
                 self._refuse(TOO_LARGE)
             elif name == b"expect" and value.lower() != b"100-continue":
-                self._refuse(text_response(417, "only 100-continue can be expected"))
+                self._refuse(text_response(417, "the Expect header supports only 100-continue"))
             if self._refused:
                 return
 
@@ -251,7 +250,7 @@ class Http1Connection(asyncio.Protocol):
         self._answered()
 
     def _answered(self) -> None:
-        """The next request may come."""
+        """Finish the current request and start reading the next."""
         self._task = None
         self._request = None
         self.streams.clear()
@@ -284,7 +283,7 @@ class Http1Connection(asyncio.Protocol):
         self._transport.write(data)
 
     def _refuse(self, response: HttpResponse) -> None:
-        """Answer at once and close, whatever the client was about to send."""
+        """Send an error response at once and close, ignoring the rest of the request."""
         if self._refused:
             return
         if self._wire.our_state in (h11.IDLE, h11.SEND_RESPONSE):
@@ -298,10 +297,10 @@ class Http1Connection(asyncio.Protocol):
         else:
             self._transport.close()
 
-    # What the server asks of all its connections
+    # The `Served` interface
 
     def check(self, now_s: float) -> None:
-        """Close it when its client sends half a request, reads nothing, or is idle for too long."""
+        """Close the connection if a request is incomplete, the client does not read, or it is idle for too long."""
         unsent = self._transport.get_write_buffer_size()
         sent = self.bytes_sent - unsent
         if not unsent or sent != self._sent_seen[0]:
@@ -324,11 +323,10 @@ class Http1Connection(asyncio.Protocol):
 
     @property
     def held_bytes(self) -> int:
-        """Memory that the request of this client, and the answer to it, take up."""
+        """The memory used by this client's request and response."""
         return len(self._body) + len(self._wire.trailing_data[0]) + self._transport.get_write_buffer_size()
 
     def close_to_free_memory(self, reason: str) -> None:
-        """Close, and let go of what is held."""
         self.abort()
 
     def drain(self) -> None:

@@ -1,15 +1,15 @@
-"""How much of clients' requests is handled in one turn of the event loop, over all connections together.
+"""Fair scheduling of client reads, with a time budget for each turn (iteration) of the event loop.
 
-A loop that reads whatever has arrived is ruled by whoever sends most: with a quarter of a megabyte of small requests on
-each of sixteen connections, one turn takes seconds, and timers, disk writes and the other members' frames wait behind
-it. So there is a *budget* for each turn. When it is spent, connections with unhandled bytes stop being read, which TCP
-and HTTP/2 pass on to their clients, and stand in line: in each of the following turns those at the head handle one
-*share* (some frames) each, and go to the end of the line when they have more. A client with a thousand requests gets no
-more of a turn than a client with one, and whoever is not a client is never further away than the budget.
+A loop that handles all available input is dominated by the busiest clients. With 256 KiB of small requests on each of
+sixteen connections, one turn takes seconds and delays timers, disk writes and peer traffic. Each turn therefore has a
+*budget*. Once it is spent, connections with unhandled input are paused, which TCP and HTTP/2 pass on as backpressure,
+and join a queue. In later turns, each connection at the head of the queue handles one *share* of frames and rejoins at
+the tail if it has more. A client with a thousand requests thus gets no more of a turn than a client with one, and other
+work is delayed by at most the budget.
 
-While everything fits into the budget nobody stands in line and nothing is put off.
+While all input fits into the budget, nothing is queued or delayed.
 
-Pure but for what it is given: a clock, and a way to be called in the next turn.
+The scheduler is pure apart from the clock and the ``call_soon`` function passed to it.
 """
 
 from collections import deque
@@ -17,40 +17,40 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 SHARE_FRAMES: Final = 64
-"""Frames that a connection handles before others are looked at: 32 unary requests."""
+"""The number of frames that a connection handles before others are served: 32 unary requests."""
 BUDGET_S: Final = 0.005
 
 
 class Reader(Protocol):
-    """A connection that stands in line."""
+    """A connection that can be queued for reading."""
 
     def take_turn(self) -> None:
-        """Handle a share, asking `ReadScheduler.may_go_on` after it; stand in line again if something is left."""
+        """Handle one share, continue while `ReadScheduler.may_go_on` allows, and rejoin the queue if input remains."""
 
 
 class ReadScheduler:
-    """The line of one server's connections."""
+    """The read queue and per-turn budget of one server's connections."""
 
     def __init__(
         self, call_soon: Callable[[Callable[[], None]], object], clock: Callable[[], float], budget_s: float = BUDGET_S
     ) -> None:
-        """``call_soon`` calls back in the next turn of the loop; ``clock`` tells seconds."""
+        """``call_soon`` schedules a callback for the next turn of the loop, and ``clock`` returns seconds."""
         self._call_soon = call_soon
         self._clock = clock
         self._budget_s = budget_s
         self._line: deque[Reader] = deque()
-        self._until: float | None = None  # the end of this turn's budget; None: nothing was spent of it
+        self._until: float | None = None  # when this turn's budget ends; None if nothing was spent
         self.throttled = 0
-        """How often a connection had to stand in line."""
+        """The number of times that a connection was queued."""
         self.number = 0
-        """ReadScheduler begun with somebody in line."""
+        """The number of turns that began with a non-empty queue."""
 
     def __len__(self) -> int:
-        """Connections in line."""
+        """Return the number of queued connections."""
         return len(self._line)
 
     def may_begin(self) -> bool:
-        """Whether a connection may handle a share of what has just arrived; if not, it stands in line."""
+        """Return whether a connection may handle new input now. If not, it must `join` the queue."""
         if self._line:
             return False
         if self._until is None:
@@ -60,16 +60,16 @@ class ReadScheduler:
         return self._clock() < self._until
 
     def may_go_on(self) -> bool:
-        """Whether a connection that has handled its share may take another one at once."""
+        """Return whether a connection that has handled its share may handle another at once."""
         return not self._line and self._until is not None and self._clock() < self._until
 
     def charge(self, seconds: float) -> None:
-        """What was begun now will take about so long in another task: it counts as spent of this turn's budget."""
+        """Charge this turn's budget for work that was just started in another task."""
         if self._until is not None:
             self._until -= seconds
 
     def join(self, reader: Reader) -> None:
-        """Stand at the end of the line. A connection does so once until its `take_turn`."""
+        """Append a connection to the queue. It must not join again before its `take_turn`."""
         self.throttled += 1
         self._line.append(reader)
         if self._until is None:
@@ -77,7 +77,7 @@ class ReadScheduler:
             self._call_soon(self._turn)
 
     def _turn(self) -> None:
-        """A new turn has begun."""
+        """Start a new turn and serve queued connections until the budget is spent."""
         line = self._line
         if not line:
             self._until = None

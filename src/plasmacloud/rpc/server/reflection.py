@@ -1,7 +1,7 @@
-"""The standard gRPC reflection service: generic clients (grpcurl, Postman, …) learn what a server offers.
+"""The standard gRPC reflection service, which lets generic clients (grpcurl, Postman, …) discover a server's API.
 
-Served are the services of a `ServiceTable` whose descriptors are known, and the files that describe them.
-Specification: https://github.com/grpc/grpc/blob/master/doc/server-reflection.md
+It serves the services of a `ServiceTable` whose descriptors are known, and the files that describe them. Specification:
+https://github.com/grpc/grpc/blob/master/doc/server-reflection.md
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Response = reflection_pb2.ServerReflectionResponse
 
 
 class ReflectionService:
-    """``grpc.reflection.v1`` and ``v1alpha``."""
+    """Implements ``grpc.reflection.v1`` and ``v1alpha``."""
 
     def __init__(self, table: ServiceTable, pool: DescriptorPool | None = None) -> None:
         self._table = table
@@ -34,7 +34,7 @@ class ReflectionService:
             self._table.stream(f"/grpc.reflection.{version}.{_METHOD}", self._serve)
 
     def services(self) -> list[str]:
-        """Full names of the services that can be described, sorted."""
+        """Return the sorted full names of the services that have descriptors."""
         names = {route.path.split("/")[1] for route in self._table.routes.values()}
         return sorted(name for name in names if self._known(name))
 
@@ -54,7 +54,7 @@ class ReflectionService:
             await call.send(self.answer(request).SerializeToString())
 
     def answer(self, request: Request) -> Response:
-        """One answer; what is not known is an answer, too."""
+        """Answer one request. Unknown names produce an error response rather than an exception."""
         response = Response(valid_host=request.host, original_request=request)
         kind = request.WhichOneof("message_request")
         try:
@@ -74,7 +74,7 @@ class ReflectionService:
                 raise KeyError("no extensions")
             else:
                 response.error_response.error_code = StatusCode.INVALID_ARGUMENT
-                response.error_response.error_message = "the request asks for nothing"
+                response.error_response.error_message = "the reflection request is empty"
         except KeyError:
             response.error_response.error_code = StatusCode.NOT_FOUND
             response.error_response.error_message = "not found"
@@ -84,11 +84,11 @@ class ReflectionService:
         try:
             return self._pool.FindFileContainingSymbol(symbol)
         except KeyError:
-            # Methods and fields are symbols as well; the pool knows what holds them.
+            # Methods and fields are symbols too; look up their parent.
             return self._pool.FindFileContainingSymbol(symbol.rpartition(".")[0])
 
     def _describe(self, response: Response, file: FileDescriptor) -> None:
-        """The file and everything it imports."""
+        """Add the descriptors of ``file`` and all its imports to the response."""
         files = {file.name: file}
         waiting = [file]
         while waiting:

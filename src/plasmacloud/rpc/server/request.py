@@ -1,4 +1,4 @@
-"""The header blocks of gRPC: what a request's fields mean, and the prepared blocks of replies."""
+"""gRPC header blocks: parsing of requests, and pre-encoded blocks for replies."""
 
 from __future__ import annotations
 
@@ -57,14 +57,14 @@ def pack_failure(out: list[bytes | memoryview], stream_id: int, block: bytes) ->
 
 @lru_cache(maxsize=256)
 def failure_block(code: StatusCode, message: str) -> bytes:
-    """The whole answer of a call that failed without metadata; refusals under load are many and alike."""
+    """Return the trailers-only block of a failure without metadata. Cached, because load shedding sends many."""
     return trailers_block(code, message, alone=True)
 
 
 def trailers_block(code: StatusCode, message: str, metadata: Metadata = (), *, alone: bool = False) -> bytes:
-    """The block that ends a reply; ``alone``: no response headers went before (trailers-only).
+    """Return the block that ends a reply. ``alone`` makes it a trailers-only response.
 
-    The status must arrive: metadata that HTTP/2 cannot carry is logged and left out.
+    Metadata that HTTP/2 cannot carry is logged and omitted, so that the status still arrives.
     """
     fields: list[Field] = [(b"grpc-status", b"%d" % code)]
     if message:
@@ -78,11 +78,11 @@ def trailers_block(code: StatusCode, message: str, metadata: Metadata = (), *, a
 
 
 class Malformed(Exception):
-    """A request that is not valid HTTP/2 (RFC 9113 section 8.1.1): a stream error, not an answer."""
+    """A request is not valid HTTP/2 (RFC 9113 section 8.1.1). Its stream is reset without a response."""
 
 
 class RequestHead:
-    """What the header block of a request means. Shared by all requests with the same block; immutable."""
+    """A parsed request header block. It is immutable, and shared between requests with the same block."""
 
     __slots__ = (
         "_metadata",
@@ -120,7 +120,7 @@ class RequestHead:
         return self._metadata
 
     def with_timeout(self, value: bytes) -> RequestHead:
-        """The same request with a ``grpc-timeout``."""
+        """Return a copy with the given ``grpc-timeout``."""
         head = RequestHead(self.fields, self.path, self.route)
         head.encoding, head.http_status, head.refusal = self.encoding, self.http_status, self.refusal
         head.expects_continue, head.answer_encoding = self.expects_continue, self.answer_encoding
@@ -131,7 +131,7 @@ class RequestHead:
 
 
 def parse_request(fields: Sequence[Field], routes: Mapping[bytes, Route]) -> RequestHead:
-    """Understand a request's fields (without ``grpc-timeout``). Raises Malformed."""
+    """Parse a request's header fields, excluding ``grpc-timeout``. Raises Malformed."""
     pseudo: dict[bytes, bytes] = {}
     content_type = b""
     encoding = b"identity"
@@ -141,7 +141,7 @@ def parse_request(fields: Sequence[Field], routes: Mapping[bytes, Route]) -> Req
     for name, value in fields:
         if name[:1] == b":":
             if regular or name in pseudo or name not in _PSEUDO:
-                raise Malformed(f"pseudo-header {name!r} unknown, repeated or late")
+                raise Malformed(f"pseudo-header {name!r} is unknown, repeated or out of order")
             pseudo[name] = value
             continue
         regular = True

@@ -1,4 +1,4 @@
-"""One path of a server: who serves it, and when it is refused because of load."""
+"""Routes of a gRPC server: handlers, load shedding and call counters for each path."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 
 class Call(Protocol):
-    """What a unary handler may use: of a `UnaryCall`, and of a `LocalCall`, which came in another way.
+    """The interface that unary handlers use, implemented by `UnaryCall` and `LocalCall`.
 
-    Handlers must not name either: compiled, they would take no other.
+    Handlers must be annotated with this protocol: compiled with a concrete class, they would reject the other one.
     """
 
     on_cancel: Callable[[], None] | None
@@ -60,7 +60,7 @@ StreamHandler = Callable[["StreamCall"], Awaitable[None]]
 
 
 class HasMetadata(Protocol):
-    """A call of either kind."""
+    """A unary or streaming call, as seen by a `CallCheck`."""
 
     @property
     def path(self) -> str: ...
@@ -70,44 +70,47 @@ class HasMetadata(Protocol):
 
     @property
     def client_name(self) -> str:
-        """The common name of the certificate that the client has shown; empty: none."""
+        """The common name of the client certificate, or an empty string."""
 
 
 CallCheck = Callable[[HasMetadata], RpcError | Awaitable[RpcError | None] | None]
-"""Asked before a call is served: why it is not; None: it is. Or something to wait for that says so."""
+"""A check that runs before a call.
+
+It returns an error to refuse the call, None to allow it, or an awaitable of either.
+"""
 
 
 class CallKind(Enum):
-    """How a path is served."""
+    """Whether a route is unary or streaming."""
 
     UNARY = "unary"
     STREAM = "stream"
 
 
 class Shedding(msgspec.Struct, frozen=True, eq=False):
-    """When to refuse calls because of load: with RESOURCE_EXHAUSTED, before their body is looked at."""
+    """A load shedding policy. Shed calls get RESOURCE_EXHAUSTED before their body is read."""
 
     due: Callable[[], bool]
-    """Asked for every call; True refuses it."""
+    """Called for every call; returning True sheds it."""
     message: str
 
 
 class CallCounts:
-    """Of one path: how many calls have begun, and how many ended with each status but OK."""
+    """Counters of one route: calls started, and calls failed by status."""
 
     __slots__ = ("failed", "started", "succeeded")
 
     def __init__(self) -> None:
         self.started = 0
         self.failed: dict[StatusCode, int] = {}
-        self.succeeded = 0  # as it was seen last
+        self.succeeded = 0  # as of the last `by_status`
 
     def fail(self, code: StatusCode) -> None:
-        """One more has ended so."""
+        """Count a call that failed with ``code``."""
         self.failed[code] = self.failed.get(code, 0) + 1
 
     def by_status(self, under_way: int) -> dict[StatusCode, int]:
-        """How many have ended with each status. Those that went well are what is left: counting them costs nothing."""
+        """Return the number of finished calls by status. Successes are derived, so the hot path need not count them."""
         self.succeeded = max(self.succeeded, self.started - under_way - sum(self.failed.values()))
         return {StatusCode.OK: self.succeeded, **self.failed}
 
@@ -120,5 +123,5 @@ class Route(msgspec.Struct, frozen=True, eq=False):
     unary: UnaryHandler | None = None
     stream: StreamHandler | None = None
     shedding: Shedding | None = None
-    """None: never refused because of load."""
+    """The load shedding policy, or None if calls are never shed."""
     calls: CallCounts = msgspec.field(default_factory=CallCounts)

@@ -1,4 +1,4 @@
-"""The gRPC server: a listening socket, its connections, and their orderly end."""
+"""The gRPC server: listeners, connection tracking and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from plasmacloud.rpc.web import WebTable
 log = get_logger("rpc")
 
 _BACKLOG = 1024
-_LOOK_EVERY_S = 1.0
-_LOOK_CLOSELY_EVERY_S = 0.1
-_SAY_FULL_EVERY_S = 10.0
+_CHECK_INTERVAL_S = 1.0
+_FAST_CHECK_INTERVAL_S = 0.1
+_FULL_WARNING_INTERVAL_S = 10.0
 
 
 class Served(Protocol):
-    """A connection, whichever HTTP it speaks."""
+    """An HTTP/1.1 or HTTP/2 connection, as the server sees it."""
 
     peer: str
     requests: int
@@ -42,24 +42,24 @@ class Served(Protocol):
     streams: Any
 
     def check(self, now_s: float) -> None:
-        """Close it when a time limit of its peer has passed."""
+        """Close the connection if one of its timeouts has expired."""
 
     @property
     def held_bytes(self) -> int:
-        """Memory that unfinished messages and unread answers take up."""
+        """The memory used by incomplete requests and unread responses."""
 
     def close_to_free_memory(self, reason: str) -> None:
-        """Close, because too much is held."""
+        """Close the connection because the server is over its memory limit."""
 
     def drain(self) -> None:
-        """Finish what is under way, take nothing new, close."""
+        """Finish the requests in flight, accept no new ones, and close."""
 
     def abort(self) -> None:
         """Close at once."""
 
 
 class Counters(msgspec.Struct):
-    """What all connections together have done; of those that live, `Server.totals` adds their own counts."""
+    """Server-wide counters. `Server.totals` adds the counts of connections that are still open."""
 
     connections: int = 0
     connections_refused: int = 0
@@ -69,14 +69,14 @@ class Counters(msgspec.Struct):
     refused: int = 0
     """Calls refused with REFUSED_STREAM: overload, or too many unread answers."""
     shed: int = 0
-    """Calls refused with RESOURCE_EXHAUSTED because of load, their bodies unseen."""
+    """Calls refused with RESOURCE_EXHAUSTED under load, without reading their bodies."""
     closed_for_memory: int = 0
-    """Connections closed because all of them together held too much memory, and these the most."""
+    """Connections closed as the largest consumers when the server exceeded its memory limit."""
     throttled: int = 0
-    """How often a connection had more than its share of a turn (`read_scheduler`)."""
+    """The number of times that a connection was queued by the `read_scheduler`."""
 
     def add(self, connection: Served) -> None:
-        """Keep the counts of a connection."""
+        """Add the counts of a connection."""
         self.requests += connection.requests
         self.bytes_received += connection.bytes_received
         self.bytes_sent += connection.bytes_sent
@@ -86,7 +86,7 @@ class Server:
     """Serves one ServiceTable on one or more addresses, within ``limits`` per connection."""
 
     def __init__(self, services: ServiceTable, *, limits: Limits | None = None, web: WebTable | None = None) -> None:
-        """``web``: what answers plain HTTP, of whichever version, on the same port. Without it there is only gRPC."""
+        """``web`` serves plain HTTP/1.1 and HTTP/2 requests on the same port. Without it, only gRPC is served."""
         self.services = services
         self.web = web
         self.counters = Counters()
@@ -94,14 +94,15 @@ class Server:
         self.closing = False
         self.overloaded = False
         """While set, new calls are refused with REFUSED_STREAM: clients know they were not executed."""
-        self._say_full_from_s = 0.0
+        self._next_full_warning_s = 0.0
         self.noted = RateLimitedLog(time.monotonic)
         self.held_bytes = 0
-        """What all connections together held when they were looked at last; see `Limits.max_held_bytes`."""
+        """The memory held by all connections at the last check; see `Limits.max_held_bytes`."""
         self.connections: set[Served] = set()
         self.local_ends = 0
-        """Of connections within the process (`rpc.gateway.local_channel`): each takes another descriptor, and counts
-        as one.
+        """Client ends of in-process connections (`rpc.gateway.local_channel`), which count as connections too.
+
+        Each uses a file descriptor of its own.
         """
         self.wheel: DeadlineWheel
         self.turns: ReadScheduler
@@ -112,17 +113,15 @@ class Server:
         self._logged = OncePerReason()
 
     async def start(self, host: str, port: int, *, tls: ServerTls | None = None) -> tuple[str, int]:
-        """Listen; port 0 picks a free one. Returns the address bound. May be called for several addresses.
+        """Listen on an address and return it; port 0 picks a free port. May be called for several addresses.
 
-        With ``tls`` only TLS connections are taken on this address.
-
-        Raises OSError if the address cannot be bound.
+        With ``tls``, this address accepts only TLS connections. Raises OSError if the address cannot be bound.
         """
         loop = asyncio.get_running_loop()
         if not self._listeners:
             self.wheel = DeadlineWheel(loop)
             self.turns = ReadScheduler(loop.call_soon, loop.time)
-            self._looking = loop.call_later(_LOOK_EVERY_S, self._look)
+            self._looking = loop.call_later(_CHECK_INTERVAL_S, self._look)
         if tls is not None:
             sockets = await bind(host, port, backlog=_BACKLOG)
             secured = TlsListener(
@@ -140,9 +139,9 @@ class Server:
             log.warning("TLS handshake with a client failed", address=address, reason=reason)
 
     async def close(self, grace: float) -> None:
-        """Stop accepting, announce the end, and let calls in flight finish for up to ``grace`` seconds.
+        """Stop accepting connections, and let calls in flight finish for up to ``grace`` seconds.
 
-        What is still running then is cancelled and its connections are closed.
+        Calls that are still running then are cancelled, and their connections closed.
         """
         if self.closing:
             return
@@ -178,18 +177,18 @@ class Server:
     def _look(self) -> None:
         loop = asyncio.get_running_loop()
         closely = self.held_bytes > self.limits.max_held_bytes // 2
-        self._looking = loop.call_later(_LOOK_CLOSELY_EVERY_S if closely else _LOOK_EVERY_S, self._look)
+        self._looking = loop.call_later(_FAST_CHECK_INTERVAL_S if closely else _CHECK_INTERVAL_S, self._look)
         now_s = loop.time()
         for connection in list(self.connections):
             try:
                 connection.check(now_s)
-            except Exception:  # else one connection would keep all others from being looked at
-                log.error("connection could not be looked at", exc_info=True)
+            except Exception:  # one failing connection must not prevent checking the others
+                log.error("connection timeout check failed", exc_info=True)
                 connection.abort()
         self._close_largest()
 
     def _close_largest(self) -> None:
-        """Close the connections that hold the most memory, while all together hold too much."""
+        """Close the connections that hold the most memory until the total is within the limit."""
         held = [(connection.held_bytes, connection) for connection in self.connections]
         self.held_bytes = sum([size for size, _ in held])
         excess = self.held_bytes - self.limits.max_held_bytes
@@ -197,9 +196,9 @@ class Server:
             return
         for size, connection in sorted(held, key=itemgetter(0), reverse=True):
             self.counters.closed_for_memory += 1
-            reason = f"all clients together hold {self.held_bytes} bytes of memory, this one the most of them: {size}"
+            reason = f"server memory limit exceeded: clients hold {self.held_bytes} bytes, this connection {size}"
             log.warning(
-                "connection closed: requests and answers take too much memory", bytes=size, all_bytes=self.held_bytes
+                "closing connection: client buffers exceed the memory limit", bytes=size, all_bytes=self.held_bytes
             )
             connection.close_to_free_memory(reason)
             excess -= size
@@ -207,7 +206,7 @@ class Server:
                 break
 
     def totals(self) -> Counters:
-        """The counts of all connections so far, living ones included."""
+        """Return the counters of all connections so far, including open ones."""
         totals = msgspec.structs.replace(self.counters, throttled=self.turns.throttled)
         totals.shed += self.web.shed if self.web is not None else 0
         for connection in self.connections:
@@ -215,13 +214,13 @@ class Server:
         return totals
 
     def admit(self, connection: Served) -> bool:
-        """Take a new connection in, unless there are too many or we are closing."""
+        """Register a new connection. Return False if there are too many or the server is closing."""
         full = len(self.connections) + self.local_ends >= self.limits.max_connections
-        if full and (now_s := asyncio.get_running_loop().time()) >= self._say_full_from_s:
+        if full and (now_s := asyncio.get_running_loop().time()) >= self._next_full_warning_s:
             log.warning(
                 "too many connections: new ones are refused", peer=connection.peer, limit=self.limits.max_connections
             )
-            self._say_full_from_s = now_s + _SAY_FULL_EVERY_S
+            self._next_full_warning_s = now_s + _FULL_WARNING_INTERVAL_S
         admitted = not full and not self.closing
         self.counters.connections += 1
         self.counters.connections_refused += not admitted
@@ -230,12 +229,12 @@ class Server:
         return admitted
 
     def succeed(self, connection: Served, successor: Served) -> None:
-        """Another protocol takes over a connection."""
+        """Replace a connection object when another protocol takes over its socket."""
         self.connections.add(successor)
         self.connections.discard(connection)
 
     def dismiss(self, connection: Served) -> None:
-        """A connection is gone."""
+        """Unregister a closed connection."""
         if connection in self.connections:
             self.counters.add(connection)
             self.connections.discard(connection)

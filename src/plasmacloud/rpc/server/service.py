@@ -1,7 +1,7 @@
-"""What a server offers: paths with handlers, and the calls that handlers see.
+"""The service table of a gRPC server, and the call objects that handlers receive.
 
-A unary handler is a plain function called from the socket's read callback: it answers at once or keeps the call and
-answers later. That is the hot path; everything else (``unary_async``, ``stream``) runs in a task per call.
+A unary handler is a plain function called from the socket's read callback. It replies at once, or keeps the call and
+replies later. That is the hot path; ``unary_async`` and ``stream`` handlers run in one task per call.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ log = get_logger("rpc")
 
 
 class ServiceTable:
-    """The paths of a server. Fill it before the server starts; paths look like ``/etcdserverpb.KV/Put``."""
+    """Maps paths such as ``/etcdserverpb.KV/Put`` to handlers. Fill it before the server starts."""
 
     def __init__(self, check: CallCheck | None = None) -> None:
-        """``check`` is asked before every call, whatever its path; an error that it returns is the answer."""
+        """``check`` runs before every call. If it returns an error, the call fails with that error."""
         self.routes: dict[bytes, Route] = {}
         self.batch_end: Callable[[], None] | None = None
         self._check = check
@@ -73,7 +73,7 @@ class ServiceTable:
         self._add(Route(path, CallKind.STREAM, stream=handler))
 
     def set_batch_end(self, callback: Callable[[], None]) -> None:
-        """``callback`` runs after the requests of one socket read were dispatched, before replies leave."""
+        """Set a callback that runs after the requests of one socket read are dispatched, before replies are sent."""
         self.batch_end = callback
 
     def _add(self, route: Route) -> None:
@@ -86,7 +86,7 @@ class ServiceTable:
 
 
 def _checked(route: Route, check: CallCheck) -> Route:
-    """The route with a question before its handler."""
+    """Wrap a route so that ``check`` runs before its handler."""
     unary, stream = route.unary, route.stream
     if unary is not None:
 
@@ -138,7 +138,7 @@ async def _run_unary(call: Call, handler: UnaryAsyncHandler, body: bytes) -> Non
 
 
 def status_of(error: Exception, path: str) -> RpcError:
-    """The status that an exception of a handler becomes; unexpected ones are logged and hidden."""
+    """Convert a handler's exception to a status. Unexpected ones are logged, and their details hidden."""
     if isinstance(error, RpcError):
         return error
     log.error("handler failed", path=path, exc_info=error)
@@ -146,7 +146,7 @@ def status_of(error: Exception, path: str) -> RpcError:
 
 
 class UnaryCall(Stream):
-    """One unary call, seen by its handler. Also the HTTP/2 stream itself: there is no other object per call."""
+    """A unary call as its handler sees it. It is also the HTTP/2 stream, so each call needs only one object."""
 
     __slots__ = ("_bucket", "_inbound", "_pending", "_server_side", "deadline", "head", "on_cancel", "task")
 
@@ -162,7 +162,7 @@ class UnaryCall(Stream):
         self.tail = None
         self.head = head
         self.deadline: float | None = None
-        """When the client gives up, in ``loop.time()`` seconds; None: never."""
+        """The client's deadline in ``loop.time()`` seconds, or None."""
         self.on_cancel: Callable[[], None] | None = None
         """Called once if the client resets the call, its deadline passes, or its connection dies."""
         self.task: asyncio.Task[None] | None = None
@@ -172,7 +172,7 @@ class UnaryCall(Stream):
 
     @property
     def done(self) -> bool:
-        """Answered, or no longer wanted by the client; a later reply is ignored."""
+        """Whether the call has been answered or cancelled. A later reply is ignored."""
         return self.state is CLOSED or self.tail is not None
 
     @property
@@ -186,7 +186,7 @@ class UnaryCall(Stream):
 
     @property
     def client_name(self) -> str:
-        """The common name of the certificate that the client has shown; empty: none."""
+        """The common name of the client certificate, or an empty string."""
         return self._server_side.client_name
 
     @property
@@ -196,12 +196,12 @@ class UnaryCall(Stream):
 
     @property
     def congested(self) -> bool:
-        """The client reads less than it asks for: a large answer would only wait in memory."""
+        """Whether the client requests more than it reads, so that a large response would only use memory."""
         return self._server_side.is_congested
 
     @property
     def occupied(self) -> bool:
-        """A large answer is on its way to the client: another one had better wait until it is read."""
+        """Whether a large response is still being sent to the client, so that another one should wait."""
         connection = self.connection
         return connection.queued_bytes > connection.limits.max_queued_bytes
 
@@ -250,12 +250,12 @@ class UnaryCall(Stream):
         self._end(trailers_block(StatusCode.OK, "", trailers))
 
     def reply_in_pieces(self, pieces: list[bytes]) -> None:
-        """`reply` with a message that is not put together: that would take as long as the message is large."""
+        """Reply with a message given in pieces, which avoids the cost of joining a large one."""
         size = sum(map(len, pieces))
         if size <= MAX_COMPRESSED_BYTES:
             self.reply(b"".join(pieces))
         elif size > MAX_MESSAGE_BYTES:
-            self.fail(StatusCode.RESOURCE_EXHAUSTED, f"the answer has {size} bytes, ask for a part of it")
+            self.fail(StatusCode.RESOURCE_EXHAUSTED, f"response of {size} bytes is too large; request less")
         elif not self.done:
             self._settle()
             connection = self.connection
@@ -272,7 +272,7 @@ class UnaryCall(Stream):
         if metadata:
             self._end(trailers_block(code, message, metadata, alone=True))
         elif self.state is HALF_CLOSED_REMOTE and not self.connection.table_update_due:
-            # The way of refusals under load: as short as that of replies.
+            # Fast path for refusals under load, as short as the one for replies.
             connection = self.connection
             pack_failure(connection.out, self.id, failure_block(code, message))
             if not connection.flush_pending:
@@ -328,7 +328,7 @@ class UnaryCall(Stream):
             self._inbound.release()
 
     def on_request_end(self) -> None:
-        """The client has sent everything: run the handler if that was one message."""
+        """Run the handler once the request has ended, if it consisted of exactly one message."""
         body, self._pending = self._pending, None
         inbound, self._inbound = self._inbound, None
         if inbound is not None:
@@ -378,7 +378,7 @@ class UnaryCall(Stream):
         if callback is not None:
             try:
                 callback()
-            except Exception:  # a handler's bug stays the handler's
+            except Exception:  # a handler's bug must not end the connection
                 log.error("on_cancel failed", path=self.path, exc_info=True)
 
 
@@ -399,7 +399,7 @@ class StreamCall(MessageStream):
 
     @property
     def done(self) -> bool:
-        """Ended, by us or by the client."""
+        """Whether either side has ended the call."""
         return self.state is CLOSED or self.state is HALF_CLOSED_LOCAL or self.tail is not None
 
     @property
@@ -413,7 +413,7 @@ class StreamCall(MessageStream):
 
     @property
     def client_name(self) -> str:
-        """The common name of the certificate that the client has shown; empty: none."""
+        """The common name of the client certificate, or an empty string."""
         return self._server_side.client_name
 
     @property
@@ -431,14 +431,14 @@ class StreamCall(MessageStream):
 
     def send_headers(self, metadata: Metadata = ()) -> None:
         """Send the initial metadata now; otherwise the first ``send`` does, without any."""
-        assert not self._started, "initial metadata is sent once"
+        assert not self._started, "initial metadata can be sent only once"
         if not self.done:
             self._started = True
             block = self.head.response_block + encode_fields(encode_metadata(metadata))
             self.connection.send_headers(self, block)
 
     def set_trailers(self, metadata: Metadata) -> None:
-        """The trailing metadata to send with an OK status."""
+        """Set the trailing metadata to send with an OK status."""
         self._trailers = metadata
 
     async def send(self, body: bytes) -> None:

@@ -1,7 +1,7 @@
-"""How long a server waits for a peer that does not get on: silent, half gone, idle, or slow on purpose.
+"""Server-side timeouts for clients that are silent, half closed, idle or deliberately slow.
 
-Every wait of a connection has an end, but none has a timer: the server looks at all its connections about once a
-second and compares what it sees with what it saw before. Pure: the time is an argument (seconds, monotonic).
+Connections have no timers of their own. The server samples each one about once a second and compares the sample with
+earlier ones. The code is pure: the time is passed in, as monotonic seconds.
 """
 
 from enum import Enum
@@ -11,41 +11,41 @@ from plasmacloud.rpc.limits import Limits
 
 
 class Progress(NamedTuple):
-    """What one look at a connection sees. Counters only grow."""
+    """One sample of a connection's state. Its counters never decrease."""
 
     heard_s: float
     """When the last byte arrived."""
     consumed_bytes: int
     """Bytes received that belong to complete frames."""
     partial: bool
-    """A frame has begun and is not complete."""
+    """Whether a frame has been partly received."""
     block: int
-    """Number of the header block that has begun and is not complete; 0: none."""
+    """The sequence number of a partly received header block, or 0."""
     requests: int
     streams: int
     sent_bytes: int
     """Bytes that the operating system has taken."""
     unsent_bytes: int
-    """Bytes that wait for the peer: in the transport, and beyond what is allowed for in the streams' queues."""
+    """Bytes waiting for the peer: in the transport, plus those in stream queues beyond the allowance."""
     settled: bool
-    """Our SETTINGS were acknowledged."""
+    """Whether our SETTINGS have been acknowledged."""
 
 
 class Overdue(Enum):
-    """What has lasted too long."""
+    """The timeout that a connection has exceeded."""
 
     SETTINGS = "SETTINGS were not acknowledged"
-    FRAME = "a frame was begun and not finished"
-    BLOCK = "a header block was begun and not finished"
+    FRAME = "timed out waiting for the rest of a frame"
+    BLOCK = "timed out waiting for the rest of a header block"
     READER = "the peer does not read"
-    SILENCE = "nothing was heard"
-    """Ask with a PING."""
+    SILENCE = "the peer has been silent"
+    """A keepalive PING is due."""
     PING = "a keepalive ping was not answered"
     IDLE = "no call for a long time"
 
 
 class Timeouts:
-    """What earlier looks at one connection have seen."""
+    """Tracks the samples of one connection to detect timeouts."""
 
     __slots__ = ("_asked_s", "_block", "_consumed", "_idle", "_limits", "_sent", "_since_s")
 
@@ -59,7 +59,7 @@ class Timeouts:
         self._asked_s: float | None = None
 
     def look(self, seen: Progress, now_s: float) -> Overdue | None:
-        """Which limit is exceeded now, the worst first."""
+        """Record a sample and return the most serious timeout that has expired, if any."""
         limits = self._limits
         if not seen.settled and now_s - self._since_s >= limits.settings_timeout_s:
             return Overdue.SETTINGS
@@ -89,5 +89,5 @@ class Timeouts:
 
 
 def _last_change(known: tuple[int, float], value: int, now_s: float) -> tuple[int, float]:
-    """(value, since when it has been that)"""
+    """Return ``value`` and the time since which it has been unchanged."""
     return known if known[0] == value else (value, now_s)

@@ -1,4 +1,4 @@
-"""A plain HTTP request on an HTTP/2 stream: its body is collected within limits, its answer written as it comes."""
+"""Plain HTTP requests on an HTTP/2 stream, with a size-limited body and an optionally streamed response."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TOO_LARGE: Final = text_response(413, "the request's body exceeds the limit")
 
 
 class WebCall(Stream):
-    """One request; `WebTable.respond` runs in a task of the server, which ends with the stream."""
+    """One plain HTTP request. `WebTable.respond` runs in a server task that is cancelled with the stream."""
 
     __slots__ = ("_body", "_counted", "_drained", "_head", "_late", "_server_side", "_task", "_web", "_window")
 
@@ -62,7 +62,7 @@ class WebCall(Stream):
         self.on_request_end()
 
     def on_request_end(self) -> None:
-        """The client has sent everything."""
+        """Run the handler once the request is complete."""
         request = self._request()
         self._server_side.server.turns.charge(request.cost_s)
         self._task = self._server_side.spawn(self._run(request))
@@ -75,7 +75,7 @@ class WebCall(Stream):
             await self._answer_in_pieces(response, response.pieces)
 
     async def _answer_in_pieces(self, response: HttpResponse, pieces: AsyncGenerator[bytes, None]) -> None:
-        """At the pace of the client."""
+        """Stream a response body at the client's pace."""
         self._uncount()
         connection = self.connection
         async with aclosing(pieces):
