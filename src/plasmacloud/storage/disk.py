@@ -1,13 +1,13 @@
-"""Every file operation the storage room needs, behind one small interface.
+"""The file system interface of the storage package.
 
-The log's promises rest on what a disk does when the power goes, when it is full and when it lies. Those cases cannot be
-produced with a real disk in a test, so the log talks to a `Disk`: `OsDisk` in production, a simulated one in the fault
-tests and in the simulator. Methods raise plain ``OSError``; the callers know what the failure means and translate.
+The log's guarantees depend on how a disk behaves on power loss, when full and when faulty. Tests cannot produce those
+cases on a real disk, so the log uses a `Disk`: `OsDisk` in production, and a simulated one in fault tests and in the
+simulator. Methods raise plain ``OSError``, which callers translate.
 
-What a `Disk` promises, and nothing more:
+A `Disk` guarantees only the following:
 
-- bytes written are durable only after ``fdatasync`` or ``fsync`` of that file returned;
-- a created, renamed or removed name is durable only after ``sync_directory`` of its directory returned;
+- written bytes are durable only after ``fdatasync`` or ``fsync`` of that file has returned;
+- a created, renamed or removed name is durable only after ``sync_directory`` of its directory has returned;
 - before that, any subset of the written 512-byte sectors and of the name changes may survive a power loss.
 """
 
@@ -24,7 +24,7 @@ from typing import Protocol
 from plasmacloud.storage.wal_errors import DirectoryInUse
 
 PAUSE_S = 50e-6
-"""So long a thread that works in bulk pauses, so that the event loop gets the interpreter lock."""
+"""How long a thread doing bulk work pauses so that the event loop can take the GIL."""
 _ZEROS = bytes(256 * 1024)
 
 
@@ -32,13 +32,13 @@ class DiskFile(Protocol):
     """One open file. Reads may run in one thread while another writes elsewhere in the file."""
 
     def pread(self, size_bytes: int, offset: int) -> bytes:
-        """Up to ``size_bytes`` bytes at ``offset``; shorter only at the end of the file."""
+        """Read ``size_bytes`` bytes at ``offset``. The result is shorter only at the end of the file."""
 
     def pwritev(self, buffers: Sequence[bytes], offset: int) -> int:
-        """Write the buffers one after the other; return how many bytes the disk took."""
+        """Write the buffers consecutively at ``offset`` and return the number of bytes written."""
 
     def write_durably(self, buffers: Sequence[bytes], offset: int) -> int:
-        """`pwritev` and `fdatasync` of these bytes in one step; return how many bytes are durable."""
+        """Combine `pwritev` and `fdatasync` for these bytes, and return the number that are durable."""
 
     def zero_fill(self, size_bytes: int) -> None:
         """Make the file ``size_bytes`` long, every byte written as zero, so that later writes change no metadata."""
@@ -50,17 +50,17 @@ class DiskFile(Protocol):
         """Make the written bytes and all metadata durable."""
 
     def size_bytes(self) -> int:
-        """Length of the file."""
+        """Return the length of the file."""
 
     def close(self) -> None:
-        """Release the file; says nothing about durability."""
+        """Close the file without syncing it."""
 
 
 class DirectoryLock(Protocol):
     """A held lock on a directory."""
 
     def release(self) -> None:
-        """Give the directory free; idempotent."""
+        """Release the lock. A second call does nothing."""
 
 
 class Disk(Protocol):
@@ -70,22 +70,22 @@ class Disk(Protocol):
         """Create the directory and its parents where missing, durably."""
 
     def list_directory(self, path: Path) -> list[str]:
-        """Names in the directory, in any order."""
+        """Return the names in the directory, in any order."""
 
     def create(self, path: Path) -> DiskFile:
-        """Create a new file for reading and writing; ``FileExistsError`` when the name is taken."""
+        """Create a new file for reading and writing. Raises ``FileExistsError`` if the name is taken."""
 
     def open(self, path: Path) -> DiskFile:
         """Open an existing file for reading and writing."""
 
     def rename(self, source: Path, target: Path) -> None:
-        """Give a file another name, an existing target is replaced; or a directory one that is free."""
+        """Rename a file, replacing any existing target, or rename a directory to an unused name."""
 
     def remove(self, path: Path) -> None:
-        """Remove a name."""
+        """Remove a file."""
 
     def remove_tree(self, path: Path) -> None:
-        """Remove a directory or file with everything in it, in any order; nothing happens when it is not there."""
+        """Remove a file or a directory tree, in any order. Do nothing if it does not exist."""
 
     def sync_directory(self, path: Path) -> None:
         """Make the names in the directory durable."""
@@ -94,14 +94,14 @@ class Disk(Protocol):
         """Lock the directory for one process; raises `DirectoryInUse`."""
 
     def give_way(self) -> None:
-        """Called on worker threads between two pieces of bulk work: whoever waits for the processor may go first."""
+        """Yield the processor to other threads. Worker threads call this between pieces of bulk work."""
 
     def random_u64(self) -> int:
-        """Entropy of the environment; a simulator makes it repeatable."""
+        """Return a random 64-bit number. The simulator makes it reproducible."""
 
 
 _RWF_DSYNC: int = getattr(os, "RWF_DSYNC", 0)
-"""0: this Python was built on a system without ``pwritev2`` (portable builds are), and cannot pass the flag."""
+"""The RWF_DSYNC flag, or 0 if this Python was built without ``pwritev2``, as portable builds are."""
 
 
 class OsFile:
@@ -129,8 +129,8 @@ class OsFile:
         return os.pwritev(self._fd, buffers, offset)
 
     def write_durably(self, buffers: Sequence[bytes], offset: int) -> int:
-        # One system call, so that the thread has to win the interpreter lock back once and not twice: on a busy event
-        # loop that is the larger part of the wait.
+        # Use one system call, so that the thread reacquires the GIL once instead of twice. With a busy event loop, that
+        # is most of the wait.
         if _RWF_DSYNC:
             try:
                 return os.pwritev(self._fd, buffers, offset, _RWF_DSYNC)
@@ -142,10 +142,10 @@ class OsFile:
         return written
 
     def zero_fill(self, size_bytes: int) -> None:
-        # The reservation makes the file contiguous and fails before anything is written when the disk is too full.
-        # The zeros then turn reserved blocks into written ones: without them every append would still be a change of
-        # metadata, which costs a journal commit (measured: 162 us instead of 93 us per synced append). They are synced
-        # piece by piece, so that a sync of the log next door never has to wait for tens of megabytes.
+        # Preallocation makes the file contiguous and fails early if the disk is too full. Writing zeros then turns
+        # reserved blocks into written ones; otherwise every append would change metadata and cost a journal commit
+        # (measured: 162 us instead of 93 us per synced append). The zeros are synced in pieces, so that a concurrent
+        # sync of the log never waits for tens of megabytes.
         try:
             os.posix_fallocate(self._fd, 0, size_bytes)
         except OSError as error:
@@ -155,7 +155,7 @@ class OsFile:
             wanted = min(len(_ZEROS), size_bytes - offset)
             written = os.pwrite(self._fd, _ZEROS[:wanted], offset)
             if written != wanted:
-                raise OSError(errno.ENOSPC, f"the disk took {written} of {wanted} bytes")
+                raise OSError(errno.ENOSPC, f"short write: {written} of {wanted} bytes")
             os.fdatasync(self._fd)
 
     def fdatasync(self) -> None:
@@ -174,7 +174,7 @@ class OsFile:
 
 
 class OsDirectoryLock:
-    """``flock`` on the file LOCK. The kernel frees it when the process dies, however it dies."""
+    """An ``flock`` on the file LOCK, which the kernel releases whenever the process exits."""
 
     def __init__(self, directory: Path) -> None:
         path = directory / "LOCK"
@@ -191,7 +191,7 @@ class OsDirectoryLock:
         except OSError:
             self.release()
             raise
-        with contextlib.suppress(OSError):  # the lock holds without it: on a disk that is full, say
+        with contextlib.suppress(OSError):  # the lock works without the PID, e.g. on a full disk
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
 
@@ -202,7 +202,7 @@ class OsDirectoryLock:
 
 
 class OsDisk:
-    """The operating system's files. Stateless."""
+    """A `Disk` backed by the operating system's file system."""
 
     def make_directory(self, path: Path) -> None:
         missing = []

@@ -1,4 +1,4 @@
-"""The log entry and its one encoding.
+"""The Raft log entry and its encoding, shared by the disk and the network.
 
 The bytes of a record in the write-ahead log are the bytes of the entry in an AppendEntries frame: the leader encodes
 an entry once (`entry_codec`), and followers write to disk exactly what they received. The CRC-32 travels with the
@@ -30,19 +30,19 @@ MAX_ENTRY_DATA_BYTES = 64 * 1024 * 1024
 
 
 class CorruptRecord(StorageError):
-    """The bytes are not a whole, unaltered record."""
+    """The bytes are not a complete, valid log record."""
 
 
 class Compacted(StorageError):
-    """The index lies at or below the point up to which the log was discarded."""
+    """The requested index has been discarded by log compaction."""
 
 
 class Unavailable(StorageError):
-    """The index lies behind the end of the log."""
+    """The requested index is beyond the end of the log."""
 
 
 class EntryKind(IntEnum):
-    """What the data of an entry means."""
+    """The type of a log entry."""
 
     EMPTY = 0  # the entry by which a new leader commits its predecessors' entries
     COMMANDS = 1  # a batch of state machine commands
@@ -53,7 +53,7 @@ class Entry(NamedTuple):
     """One log entry. ``record`` is the encoded form and contains the other fields."""
 
     term: int
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody misses here
+    index: int  # type: ignore[assignment]  # hides tuple.index
     kind: EntryKind
     data: bytes
     record: bytes
@@ -65,7 +65,10 @@ class Entry(NamedTuple):
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
-    """What must be durable before any message of the term leaves. ``vote`` 0 means none."""
+    """Raft state that must be durable before any message of its term is sent.
+
+    ``vote`` is 0 for no vote.
+    """
 
     term: int = 0
     vote: int = 0

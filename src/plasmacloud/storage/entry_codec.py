@@ -1,4 +1,4 @@
-"""Entries to records and back; see `entry` for the layout."""
+"""Encoding and decoding of log entries. See `entry` for the layout."""
 
 import struct
 
@@ -26,20 +26,20 @@ def make_entry(term: int, index: int, kind: EntryKind, data: bytes) -> Entry:
 
 
 def decode_entry(buffer: bytes | memoryview, offset: int = 0) -> tuple[Entry, int]:
-    """Decode the record at ``offset``; return the entry and the offset behind it.
+    """Decode the record at ``offset``, and return the entry and the offset after it.
 
-    Raises `CorruptRecord` when the bytes are short, damaged or no record.
+    Raises `CorruptRecord` if the record is truncated or corrupt.
     """
     body_at = offset + RECORD_HEADER_BYTES
     if body_at > len(buffer):
-        raise CorruptRecord(f"record header at byte {offset} is cut short")
+        raise CorruptRecord(f"record header at byte {offset} is truncated")
     crc, size, term, index, kind = RECORD_HEADER.unpack_from(buffer, offset)
     end = body_at + size
     if size > MAX_ENTRY_DATA_BYTES or end > len(buffer):
-        raise CorruptRecord(f"record at byte {offset} claims {size} bytes of data, which are not there")
+        raise CorruptRecord(f"record at byte {offset} is truncated or corrupt: it claims {size} bytes of data")
     record = bytes(buffer[offset:end])
     if crc32(memoryview(record)[4:]) != crc:
         raise CorruptRecord(f"record at byte {offset} (index {index}) has a wrong checksum")
     if term == 0 or index == 0 or kind > EntryKind.MEMBERSHIP:
-        raise CorruptRecord(f"record at byte {offset} has impossible fields: term {term}, index {index}, kind {kind}")
+        raise CorruptRecord(f"record at byte {offset} has invalid fields: term {term}, index {index}, kind {kind}")
     return Entry(term, index, _KINDS[kind], record[RECORD_HEADER_BYTES:], record), end

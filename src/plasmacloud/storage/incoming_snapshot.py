@@ -1,8 +1,8 @@
-"""The file that a snapshot is received into, piece by piece, over as many connections and starts as it takes.
+"""Resumable reception of a snapshot, across connections and restarts.
 
-Two files in a directory of their own: what has arrived so far, and a note which snapshot that is. Nothing is synced
-while it arrives, so that receiving costs the event loop no more than a copy into the page cache. A start therefore
-trusts only what proves itself: whole blocks from the beginning, by the checksums of the format (`valid_prefix`).
+A dedicated directory holds two files: the data received so far, and a note that identifies the snapshot. Nothing is
+synced during the transfer, so receiving costs the event loop only a copy into the page cache. After a restart, only the
+leading blocks with valid checksums are trusted (`valid_prefix`).
 """
 
 import contextlib
@@ -28,10 +28,10 @@ class _Note(msgspec.Struct, frozen=True):
 
 
 class IncomingFile:
-    """Owned by one thread, but for `finish`, during which nobody may write."""
+    """A partly received snapshot. Owned by one thread, except for `finish`, during which nothing may write."""
 
     def __init__(self, directory: Path, disk: Disk) -> None:
-        """Use `open`."""
+        """Use `open` instead of calling this directly."""
         self.directory = directory
         self._disk = disk
         self._note: _Note | None = None
@@ -40,7 +40,7 @@ class IncomingFile:
 
     @classmethod
     def open(cls, directory: Path, *, disk: Disk | None = None) -> "IncomingFile":
-        """Find out what an earlier life has received. Blocks: reads it. Raises `StorageError`."""
+        """Open the directory and verify any data received before a restart. Blocks. Raises `StorageError`."""
         incoming = cls(directory, OsDisk() if disk is None else disk)
         try:
             incoming._disk.make_directory(directory)
@@ -50,7 +50,7 @@ class IncomingFile:
         return incoming
 
     def begin(self, sha256: bytes, size_bytes: int) -> int:
-        """Be ready to receive this snapshot; returns from which byte on. What there is of another one is discarded."""
+        """Prepare to receive this snapshot and return the offset to resume from. Data of any other is discarded."""
         note = _Note(sha256.hex(), size_bytes)
         if note != self._note:
             try:
@@ -60,7 +60,7 @@ class IncomingFile:
         return self.position
 
     def write(self, data: bytes) -> None:
-        """The bytes at `position`. Raises `WriteFailed` or `DiskFull`; `position` then stays where it was."""
+        """Write ``data`` at `position`. Raises `WriteFailed` or `DiskFull`, leaving `position` unchanged."""
         assert self._file is not None
         assert self._note is not None
         assert self.position + len(data) <= self._note.size_bytes
@@ -69,13 +69,13 @@ class IncomingFile:
         except OSError as error:
             raise write_error(f"writing {self.directory / _PART}", error) from error
         if written != len(data):
-            raise DiskFull(f"writing {self.directory / _PART} failed: the disk is full", hint="free space")
+            raise DiskFull(f"writing {self.directory / _PART} failed: the disk is full", hint="free disk space")
         self.position += len(data)
 
     def finish(self) -> tuple[Path, SnapshotInfo]:
-        """Sync and verify what was received; it then has a name of its own. Blocks: worker thread.
+        """Sync and verify the received file, and give it its final name. Blocks; call it on a worker thread.
 
-        Raises `DamagedSnapshot` when it is not what was offered; then everything received is discarded.
+        Raises `DamagedSnapshot` and discards the data if it does not match the offered snapshot.
         """
         assert self._file is not None
         assert self._note is not None
@@ -85,7 +85,7 @@ class IncomingFile:
             try:
                 info = verify(part, disk=self._disk)
                 if info.sha256.hex() != self._note.sha256:
-                    raise DamagedSnapshot(part, info.size_bytes, "this is another snapshot than the one offered")
+                    raise DamagedSnapshot(part, info.size_bytes, "the received snapshot is not the one offered")
             except DamagedSnapshot:
                 self.discard()
                 raise
@@ -98,13 +98,13 @@ class IncomingFile:
         return complete, info
 
     def discard(self) -> None:
-        """Forget what was received."""
+        """Delete the received data."""
         self._close()
         with contextlib.suppress(OSError):
             self._forget()
 
     def close(self) -> None:
-        """Stop receiving; what has arrived stays for the next start."""
+        """Stop receiving, and keep the received data for the next start."""
         self._close()
         self._note = None
 
@@ -118,7 +118,7 @@ class IncomingFile:
         self._note = note
 
     def _forget(self) -> None:
-        """Remove the note first: a part without a note is nothing."""
+        """Remove both files, the note first, because data without a note is ignored."""
         self._note, self.position = None, 0
         names = self._disk.list_directory(self.directory)
         for name in (_NOTE, _NOTE_TEMPORARY, _PART):

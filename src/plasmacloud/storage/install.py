@@ -1,21 +1,22 @@
-"""Replacing parts of a data directory by others, so that a crash at any moment leaves the old or the new whole.
+"""Crash-safe replacement of several parts of a data directory at once.
 
-A follower that fell too far behind gets a snapshot in place of its state, a lost cluster is recovered under another
-identity: each time several directories change that are only right together. The way is always the same.
+When a lagging follower installs a snapshot, or a lost cluster is recovered under a new identity, several directories
+must change together. The procedure is always the same:
 
-1. The new parts are built beside the old ones (``state.new`` …) and made durable. A crash here leaves rubbish, which
-   the next start removes.
-2. The file ``install.json`` appears, durably: it says which parts replace which, and what the log has to forget. This
-   is the moment of decision. Before it nothing has happened; behind it nothing can be taken back.
-3. `finish_pending` carries out what the file says. Every step may find itself done already, and each name change is
-   durable before the next, so it may be cut short anywhere and begun again: it is called at every start, before
-   anything else in the directory is opened. Its last step removes the file.
+1. The new parts are built next to the old ones (``state.new`` …) and made durable. A crash here leaves temporary
+   files, which the next start removes.
+2. ``install.json`` is written durably. It lists the replacements and the new start of the log. This is the commit
+   point: before it nothing has changed, and after it the installation cannot be undone.
+3. `finish_pending` carries out the plan. Every step is idempotent and every rename is durable before the next, so it
+   can be interrupted anywhere. It runs at every start, before anything else in the directory is opened. Its last step
+   removes ``install.json``.
 
-The log of an installed snapshot is *not* replaced: it keeps the term and the vote, without which the member could vote
-twice, and any entries behind the snapshot. It is moved to the snapshot's mark, which its own format makes atomic.
+Installing a snapshot does *not* replace the log. The log keeps the term and the vote, without which the member could
+vote twice, and any entries after the snapshot. It is advanced to the snapshot's mark, which is atomic in its own
+format.
 
-What replaced parts were called before is either removed at the end or, when ``keep`` says so, stays aside until
-`forget_asides`, so that an operator can still go back by hand.
+Replaced parts are removed at the end or, with ``keep``, retained until `forget_asides` so that an operator can roll
+back by hand.
 """
 
 import re
@@ -46,16 +47,16 @@ OWNER = "member.json"
 
 
 class Replacement(msgspec.Struct, frozen=True):
-    """``fresh`` takes the name ``name``; what had it is called ``aside`` from then on. All in the data directory."""
+    """One replacement within the data directory: ``name`` is renamed to ``aside``, then ``fresh`` to ``name``."""
 
     name: str
-    fresh: str  # empty: nothing takes the name
+    fresh: str  # empty: ``name`` is only moved aside
     aside: str
-    keep: bool = False  # whether what was replaced stays
+    keep: bool = False  # keep the replaced part instead of removing it
 
 
 class LogMove(msgspec.Struct, frozen=True):
-    """The log of this owner has to begin behind this mark at the latest."""
+    """The log mark to which the given member's log must be advanced."""
 
     cluster_id: int
     member_id: int
@@ -65,7 +66,7 @@ class LogMove(msgspec.Struct, frozen=True):
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """An installation that was decided. ``what`` is for the log of the start that finishes it."""
+    """A committed installation that has not been finished. ``what`` describes it in messages."""
 
     what: str
     replacements: tuple[Replacement, ...]
@@ -78,7 +79,7 @@ class _Format(msgspec.Struct, frozen=True):
 
 
 class BadInstall(StorageError):
-    """The installation contradicts what is in the directory. Nothing was changed."""
+    """The installation is inconsistent with the contents of the directory. Nothing was changed."""
 
 
 # --- deciding --------------------------------------------------------------------------------------------------------
@@ -92,9 +93,9 @@ def prepare_state(
     disk: Disk | None = None,
     stores: RecordStores = StateStore,
 ) -> SnapshotInfo:
-    """Build the state of a snapshot beside that of the member, which may be running. Blocks: worker thread.
+    """Build a snapshot's state next to that of the member, which may be running. Blocks; use a worker thread.
 
-    Nothing that counts is changed. Raises `DamagedSnapshot` or `StorageError`.
+    The live data is not changed. Raises `DamagedSnapshot` or `StorageError`.
     """
     disk = OsDisk() if disk is None else disk
     fresh = data_dir / (STATE + FRESH_SUFFIX)
@@ -119,11 +120,11 @@ def begin_install(
     disk: Disk | None = None,
     stores: RecordStores = StateStore,
 ) -> Pending:
-    """Decide that the snapshot replaces the state of this member. Durable on return; `finish_pending` carries it out.
+    """Durably commit to replacing this member's state with the snapshot. `finish_pending` carries that out.
 
-    With ``prepared`` the state was built by `prepare_state`, and this takes a few milliseconds. ``mark`` is the
-    snapshot's own unless given. Between this and the end of `finish_pending` a running member may not commit to its
-    state store. Raises `DamagedSnapshot`, `BadInstall` or `StorageError`.
+    With ``prepared``, `prepare_state` has already built the state and this takes a few milliseconds. ``mark`` defaults
+    to the snapshot's own. A running member must not commit to its state store until `finish_pending` has returned.
+    Raises `DamagedSnapshot`, `BadInstall` or `StorageError`.
     """
     disk = OsDisk() if disk is None else disk
     info = read_info(snapshot, disk=disk) if prepared else prepare_state(
@@ -133,8 +134,8 @@ def begin_install(
         mark = info.mark
     if (mark.index, mark.term) != (info.index, info.term):
         raise BadInstall(
-            f"the snapshot {snapshot} is of index {info.index}, term {info.term}; "
-            f"asked for are index {mark.index}, term {mark.term}"
+            f"the snapshot {snapshot} is at index {info.index}, term {info.term}; "
+            f"expected index {mark.index}, term {mark.term}"
         )
     move = LogMove(identity.cluster_id, identity.member_id, mark.index, mark.term, mark.conf)
     pending = Pending(f"a snapshot of index {mark.index}", (replacement(STATE),), move)
@@ -143,14 +144,14 @@ def begin_install(
 
 
 def replacement(name: str, *, aside: str | None = None) -> Replacement:
-    """``name.new`` replaces ``name``, which is removed, or stays under the name ``aside``."""
+    """Plan to replace ``name`` with ``name.new``. The old part is kept as ``aside`` if given, otherwise removed."""
     return Replacement(name, name + FRESH_SUFFIX, aside or name + _OLD_SUFFIX, keep=aside is not None)
 
 
 def decide(data_dir: Path, pending: Pending, *, disk: Disk | None = None) -> None:
-    """Write down, durably, what `finish_pending` has to do: the point of no return. The new parts are durable.
+    """Durably record the plan for `finish_pending`. This is the commit point; the new parts must be durable.
 
-    Raises `BadInstall` or `StorageError`; nothing was decided then.
+    Raises `BadInstall` or `StorageError`, in which case nothing was committed.
     """
     disk = OsDisk() if disk is None else disk
     try:
@@ -168,7 +169,7 @@ def decide(data_dir: Path, pending: Pending, *, disk: Disk | None = None) -> Non
 
 
 def pending_install(data_dir: Path, *, disk: Disk | None = None) -> Pending | None:
-    """What was decided and is not finished. Raises `StorageError`, `UnsupportedFormat`."""
+    """Return the unfinished installation, if any. Raises `StorageError` or `UnsupportedFormat`."""
     disk = OsDisk() if disk is None else disk
     path = data_dir / PENDING_NAME
     try:
@@ -184,7 +185,7 @@ def pending_install(data_dir: Path, *, disk: Disk | None = None) -> Pending | No
         raise StorageError(f"reading {path} failed: {error.strerror or error}") from error
     except msgspec.MsgspecError as error:
         raise StorageError(
-            f"{path} cannot be read: {error}", hint="the disk altered it; restore the data directory from a backup"
+            f"{path} cannot be read: {error}", hint="the file is corrupt; restore the data directory from a backup"
         ) from error
     raise UnsupportedFormat(f"{path} has format {found}, this version reads {_FORMAT}", hint=UPGRADE)
 
@@ -197,12 +198,14 @@ def finish_pending(
     disk: Disk | None = None,
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
 ) -> Pending | None:
-    """Carry out what was decided, and remove what was never decided. Call it at every start, before anything is opened.
+    """Finish a committed installation and remove uncommitted leftovers. Call this first at every start.
 
-    Returns what was finished, for the log. A running member that installs a snapshot passes its open log, which it has
-    moved to the mark already (`Wal.mark`, durable), and has closed its state store. Only with ``change_owner`` it gives
-    the directory another owner: who starts a member has already concluded from ``member.json`` who it is. Raises
-    `DirectoryInUse` while a member runs in the directory, `BadInstall`, or `StorageError`; it may be called again then.
+    Return the installation that was finished, if any. A running member must have closed its state store, and passes its
+    open log, already durably advanced to the mark (`Wal.mark`). The directory's owner is replaced only with
+    ``change_owner``, because a starting member has already read its identity from ``member.json``.
+
+    Raises `DirectoryInUse` if a member is running in the directory, `BadInstall` or `StorageError`. It may then be
+    called again.
     """
     disk = OsDisk() if disk is None else disk
     try:
@@ -214,8 +217,8 @@ def finish_pending(
         return None
     if pending is not None and not change_owner and OWNER + FRESH_SUFFIX in names:
         raise BadInstall(
-            f"{pending.what} of {data_dir} was begun and not finished",
-            hint="run the same command again: it goes on from there",
+            f"{pending.what} of {data_dir} was started but not finished",
+            hint="run the same command again to resume it",
         )
     try:
         if pending is not None and pending.log is not None:
@@ -234,7 +237,7 @@ def finish_pending(
 
 
 def forget_asides(data_dir: Path, *, disk: Disk | None = None) -> list[str]:
-    """Remove what installations kept aside, when the member has started successfully. Returns the names."""
+    """Remove the parts that installations kept, once the member has started successfully. Return their names."""
     disk = OsDisk() if disk is None else disk
     try:
         names = sorted(name for name in disk.list_directory(data_dir) if _ASIDE.fullmatch(name))
@@ -243,12 +246,12 @@ def forget_asides(data_dir: Path, *, disk: Disk | None = None) -> list[str]:
         if names:
             disk.sync_directory(data_dir)
     except OSError as error:
-        raise write_error(f"removing what was kept in {data_dir}", error) from error
+        raise write_error(f"removing replaced data in {data_dir}", error) from error
     return names
 
 
 def free_aside(data_dir: Path, names: tuple[str, ...], *, disk: Disk | None = None) -> dict[str, str]:
-    """For each name, one that is free and that `forget_asides` knows; the same number for all of them."""
+    """Return an unused ``NAME.before-N`` for each name, with the same N for all. `forget_asides` removes these."""
     disk = OsDisk() if disk is None else disk
     taken = set(disk.list_directory(data_dir))
     number = 1
@@ -258,7 +261,7 @@ def free_aside(data_dir: Path, names: tuple[str, ...], *, disk: Disk | None = No
 
 
 def _move_log(data_dir: Path, move: LogMove, wal: Wal | None, disk: Disk, segment_bytes: int) -> None:
-    """Make the log begin at the snapshot: the term and the vote stay."""
+    """Advance the log to start at the snapshot, preserving the term and the vote."""
     mark = LogMark(move.index, move.term, move.conf)
     if wal is not None:
         if wal.durable_mark < mark.index:
@@ -269,12 +272,12 @@ def _move_log(data_dir: Path, move: LogMove, wal: Wal | None, disk: Disk, segmen
     try:
         if log.log_mark.index > mark.index:
             raise BadInstall(
-                f"the log in {log.path} begins behind {log.log_mark.index}, the snapshot to install is of {mark.index}",
-                hint=f"the directory was put together from two copies; see {PENDING_NAME} in it",
+                f"the log in {log.path} starts after entry {log.log_mark.index}, but the snapshot is at {mark.index}",
+                hint=f"the directory mixes files from two different copies; see {PENDING_NAME} in it",
             )
         state = log.hard_state
         if state.commit > mark.index and log.term(mark.index) != mark.term:
-            raise BadInstall(f"the log in {log.path} has committed another entry {mark.index} than the snapshot's")
+            raise BadInstall(f"committed entry {mark.index} of the log in {log.path} conflicts with the snapshot")
         if log.log_mark.index < mark.index:
             log.mark_blocking(mark.index, mark.term, mark.conf)
         term = max(state.term, mark.term)
@@ -290,8 +293,8 @@ def _replace(data_dir: Path, pending: Pending, disk: Disk) -> None:
         names = disk.list_directory(data_dir)
         if part.fresh and part.fresh not in names:
             if part.name not in names:
-                raise BadInstall(f"{data_dir / part.name} is missing, and nothing is there to replace it")
-            continue  # done before
+                raise BadInstall(f"{data_dir / part.name} is missing, and so is its replacement")
+            continue  # already replaced
         if part.name in names:
             if part.aside in names:
                 disk.remove_tree(data_dir / part.aside)
@@ -310,7 +313,7 @@ def _replace(data_dir: Path, pending: Pending, disk: Disk) -> None:
 
 
 def _leftovers(names: set[str]) -> list[str]:
-    """What a crash before the decision, or during the last removals, has left."""
+    """Return the names left by a crash before the commit point or during the final removals."""
     known = (STATE, LOG, OWNER)
     unborn = {name + FRESH_SUFFIX for name in known} | {_PENDING_TEMPORARY}
     dead = {name + _OLD_SUFFIX for name in known if name in names}

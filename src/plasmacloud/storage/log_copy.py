@@ -1,8 +1,8 @@
-"""What recovery needs of a log that is not running: look at it without changing it, and make another one.
+"""Offline inspection and creation of write-ahead logs, for disaster recovery.
 
-`inspect_log` reads a log as a start would, but writes nothing: a torn end stays where it is. `create_log` makes a log
-that begins behind a log mark, for an owner that may be another one than before: how a member continues alone after its
-cluster was lost, and how a new cluster begins with the state of a snapshot.
+`inspect_log` reads a log as a starting member would, but writes nothing, so a torn tail stays in place. `create_log`
+creates a log that starts after a log mark, possibly for a different owner. It is used when a member continues alone
+after losing its cluster, and when a new cluster starts from a snapshot.
 """
 
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ _READ_BYTES = 1024 * 1024
 
 
 class InspectedLog:
-    """A log at rest. Made by `inspect_log`, valid inside it."""
+    """A read-only view of a stopped member's log, valid only inside `inspect_log`."""
 
     def __init__(self, path: Path, recovered: Recovered, reader: SegmentReader) -> None:
         self.path = path
@@ -42,20 +42,20 @@ class InspectedLog:
 
     @property
     def last_index(self) -> int:
-        """The last entry of the log."""
+        """The index of the last entry."""
         return self._index.last_index
 
     @property
     def last_term(self) -> int:
-        """Its term."""
+        """The term of the last entry."""
         return self._index.last_term
 
     def term(self, index: int) -> int:
-        """Term of an entry, or of ``first_index - 1``; raises `Compacted` or `Unavailable`."""
+        """Return the term of an entry, or of ``first_index - 1``. Raises `Compacted` or `Unavailable`."""
         return self._index.term(index)
 
     def entries(self, first: int) -> Iterator[Entry]:
-        """Every entry from ``first`` on, read from the disk and verified. Raises `CorruptLog`."""
+        """Yield every entry from ``first`` on, read from disk and verified. Raises `CorruptLog`."""
         assert first >= self.first_index
         while first <= self.last_index:
             found = self._reader.read(self._index, first, self.last_index + 1, _READ_BYTES)
@@ -74,7 +74,7 @@ def inspect_log(path: Path, *, disk: Disk | None = None) -> Iterator[InspectedLo
     try:
         numbers = list_segments(disk, path)
         if not numbers:
-            raise StorageError(f"there is no log in {path}", hint="is it the data directory of a member?")
+            raise StorageError(f"there is no log in {path}", hint="check that the path is a member's data directory")
         recovered = recover(disk, path, numbers, None, 0, repair=False)
         reader = SegmentReader(disk, path)
         try:
@@ -94,16 +94,16 @@ def create_log(
     disk: Disk | None = None,
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
 ) -> None:
-    """Make a log in the new directory ``path`` that begins behind ``mark``; durable on return. Raises `StorageError`.
+    """Durably create a log in the new directory ``path`` that starts after ``mark``. Raises `StorageError`.
 
-    ``hard_state`` may not have committed more than the mark covers.
+    The commit index in ``hard_state`` must not exceed the mark.
     """
     assert hard_state.commit <= mark.index
     assert hard_state.term >= mark.term
     disk = OsDisk() if disk is None else disk
     wal = Wal.open(path, identity=identity, disk=disk, segment_bytes=segment_bytes, initial_mark=mark)
     try:
-        assert wal.recovery.created, "a log was there already"
+        assert wal.recovery.created, "the directory already contains a log"
         wal.append_blocking(hard_state, ())
     finally:
         wal.close()

@@ -1,13 +1,12 @@
-"""One moment of the applied state, held still while commits go on: what a snapshot is read from.
+"""A consistent view of the state store that stays fixed while commits continue. Snapshots are read from it.
 
-An LMDB read transaction sees the state as of its beginning for as long as it lives, at no cost to the writer but one:
-pages that were freed since then cannot be reused, so the file grows. And while one lives, the memory map may not move.
-So the life of a pin is bounded from outside. The store lets go of it, whatever its reader is doing at that moment,
-when it is older than it may be or when the map has to grow; the reader is told with the next read (`PinLost`) and
-starts again. Reading never holds the lock for longer than one small chunk.
+The view is an LMDB read transaction. It does not slow the writer, but while it is open, freed pages cannot be reused,
+so the file grows, and the memory map cannot move. The store therefore revokes a pin when it exceeds its maximum age or
+the map has to grow. The reader gets `PinLost` on its next read and starts again. A read holds the lock for only one
+small chunk.
 
-Records come out as they lie in the store, with their checksum (CRC-32 of key and value, behind the value): it is
-verified here and travels on, so that it covers the way from one member's disk to another's.
+Records are returned as stored, *sealed* with a trailing CRC-32 of key and value. The checksum is verified here and
+passed on, so that it protects the record from one member's disk to another's.
 """
 
 import threading
@@ -27,40 +26,40 @@ from plasmacloud.storage.wal_errors import CorruptState
 
 CRC_BYTES = 4
 RECORDS_PER_TURN = 256
-"""After so many records a thread that works in bulk lets the event loop have the interpreter lock."""
+"""The number of records after which a thread doing bulk work yields the GIL to the event loop."""
 _RESIDUE = 0x2144DF1C  # the CRC-32 of anything followed by its own CRC-32
 _PAUSE_BYTES = 256 * 1024
 
 
 class PinLost(StorageError):
-    """The store let go of the moment that was held; begin again."""
+    """The store revoked the pinned view. The reader must start again."""
 
 
 def seal(key: bytes, value: bytes) -> bytes:
-    """The value with the checksum of key and value behind it."""
+    """Append the checksum of key and value to the value."""
     return value + crc32(value, crc32(key)).to_bytes(CRC_BYTES, "little")
 
 
 def intact(key: bytes, sealed: bytes) -> bool:
-    """Whether key and value are what was sealed."""
+    """Return whether a sealed value's checksum matches."""
     return crc32(sealed, crc32(key)) == _RESIDUE and len(sealed) >= CRC_BYTES
 
 
 def unsealed(keys: Sequence[bytes], sealed: list[bytes]) -> list[bytes] | None:
-    """The values if all are `intact`, without a call in Python for each."""
+    """Return the values without checksums if all are `intact`, otherwise None. Avoids a Python call per record."""
     if set(map(crc32, sealed, map(crc32, keys))) != {_RESIDUE} or min(map(len, sealed)) < CRC_BYTES:
         return None
     return [each[:-CRC_BYTES] for each in sealed]
 
 
 class PinnedState:
-    """The records and named values of one commit. Made by `StateStore.pin`, read by one thread."""
+    """The records and metadata of one commit. Created by `StateStore.pin` and read by one thread."""
 
     def __init__(self, path: Path, txn: lmdb.Transaction, kv: "lmdb._Database", meta: "lmdb._Database") -> None:
         self.path = path
         self.records: int = txn.stat(kv)["entries"]
         self.began_s = time.monotonic()
-        self._mutex = threading.Lock()  # held while reading, and to let go
+        self._mutex = threading.Lock()  # held while reading and while releasing
         self._txn: lmdb.Transaction | None = txn
         self._lost = "the pin was released"
         with txn.cursor(meta) as cursor:
@@ -70,11 +69,11 @@ class PinnedState:
 
     @property
     def age_s(self) -> float:
-        """Seconds since it was taken."""
+        """Seconds since the pin was taken."""
         return time.monotonic() - self.began_s
 
     def meta(self) -> Mapping[str, bytes]:
-        """The named values, without the store's own marks. Raises `StorageError` when one is damaged."""
+        """Return the metadata, without the store's internal keys. Raises `StorageError` if a value is corrupt."""
         found: dict[str, bytes] = {}
         for name, sealed in self._meta:
             if not name.startswith(b"\0"):
@@ -83,7 +82,7 @@ class PinnedState:
         return found
 
     def chunks(self, size_bytes: int) -> Iterator[list[Sealed]]:
-        """All records in key order, in chunks of about ``size_bytes``.
+        """Yield all records in key order, in chunks of about ``size_bytes``.
 
         Raises `PinLost`, or `StorageError` for a record whose checksum is wrong.
         """
@@ -111,12 +110,12 @@ class PinnedState:
                 self._txn = None
 
     def _turn(self) -> list[Sealed]:
-        """The next few records."""
+        """Read the next small batch of records."""
         found: list[Sealed] = []
         with self._mutex:
             if self._txn is None:
                 raise PinLost(
-                    f"reading state store {self.path} at one moment was cut short after "
+                    f"the pinned view of state store {self.path} was revoked after "
                     f"{format_duration(self.age_s)}: {self._lost}"
                 )
             cursor, left_bytes = self._cursor, _PAUSE_BYTES

@@ -1,6 +1,6 @@
-"""What the house needs of the store that holds the applied state. `state.StateStore` is the one that there is.
+"""Interfaces of the store that holds the applied state, implemented by `state.StateStore`.
 
-The class itself is a `RecordStores`: ``stores=StateStore`` is how a caller is given it.
+The `StateStore` class itself is a `RecordStores`, so callers pass ``stores=StateStore``.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -11,84 +11,84 @@ from typing import Protocol
 from plasmacloud.storage.wal_format import Identity
 
 Sealed = tuple[bytes, bytes]
-"""A key, and its value with the checksum of both behind it (`pinned_state.seal`)."""
+"""A key and its value, with the checksum of both appended to the value (`pinned_state.seal`)."""
 
 DEFAULT_PIN_S = 300.0
 
 
 class PinnedRecords(Protocol):
-    """The records and named values of one commit, held still. Read by one thread."""
+    """A fixed view of the records and metadata of one commit, read by one thread."""
 
     @property
     def records(self) -> int:
-        """How many there are."""
+        """The number of records."""
 
     @property
     def age_s(self) -> float:
-        """Seconds since it was taken."""
+        """Seconds since the pin was taken."""
 
     def meta(self) -> Mapping[str, bytes]:
-        """The named values, without the store's own marks. Raises `StorageError` when one is damaged."""
+        """Return the metadata, without the store's internal keys. Raises `StorageError` if a value is corrupt."""
 
     def chunks(self, size_bytes: int) -> Iterator[list[Sealed]]:
-        """All records in key order, in chunks of about ``size_bytes``. Raises `PinLost` or `StorageError`."""
+        """Yield all records in key order, in chunks of about ``size_bytes``. Raises `PinLost` or `StorageError`."""
 
 
 class Pinnable(Protocol):
-    """Records of which a snapshot can be made."""
+    """A store from which a snapshot can be taken."""
 
     @property
     def path(self) -> Path:
-        """Where they are."""
+        """The store's directory."""
 
     def pin(self, *, max_age_s: float = DEFAULT_PIN_S) -> AbstractContextManager[PinnedRecords]:
-        """Hold the state of the last finished commit still, to read all of it while commits go on. Any thread."""
+        """Pin the last finished commit, so that it can be read in full while commits continue. Thread-safe."""
 
 
 class RecordStore(Pinnable, Protocol):
-    """A table of bytes to bytes in key order, and named values, committed together. Keys have 1 to 511 bytes.
+    """An ordered table of byte strings plus named metadata values, committed together. Keys have 1 to 511 bytes.
 
     `commit` may run on a worker thread while everything else is called on the event loop.
     """
 
     def get(self, key: bytes, /) -> bytes | None:
-        """The value of a key as of the last finished commit."""
+        """Return the value of a key as of the last finished commit."""
 
     def get_many(self, keys: Sequence[bytes], /) -> list[bytes | None]:
-        """The values of the keys in their order, None for a key that does not exist; all as of one commit."""
+        """Return the values of ``keys`` from a single commit, in order, with None for each missing key."""
 
     def scan(self, start: bytes = b"", end: bytes | None = None, /) -> Iterator[tuple[bytes, bytes]]:
-        """Records with start <= key < end in key order."""
+        """Yield the records with start <= key < end in key order."""
 
     def meta(self, name: str, /) -> bytes | None:
-        """A named value as of the last finished commit."""
+        """Return a metadata value as of the last finished commit."""
 
     def size_bytes(self) -> int:
-        """Disk space allocated."""
+        """Return the allocated disk space."""
 
     def in_use_bytes(self) -> int:
-        """Disk space that holds data."""
+        """Return the disk space that holds data."""
 
     def commit(self, puts: Sequence[tuple[bytes, bytes]], deletes: Sequence[bytes], meta: Mapping[str, bytes]) -> None:
-        """Apply everything in one transaction: deletes, then puts, then meta. Durable when it returns. Blocks.
+        """Durably apply deletes, then puts, then metadata in one transaction. Blocks.
 
-        Raises `DiskFull`, after which nothing has changed, or `WriteFailed`, after which nothing is known.
+        Raises `DiskFull`, after which nothing has changed, or `WriteFailed`, after which the state on disk is unknown.
         """
 
     def close(self) -> None:
-        """Let go of it after a running commit ended; idempotent."""
+        """Close the store once any running commit has ended. A second call does nothing."""
 
 
 class RecordStores(Protocol):
-    """Makes and opens stores. Blocks."""
+    """A factory that creates and opens stores. Its methods block."""
 
     def open(self, path: Path, *, identity: Identity | None = None) -> RecordStore:
-        """Create or open the store in the directory ``path``, bound to that member. Raises `StorageError`."""
+        """Create or open the store in the directory ``path``, bound to ``identity``. Raises `StorageError`."""
 
     def build(
         self, path: Path, chunks: Iterable[Sequence[Sealed]], meta: Mapping[str, bytes], *, identity: Identity
     ) -> None:
-        """Fill a new store with records that come in key order, sealed, and close it; all durable on return.
+        """Durably fill a new store with sealed records in key order, and close it.
 
-        The named values come last. Raises `StorageError`, and whatever ``chunks`` raises.
+        The metadata is written last. Raises `StorageError`, and whatever ``chunks`` raises.
         """

@@ -1,7 +1,7 @@
-"""Small files that are read and replaced whole: notes, identities, decisions.
+"""Reading and atomic replacement of small files, such as identities and installation plans.
 
-A member that could not write its own, or note who another one is, could not start or let anybody in. So a directory may
-keep a `RESERVE` for them, which is given up when the disk is full, and taken again behind the write.
+A member that cannot write its own identity or record a peer's can neither start nor admit peers. A directory may
+therefore keep a `RESERVE` file, which is deleted when the disk is full and recreated after the write.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ _RESERVE_BYTES = 64 * 1024
 
 
 def read_file(path: Path, *, disk: Disk) -> bytes:
-    """All of it. Raises ``OSError``, among them ``FileNotFoundError``."""
+    """Return the contents of a file. Raises ``OSError``, including ``FileNotFoundError``."""
     file = disk.open(path)
     try:
         return file.pread(file.size_bytes(), 0)
@@ -24,10 +24,10 @@ def read_file(path: Path, *, disk: Disk) -> bytes:
 
 
 def read_durably(path: Path, *, disk: Disk) -> bytes:
-    """The same for who relies on it: what is returned survives a loss of power. Raises ``OSError``.
+    """Return the contents of a file, and ensure that they survive a power loss. Raises ``OSError``.
 
-    A process that died between giving a new file its name and syncing that leaves the name in memory only, where its
-    successor finds it. The contents were synced before (`write_file`).
+    If a process died between renaming a new file and syncing the directory, the name exists only in memory. The
+    contents were already synced by `write_file`.
     """
     data = read_file(path, disk=disk)
     disk.sync_directory(path.parent)
@@ -35,9 +35,9 @@ def read_durably(path: Path, *, disk: Disk) -> bytes:
 
 
 def write_file(path: Path, data: bytes, *, disk: Disk, temporary: str) -> None:
-    """Replace the file, durably: after a crash it has the old contents or the new. Raises ``OSError`` or `DiskFull`.
+    """Replace a file atomically and durably. Raises ``OSError`` or `DiskFull`.
 
-    ``temporary``: a name in the same directory, used meanwhile and left behind by a crash.
+    ``temporary`` is the name of a temporary file in the same directory, which a crash may leave behind.
     """
     try:
         _replace(path, data, disk, temporary)
@@ -51,7 +51,7 @@ def write_file(path: Path, data: bytes, *, disk: Disk, temporary: str) -> None:
 
 
 def keep_reserve(directory: Path, *, disk: Disk) -> None:
-    """Have some space for small files, unless the disk is full already. Raises ``OSError``."""
+    """Create the reserve file, unless it exists or the disk is already full. Raises ``OSError``."""
     path = directory / RESERVE
     if RESERVE in disk.list_directory(directory):
         return
@@ -75,7 +75,7 @@ def _replace(path: Path, data: bytes, disk: Disk, temporary: str) -> None:
     file = disk.create(draft)
     try:
         if file.pwritev([data], 0) != len(data):
-            raise DiskFull(f"writing {draft} failed: the disk is full", hint="free space, then try again")
+            raise DiskFull(f"writing {draft} failed: the disk is full", hint="free disk space, then try again")
         file.fsync()
     finally:
         file.close()

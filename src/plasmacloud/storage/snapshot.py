@@ -1,12 +1,11 @@
-"""Snapshots: the applied state at one index as one file, to be kept, sent, checked and turned into a store again.
+"""Writing, verifying and restoring snapshots: the applied state at one log index as a single file.
 
-A snapshot is read from one pinned moment of the state store (`StateStore.pin`) on a worker thread, while commits, reads
-and everything else go on. It contains all of a checkpoint: the records and the named values, among them the sessions
-and the membership. Which log index that is follows from the named values of the very same moment (``describe``), so the
-two cannot disagree.
+A snapshot is read from a pinned view of the state store (`StateStore.pin`) on a worker thread, while commits and reads
+continue. It contains a whole checkpoint: the records and the metadata, including sessions and membership. Its log index
+is derived from the metadata of the same view (``describe``), so the two cannot disagree.
 
-The file appears under its name complete and synced, or not at all. It is synced piece by piece while it grows, so that
-a sync of the log next door never waits for hundreds of megabytes. The bytes are described in `snapshot_format`.
+The file gets its final name only when it is complete and synced. It is synced incrementally, so that a concurrent sync
+of the log never waits for hundreds of megabytes. `snapshot_format` describes the layout.
 """
 
 import contextlib
@@ -51,13 +50,13 @@ _SYNC_BYTES = 4 * 1024 * 1024
 _READ_BYTES = 1024 * 1024
 
 Pace = Callable[[int], None]
-"""Called on the worker thread after each so many bytes; may sleep to bound the rate."""
+"""Called on the worker thread with the number of bytes just processed. It may sleep to limit the rate."""
 Describe = Callable[[Mapping[str, bytes]], LogMark]
-"""From the named values of a checkpoint: its log index, the term there and the configuration."""
+"""Derives the log index, term and configuration of a checkpoint from its metadata."""
 
 
 class DamagedSnapshot(StorageError):
-    """The file is no snapshot, is incomplete, or was altered."""
+    """The file is not a snapshot, or is truncated or corrupt."""
 
     def __init__(self, path: Path, offset: int, error: BadSnapshotBytes | str) -> None:
         newer = isinstance(error, NewerSnapshotBytes)
@@ -71,7 +70,7 @@ class DamagedSnapshot(StorageError):
 
 
 class SnapshotInfo(msgspec.Struct, frozen=True):
-    """What a snapshot file says of itself."""
+    """The metadata of a snapshot file."""
 
     cluster_id: int
     index: int
@@ -84,7 +83,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
 
     @property
     def mark(self) -> LogMark:
-        """Where a log that continues behind this snapshot begins."""
+        """The log mark after which a log continues from this snapshot."""
         return LogMark(self.index, self.term, self.conf)
 
 
@@ -98,10 +97,10 @@ def write_snapshot(
     pace: Pace | None = None,
     max_age_s: float = DEFAULT_PIN_S,
 ) -> SnapshotInfo:
-    """Write the last checkpoint of ``store`` to the file ``path``, replacing it if it exists. Blocks: worker thread.
+    """Write the last checkpoint of ``store`` to ``path``, replacing any existing file. Blocks; use a worker thread.
 
-    ``pace`` may take up to half of ``max_age_s`` in all; after that the rest is written at full speed, because the pin
-    has to end. Raises `PinLost` (take another), `DiskFull`, or `StorageError`; then ``path`` is as it was.
+    ``pace`` applies only during the first half of ``max_age_s``; the rest is written at full speed, before the pin
+    expires. Raises `PinLost` (retry), `DiskFull` or `StorageError`, leaving ``path`` unchanged.
     """
     disk = OsDisk() if disk is None else disk
     temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
@@ -126,13 +125,13 @@ def write_snapshot(
 
 
 def read_info(path: Path, *, disk: Disk | None = None) -> SnapshotInfo:
-    """What a snapshot says of itself, from its two ends only. Raises `DamagedSnapshot` or `StorageError`."""
+    """Read a snapshot's metadata from its header and footer only. Raises `DamagedSnapshot` or `StorageError`."""
     with SnapshotReader(path, disk=disk) as reader:
         return reader.info
 
 
 def verify(path: Path, *, disk: Disk | None = None, pace: Pace | None = None) -> SnapshotInfo:
-    """Read everything and check it. Raises `DamagedSnapshot` or `StorageError`. Blocks."""
+    """Read and verify a whole snapshot. Blocks. Raises `DamagedSnapshot` or `StorageError`."""
     with SnapshotReader(path, disk=disk) as reader:
         for chunk in reader.chunks():
             if pace is not None:
@@ -141,9 +140,9 @@ def verify(path: Path, *, disk: Disk | None = None, pace: Pace | None = None) ->
 
 
 def valid_prefix(path: Path, *, disk: Disk | None = None) -> int:
-    """How many bytes from the start are certainly good: whole blocks of a file that is still to be completed.
+    """Return the length of a partial snapshot's valid prefix, in bytes up to a block boundary.
 
-    Blocks; reads the file. After a power loss the end of a file that was being received may be anything.
+    Blocks while reading the file. After a power loss, the end of a file that was being received may hold anything.
     """
     file = _open(OsDisk() if disk is None else disk, path)
     try:
@@ -177,10 +176,10 @@ def restore_state(
     disk: Disk | None = None,
     stores: RecordStores = StateStore,
 ) -> SnapshotInfo:
-    """Build a state store in the new directory ``state_dir`` from the snapshot. Blocks; durable on return.
+    """Durably build a state store in the new directory ``state_dir`` from a snapshot. Blocks.
 
-    ``change_meta`` gives other named values than those of the snapshot: for a new cluster. Raises `DamagedSnapshot`,
-    also when the damage is seen only at the end; the caller then removes ``state_dir``, which holds no named values.
+    ``change_meta`` replaces the snapshot's metadata, for a new cluster. Raises `DamagedSnapshot`, possibly only at the
+    end; the caller must then remove ``state_dir``, which has no metadata yet.
     """
     with SnapshotReader(path, disk=disk) as reader:
         info = reader.info
@@ -194,10 +193,10 @@ def restore_state(
 
 
 class SnapshotReader:
-    """Reads one snapshot file from its beginning to its end, verified."""
+    """Reads and verifies one snapshot file sequentially."""
 
     def __init__(self, path: Path, *, disk: Disk | None = None) -> None:
-        """Raises `DamagedSnapshot` or `StorageError`."""
+        """Open the file and read its header and footer. Raises `DamagedSnapshot` or `StorageError`."""
         self.path = path
         self._disk = OsDisk() if disk is None else disk
         self._file = _open(self._disk, path)
@@ -218,7 +217,7 @@ class SnapshotReader:
         self._file.close()
 
     def chunks(self) -> Iterator[list[Sealed]]:
-        """All records. The last of them may only be used once the iteration has ended without `DamagedSnapshot`."""
+        """Yield all records in chunks. They are fully verified only once iteration ends without `DamagedSnapshot`."""
         try:
             yield from self._chunks()
         except BadSnapshotBytes as error:
@@ -233,7 +232,7 @@ class SnapshotReader:
         header = decode_header(file.pread(self._header_bytes, 0))
         self._at = size_bytes
         if size_bytes < MIN_FILE_BYTES or size_bytes % SECTOR_BYTES != SHA_BYTES:
-            raise BadSnapshotBytes(f"the file has {size_bytes} bytes, which no complete snapshot has")
+            raise BadSnapshotBytes(f"the file is incomplete: {size_bytes} bytes is not a valid snapshot size")
         self._at = size_bytes - SHA_BYTES - SECTOR_BYTES
         self._footer = footer = decode_footer(file.pread(SECTOR_BYTES, self._at))
         if footer.size_bytes != size_bytes or footer.records != header.records:
@@ -263,7 +262,7 @@ class SnapshotReader:
             check_block(header, raw)
             chunk = decode_records(header, raw)
             if header.number != number:
-                raise BadSnapshotBytes(f"block {header.number} where block {number} should be")
+                raise BadSnapshotBytes(f"expected block {number}, found block {header.number}")
             digest.update(raw)
             self._at += len(raw)
             number += 1
@@ -271,7 +270,7 @@ class SnapshotReader:
             self._disk.give_way()
             yield chunk
         if (self._at, number, records) != (footer.blocks_end, footer.blocks, footer.records):
-            raise BadSnapshotBytes(f"{number} blocks with {records} records, the footer says otherwise")
+            raise BadSnapshotBytes(f"the footer does not match the {number} blocks with {records} records found")
         while self._at < self.info.size_bytes - SHA_BYTES:
             raw = file.pread(min(_READ_BYTES, self.info.size_bytes - SHA_BYTES - self._at), self._at)
             if not raw:
@@ -279,7 +278,7 @@ class SnapshotReader:
             digest.update(raw)
             self._at += len(raw)
         if digest.digest() != self.info.sha256:
-            raise BadSnapshotBytes("the SHA-256 of the file is not the one at its end: bytes were altered")
+            raise BadSnapshotBytes("the file is corrupt: its SHA-256 does not match the trailing hash")
 
 
 class _Output:
@@ -297,7 +296,7 @@ class _Output:
         if written != len(data):
             raise DiskFull(
                 f"writing {self._path} failed: the disk took only {written} of {len(data)} bytes",
-                hint="free space; nothing else was changed",
+                hint="free disk space; nothing else was changed",
             )
         self.digest.update(data)
         self.offset += len(data)
@@ -324,8 +323,8 @@ def _copy(
                 pace(output.offset - before)
     if records != header.records:
         raise StorageError(
-            f"state store {store.path} has {records} records where it counts {header.records}",
-            hint="the store is damaged; let this member join again as a new one",
+            f"state store {store.path} returned {records} records but reports {header.records}",
+            hint="the store is damaged; remove this member and add it again with an empty data directory",
         )
     blocks_end = output.offset
     output.write(padding(blocks_end))

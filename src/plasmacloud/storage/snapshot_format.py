@@ -1,4 +1,4 @@
-"""The bytes of a snapshot file. Pure: bytes in, values out.
+"""The snapshot file format: encoding and decoding, without I/O.
 
 ::
 
@@ -8,13 +8,13 @@
     footer    one sector: magic, crc | size of the file, records, blocks, where the blocks end
     32 bytes  the SHA-256 of everything before
 
-A record is its key length (u16), the length of its sealed value (u32), the key, the sealed value: the bytes that lie in
-the state store, with their checksum, which therefore covers the whole way into the store of another member.
+A record consists of its key length (u16), the length of its sealed value (u32), the key and the sealed value. The
+sealed value includes the state store's checksum, which thus protects it all the way into another member's store.
 
-Everything is checked three ways, each for a question of its own. A record's checksum: is this what was written once?
-A block's: how much of a file that arrived in part is good, so that its transfer goes on from there? The SHA-256: is
-the file complete, and the one that was offered? The size leaves 32 when divided by 512, which is how `etcdctl snapshot
-save` recognises a snapshot with its checksum at the end. All integers are little endian.
+There are three levels of checksums. A record's shows that it is what was originally written. A block's shows how much
+of a partial file is valid, so that a transfer can resume. The SHA-256 shows that the file is complete and is the one
+that was offered. The file size modulo 512 is 32, which is how `etcdctl snapshot save` recognises a snapshot with a
+trailing checksum. All integers are little endian.
 """
 
 import hashlib
@@ -37,7 +37,7 @@ MAX_PAYLOAD_BYTES = 1024 * 1024 * 1024
 _MAGIC = b"PLASMSNP"
 _BLOCK_MAGIC = b"PSBK"
 _FOOTER_MAGIC = b"PSND"
-_HEADER = struct.Struct("<8sIII")  # crc over everything behind it, up to the end of the MessagePack
+_HEADER = struct.Struct("<8sIII")  # the crc covers everything after it, up to the end of the MessagePack
 _HEADER_CRC_FROM = 12
 _BLOCK = struct.Struct("<4sIIIQ")
 _BLOCK_CRC_FROM = 8
@@ -49,21 +49,21 @@ MIN_FILE_BYTES = 2 * SECTOR_BYTES + SHA_BYTES
 
 
 class BadSnapshotBytes(StorageError):
-    """The bytes are not what they should be; the message says why."""
+    """Snapshot data is malformed or corrupt."""
 
 
 class NewerSnapshotBytes(BadSnapshotBytes):
-    """They may well be what they should be, and are of a format that only a newer version reads."""
+    """The snapshot uses a format that only a newer version can read."""
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True):
-    """What a snapshot is of. Known before the first record is read."""
+    """The metadata at the start of a snapshot file."""
 
     cluster_id: int
     index: int  # the state contains the log up to here
     term: int  # of the entry at ``index``
     conf: bytes  # the configuration as of ``index``
-    meta: dict[str, bytes]  # the named values of the state store
+    meta: dict[str, bytes]  # the state store's metadata
     records: int
 
 
@@ -77,7 +77,7 @@ class BlockHeader(NamedTuple):
 
 
 class Footer(NamedTuple):
-    """The end of the file in numbers."""
+    """The totals stored at the end of a snapshot file."""
 
     size_bytes: int
     records: int
@@ -86,37 +86,37 @@ class Footer(NamedTuple):
 
 
 def padding(size_bytes: int) -> bytes:
-    """Zeros up to the next sector."""
+    """Return the zeros that pad ``size_bytes`` to a whole sector."""
     return bytes(-size_bytes % SECTOR_BYTES)
 
 
 def encode_header(header: SnapshotHeader) -> bytes:
-    """The header with its padding."""
+    """Encode the header, including its padding."""
     body = msgspec.msgpack.encode(header)
     if len(body) > MAX_HEADER_BYTES:
-        raise BadSnapshotBytes(f"the named values have {len(body)} bytes, which is too much for a snapshot")
+        raise BadSnapshotBytes(f"the snapshot header is too large: {len(body)} bytes of metadata")
     rest = struct.pack("<II", FORMAT_VERSION, len(body)) + body
     raw = _MAGIC + crc32(rest).to_bytes(4, "little") + rest
     return raw + padding(len(raw))
 
 
 def header_size(start: bytes) -> int:
-    """Size of the padded header whose first `HEADER_START_BYTES` are given. Raises `BadSnapshotBytes`."""
+    """Return the padded header size, given the file's first `HEADER_START_BYTES`. Raises `BadSnapshotBytes`."""
     if len(start) < HEADER_START_BYTES:
         raise BadSnapshotBytes("the file is too short for a snapshot")
     magic, _, version, body_bytes = _HEADER.unpack_from(start)
     if magic != _MAGIC:
-        raise BadSnapshotBytes("not a snapshot of PlasmaCloud")
+        raise BadSnapshotBytes("not a PlasmaCloud snapshot")
     if version != FORMAT_VERSION:
         raise NewerSnapshotBytes(f"snapshot format {version}; this version reads format {FORMAT_VERSION}")
     if body_bytes > MAX_HEADER_BYTES:
-        raise BadSnapshotBytes(f"the header claims {body_bytes} bytes")
+        raise BadSnapshotBytes(f"the header has an invalid size of {body_bytes} bytes")
     size_bytes: int = HEADER_START_BYTES + body_bytes
     return size_bytes + len(padding(size_bytes))
 
 
 def decode_header(data: bytes) -> SnapshotHeader:
-    """The header of a file that starts with ``data``. Raises `BadSnapshotBytes`."""
+    """Decode the header of a file that starts with ``data``. Raises `BadSnapshotBytes`."""
     if len(data) < header_size(data):
         raise BadSnapshotBytes("the file ends inside its header")
     _, crc, _, body_bytes = _HEADER.unpack_from(data)
@@ -131,7 +131,7 @@ def decode_header(data: bytes) -> SnapshotHeader:
 
 
 def encode_block(number: int, chunk: Sequence[Sealed]) -> bytes:
-    """One block of records."""
+    """Encode one block of records."""
     parts: list[bytes] = [b""]
     pack = _RECORD.pack
     for key, sealed in chunk:
@@ -142,25 +142,25 @@ def encode_block(number: int, chunk: Sequence[Sealed]) -> bytes:
 
 
 def decode_block_header(data: bytes) -> BlockHeader:
-    """Raises `BadSnapshotBytes`."""
+    """Decode a block header. Raises `BadSnapshotBytes` if it is invalid."""
     if len(data) < BLOCK_HEADER_BYTES:
-        raise BadSnapshotBytes("a block header is cut short")
+        raise BadSnapshotBytes("a block header is truncated")
     magic, crc, payload_bytes, records, number = _BLOCK.unpack_from(data)
     if magic != _BLOCK_MAGIC or payload_bytes > MAX_PAYLOAD_BYTES:
-        raise BadSnapshotBytes("there is no block where one should be")
+        raise BadSnapshotBytes("invalid block header")
     return BlockHeader(crc, payload_bytes, records, number)
 
 
 def check_block(header: BlockHeader, raw: bytes) -> None:
-    """``raw``: the whole block. Raises `BadSnapshotBytes` when it is not the one that was written."""
+    """Verify the length and checksum of the whole block ``raw``. Raises `BadSnapshotBytes`."""
     view = memoryview(raw)
     crc = crc32(view[BLOCK_HEADER_BYTES:], crc32(view[_BLOCK_CRC_FROM:BLOCK_HEADER_BYTES]))
     if len(raw) != BLOCK_HEADER_BYTES + header.payload_bytes or crc != header.crc:
-        raise BadSnapshotBytes(f"block {header.number} is damaged or cut short")
+        raise BadSnapshotBytes(f"block {header.number} is damaged or truncated")
 
 
 def decode_records(header: BlockHeader, raw: bytes) -> list[Sealed]:
-    """The records of a block that `check_block` has accepted. Raises `BadSnapshotBytes`."""
+    """Decode the records of a block that `check_block` has accepted. Raises `BadSnapshotBytes`."""
     found: list[Sealed] = []
     at, end = BLOCK_HEADER_BYTES, len(raw)
     unpack = _RECORD.unpack_from
@@ -171,19 +171,19 @@ def decode_records(header: BlockHeader, raw: bytes) -> list[Sealed]:
         at = value_at + sealed_bytes
         found.append((raw[key_at:value_at], raw[value_at:at]))
     if at != end or len(found) != header.records:
-        raise BadSnapshotBytes(f"the records of block {header.number} make no sense")
+        raise BadSnapshotBytes(f"the records of block {header.number} are malformed")
     return found
 
 
 def encode_footer(footer: Footer) -> bytes:
-    """The last sector before the hash."""
+    """Encode the footer, the last sector before the hash."""
     rest = struct.pack("<QQQQ", *footer)
     raw = _FOOTER_MAGIC + crc32(rest).to_bytes(4, "little") + rest
     return raw + padding(len(raw))
 
 
 def decode_footer(data: bytes) -> Footer:
-    """Raises `BadSnapshotBytes`."""
+    """Decode the footer sector. Raises `BadSnapshotBytes` if it is invalid."""
     if len(data) != SECTOR_BYTES:
         raise BadSnapshotBytes("the file ends before its footer")
     magic, crc, *numbers = _FOOTER.unpack_from(data)
@@ -193,5 +193,5 @@ def decode_footer(data: bytes) -> Footer:
 
 
 def plain_meta(meta: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Named values in an order that does not depend on who wrote them."""
+    """Return the metadata sorted by name, so that its encoding is deterministic."""
     return dict(sorted(meta.items()))

@@ -1,8 +1,8 @@
-"""The applied state on disk: one ordered table of records and a few named values, committed together.
+"""The applied state on disk: an ordered table of records and a few named metadata values, committed together.
 
-The log makes writes durable; this store only has to be *consistent*. It is synced at checkpoints (about once a second),
-each one transaction holding new records, deletions and the applied index they belong to. What a crash takes away, the
-log replays.
+The log makes writes durable, so this store only has to be *consistent*. It is synced at checkpoints (about once a
+second), each a single transaction with new records, deletions and the applied index they belong to. Anything lost in a
+crash is replayed from the log.
 
 **Why LMDB.** Measured beside SQLite (WAL mode, FULL) with ``bench/state_store.py``: 300 000 records of 150 bytes, keys
 in revision order, a checkpoint on a worker thread while the event loop reads. The machine had two shared cores, so the
@@ -22,18 +22,17 @@ commit of 100 000, keys in random order     1 195 ms     866 ms
 file bytes per record, random order         372          503
 ==========================================  ===========  ===========
 
-LMDB readers wait for nobody and its file has no second log that must be folded back at some moment. SQLite wins where
-keys come in random order, in file size; ours come in revision order. Lists handed to LMDB in one call (``putmulti``)
-take two thirds of what single puts take, but keep the interpreter lock for the whole call and make the event loop late;
-lists of 256, with a pause of 50 us behind each, keep it within about a millisecond at the 99th percentile on an idle
-machine.
+LMDB readers never wait, and LMDB has no log of its own that needs checkpointing. SQLite gives a smaller file when keys
+arrive in random order, but ours arrive in revision order. Passing a list to LMDB in one call (``putmulti``) takes two
+thirds of the time of single puts, but holds the GIL throughout and delays the event loop. Lists of 256, each followed
+by a pause of 50 us, keep that delay within about a millisecond at the 99th percentile on an idle machine.
 
-Every value carries a CRC-32 over key and value, because LMDB itself has no checksums and a silently altered record
-would be served, and sent to other members, for ever.
+Every value carries a CRC-32 over key and value, because LMDB has no checksums and a silently corrupted record would be
+served, and sent to other members, indefinitely.
 
-**Threads.** `commit` runs on a worker thread, reads on the event loop at the same time: LMDB readers see the last
-committed state and never wait for a writer. The one moment when nobody may read is while the memory map grows; a lock
-that reads hold for microseconds covers it.
+**Threads.** `commit` runs on a worker thread while reads run on the event loop: LMDB readers see the last committed
+state and never wait for a writer. Reads are excluded only while the memory map grows, by a lock that they hold for
+microseconds.
 """
 
 import errno
@@ -76,10 +75,10 @@ _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class StateStore:
-    """Table "kv" of bytes to bytes in key order, and named meta values. Keys have 1 to 511 bytes."""
+    """An LMDB store with an ordered table "kv" of byte strings and named metadata. Keys have 1 to 511 bytes."""
 
     def __init__(self, path: Path, env: lmdb.Environment) -> None:
-        """Use `open`."""
+        """Use `open` instead of calling this directly."""
         self.path = path
         self._env = env
         self._page_bytes: int = env.stat()["psize"]
@@ -88,17 +87,17 @@ class StateStore:
         self._remap = threading.Lock()  # held while reading, and while the map changes
         self._writer = threading.Lock()
         self._pin_gate = threading.Lock()  # held to begin a pin, and while the map changes
-        self._pins: dict[PinnedState, float] = {}  # with the age that each may reach
+        self._pins: dict[PinnedState, float] = {}  # pin -> maximum age in seconds
         self.longest_pin_s = 0.0
         self._failure: StorageError | None = None
         self._closed = False
 
     @classmethod
     def open(cls, path: Path, *, map_bytes: int = DEFAULT_MAP_BYTES, identity: Identity | None = None) -> Self:
-        """Create or open the store in the directory ``path``; the caller holds a lock on the data directory.
+        """Create or open the store in the directory ``path``. The caller must hold the data directory's lock.
 
-        ``map_bytes`` is address space; the map grows when the data outgrows it, and starts smaller where the process
-        may not have that much. With ``identity`` the store is bound to that member. Raises `CorruptState`,
+        ``map_bytes`` is the initial address space of the memory map. The map grows with the data, and starts smaller if
+        the process cannot map that much. ``identity`` binds the store to a member. Raises `CorruptState`,
         `UnsupportedFormat`, `WrongIdentity`, `DiskFull` or `StorageError`.
         """
         try:
@@ -131,10 +130,10 @@ class StateStore:
         identity: Identity,
         map_bytes: int = DEFAULT_MAP_BYTES,
     ) -> None:
-        """Fill a new store with records that come in key order, sealed, and close it; all durable on return. Blocks.
+        """Durably fill a new store with sealed records in key order, and close it. Blocks.
 
-        The named values come last: a store whose filling was cut short has none. Raises `StorageError`, and whatever
-        ``chunks`` raises.
+        The metadata is written last, so an interrupted build has none. Raises `StorageError`, and whatever ``chunks``
+        raises.
         """
         store = cls.open(path, map_bytes=map_bytes, identity=identity)
         try:
@@ -147,14 +146,14 @@ class StateStore:
     # --- reading ------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of a key as of the last finished commit."""
+        """Return the value of a key as of the last finished commit."""
         return self._read(key, self._kv)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The values of the keys in their order, None for a key that does not exist; all as of one commit."""
+        """Return the values of ``keys`` from a single commit, in order, with None for each missing key."""
         try:
             with self._remap, self._env.begin(db=self._kv) as txn:
-                found = list(map(txn.cursor().get, keys))  # a cursor looks on its own page first
+                found = list(map(txn.cursor().get, keys))  # a cursor searches its current page first
         except lmdb.Error as error:
             raise _translate(error, self.path, "reading") from error
         if all(found) and (values := unsealed(keys, cast(list[bytes], found))) is not None:
@@ -162,7 +161,7 @@ class StateStore:
         return [None if raw is None else self._unwrap(key, raw) for key, raw in zip(keys, found, strict=True)]
 
     def scan(self, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """Records with start <= key < end in key order.
+        """Yield the records with start <= key < end in key order.
 
         Read in chunks of a few hundred, each in a transaction of its own, so that a slow consumer does not keep LMDB
         from reusing pages. Commits that finish between two chunks are seen from then on.
@@ -173,15 +172,15 @@ class StateStore:
             after = chunk[-1][0]
 
     def meta(self, name: str) -> bytes | None:
-        """A named value as of the last finished commit."""
+        """Return a metadata value as of the last finished commit."""
         return self._read(name.encode(), self._meta)
 
     def size_bytes(self) -> int:
-        """Size of the file."""
+        """Return the size of the database file."""
         return (self.path / "data.mdb").stat().st_size
 
     def in_use_bytes(self) -> int:
-        """Bytes of the pages that hold data; the rest of the file is free and will be reused."""
+        """Return the size of the pages that hold data. The rest of the file is free and will be reused."""
         with self._remap, self._env.begin() as txn:
             stats = (txn.stat(db) for db in (None, self._kv, self._meta))
             return sum(
@@ -190,16 +189,16 @@ class StateStore:
             )
 
     def count(self) -> int:
-        """Number of records."""
+        """Return the number of records."""
         with self._remap, self._env.begin() as txn:
             return txn.stat(self._kv)["entries"]
 
     @contextmanager
     def pin(self, *, max_age_s: float = DEFAULT_PIN_S) -> Iterator[PinnedState]:
-        """Hold the state of the last finished commit still, to read all of it while commits go on. Any thread.
+        """Pin the last finished commit, so that it can be read in full while commits continue. Thread-safe.
 
-        The first commit after ``max_age_s`` ends it (`PinLost`), so that a reader that is stuck does not make the file
-        grow for ever. ``longest_pin_s`` tells how long the longest one so far lived.
+        The first commit after ``max_age_s`` revokes the pin (`PinLost`), so that a stuck reader cannot make the file
+        grow indefinitely. ``longest_pin_s`` records the longest pin so far.
         """
         try:
             with self._pin_gate, self._remap:
@@ -242,19 +241,19 @@ class StateStore:
                 raise failure from error
 
     def close(self) -> None:
-        """Close the file after a running commit ended; idempotent."""
+        """Close the store once any running commit has ended. A second call does nothing."""
         with self._writer, self._pin_gate, self._remap:
             if not self._closed:
                 self._closed = True
                 self._let_go_of_pins("the store was closed")
                 self._env.close()
 
-    # --- inside -------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------
 
     def _try_commit(
         self, puts: Sequence[tuple[bytes, bytes]], deletes: Sequence[bytes], meta: Mapping[str, bytes]
     ) -> bool:
-        """False when the map is full; nothing was changed then."""
+        """Attempt the commit. Return False, with nothing changed, if the map is full."""
         kv = self._kv
         try:
             with self._env.begin(write=True) as txn, txn.cursor(kv) as cursor:
@@ -273,7 +272,7 @@ class StateStore:
         return True
 
     def _load(self, chunk: Sequence[Sealed]) -> None:
-        """One commit of sealed records that follow everything in the store."""
+        """Commit sealed records whose keys sort after everything in the store."""
         with self._writer:
             try:
                 while not self._try_load(chunk):
@@ -291,14 +290,14 @@ class StateStore:
                 for start in range(0, len(chunk), RECORDS_PER_TURN):
                     for key, sealed in chunk[start : start + RECORDS_PER_TURN]:
                         if not put(key, sealed, False, False, True, kv):
-                            raise CorruptState(self.path, f"the record {key!r} comes out of order")
+                            raise CorruptState(self.path, f"the record {key!r} is out of order")
                     time.sleep(PAUSE_S)
         except lmdb.MapFullError:
             return False
         return True
 
     def _has_room(self, puts: Sequence[tuple[bytes, bytes]]) -> bool:
-        """Whether the disk would take a commit of this size: LMDB reports a write that was cut short as EIO."""
+        """Return whether the disk has space for this commit. LMDB reports a short write on a full disk as EIO."""
         wanted = _MIN_MAP_BYTES + 4 * sum(len(key) + len(value) for key, value in puts)
         fd = os.open(self.path / "data.mdb", os.O_RDWR | os.O_CLOEXEC)
         try:
@@ -312,10 +311,10 @@ class StateStore:
     def _end_old_pins(self) -> None:
         for pinned, max_age_s in list(self._pins.items()):
             if pinned.age_s > max_age_s:
-                pinned.let_go(f"it may take {format_duration(max_age_s)}, and commits need the space")
+                pinned.let_go(f"it exceeded the limit of {format_duration(max_age_s)}, and commits need the space")
 
     def _let_go_of_pins(self, why: str) -> None:
-        """The map is about to move: nobody may be reading from it."""
+        """Revoke all pins before the memory map is moved or closed."""
         for pinned in list(self._pins):
             pinned.let_go(why)
 
@@ -339,10 +338,10 @@ class StateStore:
             raise _translate(error, self.path, "reading") from error
 
     def _verify(self) -> None:
-        """Read everything: a record that is gone or altered raises."""
+        """Read every record, and raise `CorruptState` if any is missing or corrupt."""
         found = sum(1 for _ in self.scan())
         if found != self.count():
-            raise CorruptState(self.path, f"{found} of {self.count()} records are there")
+            raise CorruptState(self.path, f"only {found} of {self.count()} records were found")
 
     def _scan_chunk(self, start: bytes, after: bytes | None, end: bytes | None) -> list[tuple[bytes, bytes]]:
         found: list[tuple[bytes, bytes]] = []
@@ -366,7 +365,7 @@ class StateStore:
         return raw[:-CRC_BYTES]
 
     def _check_owner(self, fresh: bool, identity: Identity | None) -> None:
-        """A new store gets its marks; an old one must have them."""
+        """Record the format and owner in a new store, or verify them in an existing one."""
         mine = b"" if identity is None else b"%d/%d" % (identity.cluster_id, identity.member_id)
         found = self._read(_FORMAT_NAME, self._meta)
         if found is None and (fresh or self.count() == 0):
@@ -389,7 +388,7 @@ class StateStore:
 
 
 def _batches(chunks: Iterable[Sequence[Sealed]], size_bytes: int) -> Iterator[list[Sealed]]:
-    """Small chunks together, so that each commit is worth its sync."""
+    """Merge small chunks into batches, to amortise the sync of each commit."""
     batch: list[Sealed] = []
     found_bytes = 0
     for chunk in chunks:
@@ -403,7 +402,7 @@ def _batches(chunks: Iterable[Sequence[Sealed]], size_bytes: int) -> Iterator[li
 
 
 def _open_env(path: Path, map_bytes: int) -> lmdb.Environment:
-    """Open with as much address space as the process may have."""
+    """Open the environment, halving the map size until the process can map it."""
     file = path / "data.mdb"
     needed = max(_MIN_MAP_BYTES, file.stat().st_size if file.exists() else 0)
     size_bytes = max(map_bytes, needed)
@@ -419,10 +418,11 @@ def _open_env(path: Path, map_bytes: int) -> lmdb.Environment:
 
 
 def _complete_file(file: Path, env: lmdb.Environment) -> bool:
-    """Make the file as long as its header says; True when something was missing.
+    """Extend the file to the length that its header declares, and return whether it was too short.
 
-    Touching a page behind the end of the file kills the process. The file may be short because it was cut, or because
-    its last pages were freed by the transaction that allocated them and never written; only looking at the data tells.
+    Touching a page beyond the end of the file kills the process. The file may be short because it was truncated, or
+    because its last pages were allocated and freed in one transaction and never written. Only reading the data can
+    tell.
     """
     expected = (env.info()["last_pgno"] + 1) * env.stat()["psize"]
     if file.stat().st_size >= expected:
@@ -448,11 +448,11 @@ def _errno(error: Exception) -> int:
 
 
 def _disk_full(reason: str) -> DiskFull:
-    return DiskFull(reason, hint="free space; the commit can be repeated then")
+    return DiskFull(reason, hint="free disk space; the commit can then be retried")
 
 
 def _translate(error: Exception, path: Path, action: str) -> StorageError:
-    """What an LMDB or system error means for the operator."""
+    """Convert an LMDB or system error into a `StorageError` for the operator."""
     if isinstance(error, lmdb.InvalidError | lmdb.CorruptedError | lmdb.VersionMismatchError | lmdb.PageNotFoundError):
         return CorruptState(path, f"not a usable state file ({error})")
     if isinstance(error, lmdb.BadValsizeError):

@@ -1,21 +1,21 @@
-"""The write-ahead log: what a member has promised to its cluster.
+"""The write-ahead log of a member.
 
-Raft entries, the hard state (term, vote, commit) and the log mark go through here, and nobody is answered before they
-are durable. The pieces: `wal_format` (bytes), `wal_recovery` (reading back, torn end or damage), `wal_writer`
-(groups, segments), `wal_pool` (segments made in advance), `wal_flusher` (the writing job), `wal_index` (terms and
-places), `wal_reader`. This file ties them together and is the only one the rest of the house needs.
+It stores Raft entries, the hard state (term, vote, commit) and the log mark, and nothing is acknowledged before it is
+durable. This module is the public interface to `wal_format` (encoding), `wal_recovery` (replay, torn tails, damage),
+`wal_writer` (groups, segments), `wal_pool` (preallocated segments), `wal_flusher` (the writing job), `wal_index` (terms
+and locations) and `wal_reader`.
 
 **Threads.** The *owner thread* (the event loop's) calls every method of `Wal` and owns the index, the window and the
-reader. The *flusher thread* owns the writer: the open file, offsets, sequence numbers. They share two queues only,
-requests going in and finished requests coming back (`deque`, each with one producer and one consumer). A request
-belongs to exactly one of the two threads at any time; only its field ``live`` stays with the owner. The *pool thread*
-shares the pool's own lock with the flusher. So no state of the log is locked, and none is touched by two threads.
-Reads (`pread`) never overlap bytes being written: an entry is read from disk only after its request came back. The
-threads are `workers.ThreadWorkers`; other `Workers` may do the same pieces of work elsewhere, one at a time.
+reader. The *flusher thread* owns the writer: the open file, offsets and sequence numbers. They share only two queues,
+for submitted and for finished requests (`deque`, each with one producer and one consumer). A request belongs to exactly
+one thread at a time, except for its ``live`` field, which stays with the owner. The *pool thread* shares the pool's
+lock with the flusher. The log's state therefore needs no locks. Reads (`pread`) never overlap bytes being written,
+because an entry is read from disk only after its request has finished. The threads come from `workers.ThreadWorkers`;
+other `Workers` may run the same work elsewhere, one piece at a time.
 
-**Order.** Requests are written in the order of `append`, callbacks run in that order on the event loop, and a group
-counts on disk whole or not at all. Therefore what survives a crash is always a prefix of the requests, and contains
-every acknowledged one.
+**Order.** Requests are written in the order of `append`, their callbacks run in that order on the event loop, and a
+group is on disk either completely or not at all. What survives a crash is therefore always a prefix of the requests
+that includes every acknowledged one.
 """
 
 import asyncio
@@ -76,7 +76,7 @@ class Wal:
         segment_bytes: int,
         window_bytes: int,
     ) -> None:
-        """Use `open`."""
+        """Use `open` instead of calling this directly."""
         self.path = path
         self.identity = identity
         self.on_fatal: Callable[[StorageError], None] = _ignore
@@ -95,7 +95,7 @@ class Wal:
         self._mark = LogMark()
         self._durable_mark = 0
         self._segments: deque[SegmentHeader] = deque()
-        self._room_bytes = 0  # in the open segment, behind the last request that came back
+        self._room_bytes = 0  # free space in the open segment after the last finished request
         self._pending: deque[AppendRequest] = deque()
         self._flusher: Flusher | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -117,15 +117,15 @@ class Wal:
         window_bytes: int = DEFAULT_WINDOW_BYTES,
         initial_mark: LogMark | None = None,
     ) -> Self:
-        """Create the log, or recover it. Blocks; a large log takes about a second per million entries.
+        """Create or recover the log. Blocks for about a second per million entries.
 
-        ``initial_mark`` goes into the first header of a log that is created now: it holds the initial configuration at
-        index 0. Ignored when the log exists. ``stopwatch``: seconds of any clock, for the metrics; any thread.
-        ``quick_s``: see `append_now`; 0 for never.
+        ``initial_mark`` holds the initial configuration at index 0; it is ignored if the log exists. ``stopwatch`` is a
+        thread-safe clock in seconds, for the metrics. For ``quick_s``, see `append_now`; 0 disables inline writes.
+
         Raises `DirectoryInUse`, `WrongIdentity`, `UnsupportedFormat`, `CorruptLog`, `DiskFull` or `WriteFailed`.
         """
         if not MIN_SEGMENT_BYTES <= segment_bytes <= MAX_SEGMENT_BYTES or segment_bytes % 512:
-            raise ConfigError(f"log segments of {segment_bytes} bytes: allowed are multiples of 512, 4 KiB to 1 GiB")
+            raise ConfigError(f"log segment size {segment_bytes} must be a multiple of 512 from 4 KiB to 1 GiB")
         disk = OsDisk() if disk is None else disk
         try:
             disk.make_directory(path)
@@ -170,12 +170,12 @@ class Wal:
 
     @property
     def hard_state(self) -> HardState:
-        """The newest hard state handed over, or the recovered one."""
+        """The latest hard state that was appended or recovered. It may not be durable yet."""
         return self._hard_state
 
     @property
     def log_mark(self) -> LogMark:
-        """The newest mark handed over, or the recovered one."""
+        """The latest log mark that was set or recovered. It may not be durable yet."""
         return self._mark
 
     @property
@@ -189,27 +189,27 @@ class Wal:
         return self._durable_mark
 
     def first_index(self) -> int:
-        """The first index that can be read."""
+        """Return the first index that can be read."""
         return self._index.base_index + 1
 
     def last_index(self) -> int:
-        """The last index handed over; ``first_index() - 1`` when the log is empty."""
+        """Return the last appended index, or ``first_index() - 1`` if the log is empty."""
         return self._index.last_index
 
     def term(self, index: int) -> int:
-        """Term of an entry, or of ``first_index() - 1``; raises `Compacted` or `Unavailable`."""
+        """Return the term of an entry, or of ``first_index() - 1``. Raises `Compacted` or `Unavailable`."""
         return self._index.term(index)
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
-        """Entries of [lo, hi), as many as fit ``max_bytes`` of records, at least one.
+        """Return entries from [lo, hi) up to ``max_bytes`` of records, but always at least one.
 
-        Raises `Compacted`, `Unavailable`, or `CorruptLog` when what the disk returns is not what was written.
+        Raises `Compacted`, `Unavailable`, or `CorruptLog` if the data on disk is damaged.
         """
         index = self._index
         if lo <= index.base_index:
-            raise Compacted(f"entry {lo} was compacted; the log starts behind {index.base_index}")
+            raise Compacted(f"entry {lo} was compacted; the log starts after {index.base_index}")
         if hi > index.last_index + 1:
-            raise Unavailable(f"entry {hi - 1} is behind the end of the log, {index.last_index}")
+            raise Unavailable(f"entry {hi - 1} is beyond the last log entry, {index.last_index}")
         assert lo < hi
         in_memory = index.window.first_index
         if lo >= in_memory:
@@ -221,29 +221,29 @@ class Wal:
             found += index.window.get(after, hi, left)
         return found
 
-    # --- changing it --------------------------------------------------------------------------------------------
+    # --- writing ------------------------------------------------------------------------------------------------
 
     def append(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None] | None = None
     ) -> None:
-        """Queue for writing and return at once; the entries are readable from now on. Call on the event loop.
+        """Queue a write and return at once. The entries are readable immediately. Call this on the event loop.
 
-        An entry whose index is not behind the end cuts the log there first. ``on_durable`` runs on the event loop once
-        everything given here, and before, is on disk; after a failure it never runs. Raises `InvalidAppend` (nothing
-        changed) or the `WriteFailed` that killed the log.
+        An entry at or below the last index first truncates the log there. ``on_durable`` runs on the event loop once
+        this and all earlier requests are on disk, and never after a failure. Raises `InvalidAppend` (nothing changed)
+        or the `WriteFailed` that stopped the log.
         """
         flusher = self._flusher or self._start()
         self._submit(flusher, self._request(hard_state, entries, None, on_durable))
 
     def append_now(self, hard_state: HardState | None, entries: Sequence[Entry]) -> bool:
-        """Write at once on the calling thread, if that will be quick; everything is on disk then. Else change nothing.
+        """Write durably on the calling thread if that will be quick. Otherwise change nothing and return False.
 
-        Handing a request to another thread and being woken by it costs about as much as a fast disk takes to write it.
-        It is quick when nothing is under way, no segment has to be opened, and the disk took less than ``quick_s`` the
-        last time. What a disk that turns slow can hold up is therefore one write. For those who have nothing better to
-        do meanwhile: a follower has not, a leader only while little is under way.
+        Handing a request to another thread costs about as much as a fast disk takes to write it. A write counts as
+        quick if no other is in flight, no segment has to be opened, and the last sync took less than ``quick_s``. A
+        disk that turns slow can therefore block the caller for only one write. This suits callers with nothing else to
+        do meanwhile: a follower, or a leader under light load.
 
-        Raises what `append` raises, and `WriteFailed`.
+        Raises the same errors as `append`, and `WriteFailed`.
         """
         self._check_alive()
         if self._pending or self.metrics.last_sync_s >= self._quick_s or self._flusher is None:
@@ -269,11 +269,11 @@ class Wal:
     def mark(
         self, index: int, term: int, conf: bytes, *, keep: int = 0, on_durable: Callable[[], None] | None = None
     ) -> None:
-        """Record that the state up to ``index`` is durable elsewhere, and let the log before it go. Returns at once.
+        """Record that the state up to ``index`` is durable elsewhere, and compact the log. Returns at once.
 
-        All but the last ``keep`` entries up to ``index`` disappear from the log now, their segments once the mark is
-        durable. A mark behind the end, or with another term than the entry there, discards the whole log (that is
-        what installing a snapshot does).
+        Entries up to ``index``, except the last ``keep``, leave the log now; their segments are removed once the mark
+        is durable. A mark beyond the end of the log, or whose term differs from the entry at that index, discards the
+        whole log, as installing a snapshot requires.
         """
         flusher = self._flusher or self._start()
         self._submit(flusher, self._mark_request(LogMark(index, term, conf), keep, on_durable))
@@ -283,16 +283,16 @@ class Wal:
         self._write_blocking(self._mark_request(LogMark(index, term, conf), keep, None), _BLOCKING_TIMEOUT_S)
 
     def compact(self, index: int) -> None:
-        """Let the entries up to and including ``index`` go, at most up to the mark."""
+        """Discard the entries up to and including ``index``, but not beyond the mark."""
         self._index.compact(min(index, self._mark.index))
         self._drop_segments()
 
     def size_bytes(self) -> int:
-        """Disk space of the segments that are in use."""
+        """Return the disk space of the segments in use."""
         return sum(header.segment_bytes for header in self._segments)
 
     def has_space_for(self, size_bytes: int) -> bool:
-        """Whether entries of so many bytes, behind all that is queued, surely need not wait for space on the disk."""
+        """Return whether ``size_bytes`` of entries, on top of all queued writes, fit without waiting for space."""
         if self._pool.problem is None:
             return True
         sizes = [size_bytes, *(request.size_bytes for request in self._pending)]
@@ -300,14 +300,14 @@ class Wal:
 
     @property
     def space_problem(self) -> StorageError | None:
-        """Why the next segment cannot be prepared, if it cannot."""
+        """The error that prevents preparing the next segment, if any."""
         return self._pool.problem
 
     def close(self, timeout_s: float = 10.0) -> None:
-        """Write what is queued, run the callbacks, release the directory. Blocks up to ``timeout_s``; idempotent.
+        """Finish queued writes, run their callbacks and unlock the directory. Blocks up to ``timeout_s``; idempotent.
 
-        Raises `WriteFailed` when the disk does not answer in time: the directory then stays locked until the process
-        ends, because the write may still be under way.
+        Raises `WriteFailed` on timeout. The directory then stays locked until the process exits, because the write may
+        still be in progress.
         """
         if self._closed:
             return
@@ -335,7 +335,7 @@ class Wal:
         mark: MarkChange | None,
         on_durable: Callable[[], None] | None,
     ) -> AppendRequest:
-        """Check, then take into the index: from here on the request is part of the log."""
+        """Validate a request and add it to the index, which makes it part of the log."""
         self._check_alive()
         last = self._index.last_index
         if entries:
@@ -343,7 +343,7 @@ class Wal:
             last = entries[-1].index
         if hard_state is not None:
             if hard_state.commit > last:
-                raise InvalidAppend(f"the commit index {hard_state.commit} is behind the end of the log, {last}")
+                raise InvalidAppend(f"the commit index {hard_state.commit} is beyond the last log entry, {last}")
             if hard_state.term < self._hard_state.term:
                 raise InvalidAppend(f"the term cannot go back from {self._hard_state.term} to {hard_state.term}")
             self._hard_state = hard_state
@@ -385,7 +385,7 @@ class Wal:
         return request
 
     def _disown(self, index: int) -> None:
-        """Entries from ``index`` on are cut off: those still on their way will never get a place in the index."""
+        """Mark in-flight entries from ``index`` on as truncated, so that they never get a location in the index."""
         for request in reversed(self._pending):
             if not request.live:
                 continue
@@ -416,7 +416,7 @@ class Wal:
         self._complete(request)
 
     def _start(self) -> Flusher:
-        """The first `append` starts the workers and binds the log to the running event loop."""
+        """Start the workers and bind the log to the running event loop, on the first `append`."""
         self._loop = asyncio.get_running_loop()
         self._pool.start(self._workers, self._space_changed)
         self._flusher = Flusher(self._writer.write, self._wake, self._workers)
@@ -433,11 +433,11 @@ class Wal:
     # --- completions --------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        """Called by the flusher thread after each group, and after its failure."""
+        """Schedule `_reap`. The flusher thread calls this after each group and after a failure."""
         self._call_owner(self._reap)
 
     def _space_changed(self, problem: WriteFailed | None) -> None:
-        """Called by the pool thread."""
+        """Pass a change in disk space from the pool thread to ``on_space``."""
         self._call_owner(lambda: self.on_space(problem))
 
     def _call_owner(self, call: Callable[[], None]) -> None:
@@ -445,7 +445,7 @@ class Wal:
         try:
             self._loop.call_soon_threadsafe(call)
         except RuntimeError:
-            pass  # the loop is closed: nobody is left to be told
+            pass  # the loop is closed, so there is nothing to notify
 
     def _reap(self) -> None:
         """Take finished requests back, in order, and run their callbacks. Runs on the owner thread."""
@@ -468,7 +468,7 @@ class Wal:
             self.on_fatal(flusher.failure)
 
     def _complete(self, request: AppendRequest) -> None:
-        """A request is durable: its entries get their places, a mark takes effect on the segments."""
+        """Record the locations of a durable request's entries, and drop the segments that its mark frees."""
         assert self._pending[0] is request
         self._pending.popleft()
         self._room_bytes = request.room_bytes
@@ -487,11 +487,11 @@ class Wal:
         self._index.locate(locations)
 
     def _drop_segments(self) -> None:
-        """Remove the segments all of whose entries are compacted. The newest is never removed.
+        """Remove the segments whose entries are all compacted. The newest segment is never removed.
 
-        A segment may go when the log, at the moment its successor was opened, ended at or below the compaction point:
-        then nothing that is still needed lies in it, and the successor's header repeats the rest. The mark that says
-        so must be durable first.
+        A segment can be removed if, when its successor was opened, the log ended at or below the compaction point. It
+        then holds no needed entries, and the successor's header repeats the remaining state. The mark must be durable
+        first.
         """
         limit = min(self._index.base_index, self._durable_mark)
         doomed: list[Path] = []
@@ -504,4 +504,4 @@ class Wal:
 
 
 def _ignore(_: StorageError | None) -> None:
-    """No listener."""
+    """Do nothing; the default callback."""

@@ -1,4 +1,4 @@
-"""What can go wrong with a data directory, each as a class that says what is known and what to do."""
+"""Errors of the data directory, with hints for the operator."""
 
 import errno
 from pathlib import Path
@@ -28,7 +28,7 @@ class UnsupportedFormat(ConfigError):
 
 
 class CorruptLog(StorageError):
-    """Bytes that were acknowledged as durable are not what was written. Never repaired by guessing."""
+    """Data that was acknowledged as durable is corrupt. It is never repaired automatically."""
 
     def __init__(self, file: str, offset: int, what: str, *, hint: str = _REJOIN) -> None:
         super().__init__(f"{file}, byte {offset}: {what}", hint=hint)
@@ -49,7 +49,7 @@ class CorruptState(StorageError):
 
 
 class WriteFailed(StorageError):
-    """A write or sync failed. What reached the disk is unknown, so the process must end; a restart finds out."""
+    """A write or sync failed. The state on disk is unknown, so the process must exit and recover on restart."""
 
 
 class DiskFull(WriteFailed):
@@ -57,7 +57,7 @@ class DiskFull(WriteFailed):
 
 
 class NoSegment(DiskFull):
-    """There is no space for a further segment of the log. Nothing was written, so it may be tried again."""
+    """There is no space for another log segment. Nothing was written, so the write can be retried."""
 
 
 class InvalidAppend(StorageError):
@@ -65,18 +65,19 @@ class InvalidAppend(StorageError):
 
 
 def is_full(error: BaseException | None) -> bool:
-    """Whether there was no space: on the disk, within a quota, or up to the largest size of a file."""
+    """Return whether the error means a full disk, an exceeded quota or the file size limit."""
     return isinstance(error, DiskFull) or (
         isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
     )
 
 
 def write_error(action: str, error: OSError) -> WriteFailed:
-    """Translate an ``OSError`` of a write path. ``action`` says what was tried, to which file."""
+    """Convert the ``OSError`` of a write. ``action`` describes the operation and names the file."""
     reason = error.strerror or str(error)
     if is_full(error):
-        return DiskFull(f"{action} failed: {reason}", hint="free space or raise the limit, then start the member again")
+        hint = "free disk space or raise the limit, then restart the member"
+        return DiskFull(f"{action} failed: {reason}", hint=hint)
     return WriteFailed(
         f"{action} failed: {reason}",
-        hint="check the disk and the kernel log; start the member again only on a disk that works",
+        hint="check the disk and the kernel log; restart the member only on a healthy disk",
     )

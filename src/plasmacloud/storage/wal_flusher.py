@@ -1,14 +1,13 @@
-"""The job that waits for the disk, so that the event loop does not.
+"""The background job that writes and syncs the log, so that the event loop does not wait for the disk.
 
-Requests go in through a queue; each piece of work takes everything that is there and writes it as one group, and its
-report hands the finished requests back with one wake-up of the event loop. While a sync runs, the next group collects:
-that is group commit, and it adapts to the speed of the disk by itself.
+Each piece of work takes the queued requests, writes them as one group, and returns them with a single wakeup of the
+event loop. The next group accumulates during the sync. This is group commit, which adapts to the speed of the disk.
 
-After a failed write or sync nothing is known about what is on the disk, and on Linux a second fsync may report
-success for data that was dropped. So the first failure ends the job: no later request is written or acknowledged.
+After a failed write or sync the state on disk is unknown, and on Linux a second fsync may report success for dropped
+data. The first failure therefore ends the job: no later request is written or acknowledged.
 
-No space for the next segment is no such failure, for nothing was written then. What still fits the open segment is
-written one by one; from the first request that does not, everything waits for space.
+Lack of space for the next segment is not such a failure, because nothing was written. Requests that still fit the open
+segment are written one by one; the first that does not fit, and all later ones, wait for space.
 """
 
 import threading
@@ -22,11 +21,11 @@ from plasmacloud.storage.wal_writer import AppendRequest
 from plasmacloud.storage.workers import Report, Workers
 
 _MAX_GROUP_BYTES = 4 * 1024 * 1024
-_SPACE_S = 0.5  # so often it is looked for space again
+_SPACE_RETRY_S = 0.5  # retry interval while the disk is full
 
 
 class Flusher:
-    """Has a worker run ``write``. ``done`` holds finished requests in order until the owner takes them."""
+    """Runs ``write`` on a worker. ``done`` holds finished requests, in order, until the owner takes them."""
 
     def __init__(
         self, write: Callable[[Sequence[AppendRequest]], None], notify: Callable[[], None], workers: Workers
@@ -43,7 +42,7 @@ class Flusher:
         self._worker = workers.start("wal-flusher", self._write_group)
 
     def submit(self, request: AppendRequest) -> None:
-        """Hand over a request; returns at once."""
+        """Queue a request and return at once."""
         self._queue.append(request)
         self._worker.wake()
 
@@ -62,7 +61,7 @@ class Flusher:
             raise self.failure
 
     def stop(self, timeout_s: float) -> bool:
-        """Write what is queued, if there is space, then end; False when that took longer than ``timeout_s``."""
+        """Write the queued requests if there is space, then stop. Return False on timeout."""
         self._stopping = True
         return self._worker.stop(timeout_s)
 
@@ -94,10 +93,10 @@ class Flusher:
     def _put_back(self, group: list[AppendRequest]) -> Report | None:
         self._one_by_one = len(group) > 1
         if self._stopping and not self._one_by_one:
-            self._queue.clear()  # nobody was told that it is written, and nobody will be
+            self._queue.clear()  # never acknowledged, so safe to drop
             return None
         self._queue.extendleft(reversed(group))
-        return self._worker.wake if self._one_by_one else partial(self._worker.wake, _SPACE_S)
+        return self._worker.wake if self._one_by_one else partial(self._worker.wake, _SPACE_RETRY_S)
 
     def _report(self) -> None:
         group, self._group = self._group, []

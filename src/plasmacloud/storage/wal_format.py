@@ -1,17 +1,16 @@
-"""The bytes of the write-ahead log: segments, groups, records. Pure: bytes in, values out.
+"""The write-ahead log format: encoding and decoding of segments, groups and records, without I/O.
 
-A **segment** is a file of fixed size, filled with zeros before use. It starts with a header that names its owner and
-repeats the state of the log at that point (hard state, log mark, last index), so that any run of newest segments can
-be understood without the older ones. Behind the header come **groups**. A group is one write followed by one sync; it
-is therefore the unit that a power loss can tear. A group holds **records**: log entries exactly as `storage.entry`
-encodes them, and state records in the same frame with kinds of their own. Every record carries its CRC-32.
+A **segment** is a fixed-size file, zero-filled before use. Its header names the owner and repeats the state of the log
+at that point (hard state, log mark, last index), so that the newest segments can be read without the older ones. The
+header is followed by **groups**. A group is one write followed by one sync, and so the unit that a power loss can tear.
+A group holds **records**: log entries as `storage.entry` encodes them, and state records with the same framing but
+their own kinds. Every record has a CRC-32.
 
 Groups start on 512-byte boundaries, so a write never touches a sector that holds acknowledged bytes.
 
-Each segment draws a random **salt** that goes into the checksum of its group headers. Only this segment's writer can
-produce a valid group header, which makes two decisions of the recovery safe: bytes of a client's value that look like
-a group are never taken for one, and a valid header found behind damaged bytes proves that a later group was written,
-hence that the damaged one had been acknowledged.
+Each segment has a random **salt** that seeds the checksum of its group headers, so only its writer can produce a valid
+group header. Recovery relies on this twice: a client's value that looks like a group is never mistaken for one, and a
+valid header after damaged bytes proves that a later group was written, and hence that the damaged one was acknowledged.
 
 All integers are little endian.
 """
@@ -32,8 +31,8 @@ GROUP_MAGIC = b"PGRP"
 MAX_CONF_BYTES = 1024 * 1024
 
 KIND_HARD_STATE = 0x80
-KIND_MARK = 0x81  # the log goes on
-KIND_RESET = 0x82  # a mark that discards the whole log, which continues behind it
+KIND_MARK = 0x81  # a mark that keeps the log
+KIND_RESET = 0x82  # a mark that discards the whole log, which continues after it
 
 # magic, crc, version, header bytes | segment, segment bytes, cluster, member, salt, first sequence, last index, last
 # term | hard state term, vote, commit | mark index, term; the conf follows
@@ -53,22 +52,22 @@ assert GROUP_HEADER_BYTES <= BLOCK_BYTES
 
 
 class BadBytes(StorageError):
-    """The bytes are not what they should be; the message says why. The caller knows the file and what follows."""
+    """Log data is malformed or corrupt. The caller adds the file name and decides on the consequences."""
 
 
 class UnknownKind(BadBytes):
-    """A record is whole, and of a kind that only a newer version knows."""
+    """A valid record has a kind that only a newer version understands."""
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Who owns a data directory."""
+    """The cluster and member that own a data directory."""
 
     cluster_id: int
     member_id: int
 
 
 class LogMark(msgspec.Struct, frozen=True):
-    """The state up to and including ``index`` is durable elsewhere; ``conf`` is the configuration at that index."""
+    """The point up to which the state is durable outside the log. ``conf`` is the configuration at ``index``."""
 
     index: int = 0
     term: int = 0
@@ -90,12 +89,12 @@ class SegmentHeader(msgspec.Struct, frozen=True):
 
     @property
     def padded_bytes(self) -> int:
-        """Where the first group starts."""
+        """The offset of the first group."""
         return padded(SEGMENT_HEADER_BYTES + len(self.mark.conf))
 
 
 class GroupHeader(NamedTuple):
-    """What a valid group header says."""
+    """The fields of a valid group header."""
 
     sequence: int
     payload_bytes: int
@@ -103,7 +102,7 @@ class GroupHeader(NamedTuple):
 
 
 class Record(NamedTuple):
-    """One record of a group: where it lies and what it says. ``data`` is empty for entries, which stay on disk."""
+    """One decoded record of a group and its location. ``data`` is empty for entries, which stay on disk."""
 
     kind: int
     term: int
@@ -114,12 +113,12 @@ class Record(NamedTuple):
 
 
 def padded(size_bytes: int) -> int:
-    """The size rounded up to whole blocks."""
+    """Round a size up to whole blocks."""
     return -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    """The header with its padding."""
+    """Encode a segment header, including its padding."""
     conf = header.mark.conf
     assert len(conf) <= MAX_CONF_BYTES
     size_bytes = SEGMENT_HEADER_BYTES + len(conf)
@@ -137,9 +136,9 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(data: bytes) -> tuple[int, SegmentHeader | None]:
-    """The format version, and the header when this code can read that version; raises `BadBytes`.
+    """Return the format version and the header, which is None for an unknown version. Raises `BadBytes`.
 
-    Magic, checksum, version and header size keep their place in every version.
+    Magic, checksum, version and header size are at the same offsets in every version.
     """
     if len(data) < SEGMENT_HEADER_BYTES:
         raise BadBytes(f"the file ends inside the segment header ({len(data)} bytes)")
@@ -148,7 +147,7 @@ def decode_segment_header(data: bytes) -> tuple[int, SegmentHeader | None]:
     if magic != SEGMENT_MAGIC:
         raise BadBytes("not a log segment: the magic bytes are wrong")
     if not _SEGMENT_CRC_FROM < size_bytes <= len(data):
-        raise BadBytes(f"the segment header claims {size_bytes} bytes")
+        raise BadBytes(f"the segment header has an invalid size of {size_bytes} bytes")
     if crc32(memoryview(data)[_SEGMENT_CRC_FROM:size_bytes]) != crc:
         raise BadBytes("the segment header has a wrong checksum")
     if version != FORMAT_VERSION:
@@ -162,18 +161,18 @@ def decode_segment_header(data: bytes) -> tuple[int, SegmentHeader | None]:
 
 
 def salt_seed(salt: int) -> int:
-    """Start value of the group header checksums of a segment."""
+    """Return the initial value of a segment's group header checksums."""
     return crc32(_U64.pack(salt))
 
 
 def encode_group_header(seed: int, segment: int, sequence: int, payload_bytes: int, records: int) -> bytes:
-    """Header of a group; the payload follows at once, then zeros up to the next block."""
+    """Encode a group header. The payload follows directly, padded with zeros to a whole block."""
     body = _GROUP_BODY.pack(segment, sequence, payload_bytes, records)
     return GROUP_MAGIC + crc32(body, seed).to_bytes(4, "little") + body
 
 
 def decode_group_header(data: bytes, offset: int, seed: int, segment: int) -> GroupHeader | None:
-    """The group header at ``offset``, or None when there is no valid one of this segment."""
+    """Decode the group header at ``offset``. Return None unless it is valid for this segment."""
     if offset + GROUP_HEADER_BYTES > len(data):
         return None
     magic, crc, number, sequence, payload_bytes, records = _GROUP_HEADER.unpack_from(data, offset)
@@ -183,43 +182,43 @@ def decode_group_header(data: bytes, offset: int, seed: int, segment: int) -> Gr
 
 
 def group_size_bytes(payload_bytes: int) -> int:
-    """Bytes a group takes in its segment."""
+    """Return the space that a group occupies in its segment."""
     return padded(GROUP_HEADER_BYTES + payload_bytes)
 
 
 def encode_hard_state(state: HardState) -> bytes:
-    """A hard state record: commit in the place of the index, the vote as data."""
+    """Encode a hard state record, with the commit index in the index field and the vote as data."""
     return _record(KIND_HARD_STATE, state.term, state.commit, _U64.pack(state.vote))
 
 
 def decode_hard_state(record: Record) -> HardState:
-    """The hard state of a record of kind `KIND_HARD_STATE`."""
+    """Decode a record of kind `KIND_HARD_STATE`."""
     if len(record.data) != _U64.size:
         raise BadBytes(f"the hard state record at byte {record.offset} has {len(record.data)} bytes of data")
     return HardState(record.term, _U64.unpack(record.data)[0], record.index)
 
 
 def encode_mark(mark: LogMark, *, reset: bool) -> bytes:
-    """A log mark record."""
+    """Encode a log mark record."""
     assert len(mark.conf) <= MAX_CONF_BYTES
     return _record(KIND_RESET if reset else KIND_MARK, mark.term, mark.index, mark.conf)
 
 
 def decode_payload(data: bytes, offset: int, group: GroupHeader) -> list[Record]:
-    """The records of the group whose payload starts at ``offset``, checksums verified.
+    """Decode and verify the records of the group whose payload starts at ``offset``.
 
-    Raises `BadBytes`, and `UnknownKind` for a whole record of a later version.
+    Raises `BadBytes`, or `UnknownKind` for a valid record from a newer version.
     """
     end = offset + group.payload_bytes
     if end > len(data):
-        raise BadBytes(f"group {group.sequence} claims {group.payload_bytes} bytes, which are not in the file")
+        raise BadBytes(f"group {group.sequence} claims {group.payload_bytes} bytes, past the end of the file")
     records: list[Record] = []
     view = memoryview(data)
     unpack = RECORD_HEADER.unpack_from
     while offset < end:
         body_at = offset + RECORD_HEADER_BYTES
         if body_at > end:
-            raise BadBytes(f"group {group.sequence}: a record header at byte {offset} is cut short")
+            raise BadBytes(f"group {group.sequence}: a record header at byte {offset} is truncated")
         crc, size, term, index, kind = unpack(data, offset)
         after = body_at + size
         if after > end:

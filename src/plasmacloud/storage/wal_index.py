@@ -1,11 +1,10 @@
-"""Where each entry of the log is, and what its term is, in little memory.
+"""A compact in-memory index of the location and term of each log entry.
 
-A log can hold millions of entries behind the newest; an object for each would cost hundreds of megabytes and long
-garbage collections. Per entry this keeps eight bytes (segment and offset, packed); terms are kept as runs, because a
-term lasts for thousands of entries; and only the newest entries, up to a limit in bytes, stay in memory as objects,
-since followers and the state machine almost always want those.
+A log can hold millions of entries, and one object each would cost hundreds of megabytes and long garbage collections.
+The index keeps eight bytes per entry (packed segment and offset) and run-length encodes the terms. Only the newest
+entries, up to a size limit, stay in memory as objects, since followers and the state machine mostly need those.
 
-Not thread-safe on purpose: one thread owns the index (the event loop's, or the only one).
+The index is deliberately not thread-safe: a single thread, normally the event loop's, owns it.
 """
 
 from array import array
@@ -19,24 +18,24 @@ _HOLE_LIMIT = 4096
 
 
 def pack_location(segment: int, offset: int) -> int:
-    """Segment number and byte offset as one 64-bit number."""
+    """Pack a segment number and byte offset into one 64-bit number."""
     assert 0 <= offset < 1 << 32
     assert 0 < segment < 1 << 32
     return segment << 32 | offset
 
 
 def unpack_location(location: int) -> tuple[int, int]:
-    """Segment number and byte offset."""
+    """Return the segment number and byte offset of a packed location."""
     return location >> 32, location & 0xFFFFFFFF
 
 
 def memory_bytes(entry: Entry) -> int:
-    """What an entry costs in the window: its data is there twice, alone and inside the record."""
+    """Return an entry's memory use in the window. Its data is held twice: on its own and inside the record."""
     return 2 * len(entry.record) + _ENTRY_OVERHEAD_BYTES
 
 
 class EntryWindow:
-    """The newest entries as objects: a list whose dead front is cut off now and then."""
+    """A cache of the newest entries, in a list whose evicted prefix is trimmed occasionally."""
 
     def __init__(self, next_index: int) -> None:
         self._list: list[Entry | None] = []
@@ -50,7 +49,7 @@ class EntryWindow:
         return self._next - (len(self._list) - self._head)
 
     def clear(self, next_index: int) -> None:
-        """Forget everything; the next entry will have this index."""
+        """Drop all entries, and expect ``next_index`` next."""
         self._list, self._head, self._next, self.size_bytes = [], 0, next_index, 0
 
     def extend(self, entries: Sequence[Entry], record_bytes: int) -> None:
@@ -61,7 +60,7 @@ class EntryWindow:
         self.size_bytes += 2 * record_bytes + len(entries) * _ENTRY_OVERHEAD_BYTES
 
     def truncate(self, index: int) -> None:
-        """Drop the entry ``index`` and all behind it."""
+        """Drop the entries from ``index`` on."""
         if index <= self.first_index:
             self.clear(index)
             return
@@ -71,7 +70,7 @@ class EntryWindow:
         self._next = index
 
     def shrink(self, limit_bytes: int, last_index: int) -> None:
-        """Drop the oldest entries, but none behind ``last_index``, until at most ``limit_bytes`` are held."""
+        """Drop the oldest entries, but none after ``last_index``, until at most ``limit_bytes`` are held."""
         entries, head = self._list, self._head
         stop = len(entries) - max(self._next - 1 - last_index, 0)
         while head < stop and self.size_bytes > limit_bytes:
@@ -86,7 +85,7 @@ class EntryWindow:
         self._head = head
 
     def get(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
-        """Entries of [lo, hi), as many as fit ``max_bytes`` of records, at least one."""
+        """Return entries from [lo, hi) up to ``max_bytes`` of records, but always at least one."""
         assert self.first_index <= lo < hi <= self._next
         start = len(self._list) - (self._next - lo)
         found: list[Entry] = []
@@ -100,10 +99,10 @@ class EntryWindow:
 
 
 class LogIndex:
-    """Terms, locations and the window over the entries (base_index, last_index].
+    """Terms, locations and the entry window for the indexes (base_index, last_index].
 
-    ``located_last`` <= ``last_index``: entries behind it were handed over for writing and are not known to be durable;
-    they have no location yet and are pinned in the window.
+    Entries after ``located_last`` have been submitted but are not known to be durable. They have no location yet and
+    are pinned in the window.
     """
 
     def __init__(self, base_index: int, base_term: int, window_bytes: int) -> None:
@@ -118,7 +117,7 @@ class LogIndex:
 
     @property
     def located_last(self) -> int:
-        """The last index whose place on disk is known, that is: the last durable one."""
+        """The last index with a known location on disk, which is the last durable one."""
         return self._location_base + len(self._locations) - 1
 
     @property
@@ -127,22 +126,22 @@ class LogIndex:
         return self._run_terms[-1]
 
     def term(self, index: int) -> int:
-        """Term of the entry; also known for ``base_index``."""
+        """Return the term of an entry, or of ``base_index``."""
         if index > self.last_index:
-            raise Unavailable(f"entry {index} is behind the end of the log, {self.last_index}")
+            raise Unavailable(f"entry {index} is beyond the last log entry, {self.last_index}")
         if index >= self._run_starts[-1]:
             return self._run_terms[-1]
         if index < self.base_index:
-            raise Compacted(f"entry {index} was compacted; the log starts behind {self.base_index}")
+            raise Compacted(f"entry {index} was compacted; the log starts after {self.base_index}")
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def location(self, index: int) -> int:
-        """Packed location of a durable entry."""
+        """Return the packed location of a durable entry."""
         assert self.base_index < index <= self.located_last
         return self._locations[index - self._location_base]
 
     def append(self, entries: Sequence[Entry], record_bytes: int) -> None:
-        """Add entries whose place is not known yet; the first may cut the log. Terms never go back."""
+        """Add entries that have no location yet, truncating the log if they overlap it. Terms never decrease."""
         first = entries[0].index
         if first <= self.last_index:
             self.truncate(first)
@@ -158,7 +157,7 @@ class LogIndex:
         self.last_index = entries[-1].index
 
     def truncate(self, index: int) -> None:
-        """Drop the entry ``index`` and all behind it."""
+        """Drop the entries from ``index`` on."""
         assert self.base_index < index <= self.last_index
         self.last_index = index - 1
         self.window.truncate(index)
@@ -168,17 +167,17 @@ class LogIndex:
         del self._run_terms[keep:]
 
     def locate(self, locations: "array[int]") -> None:
-        """The next entries became durable at these places. May let old entries go from the window."""
+        """Record the locations of the next durable entries, and evict old entries if the window is too large."""
         self._locations.extend(locations)
         assert self.located_last <= self.last_index
         if self.window.size_bytes > self._window_bytes:
             self.window.shrink(self._window_bytes, self.located_last)
 
     def recover_entry(self, index: int, term: int, location: int) -> None:
-        """Add an entry found on disk. Replay may cut below the base of the oldest segment kept.
+        """Add an entry found on disk during replay. It may truncate the log below the oldest segment's base.
 
-        Such a cut, and the entries behind it up to the old base, are below the mark for which older segments were
-        removed: their terms matter, their contents do not.
+        Such an entry, and its successors up to the old base, lie below the mark for which older segments were removed.
+        Their terms matter, but their contents do not.
         """
         if index <= self.last_index:
             if index <= self.base_index:
@@ -192,11 +191,11 @@ class LogIndex:
         self.last_index = index
 
     def recovered(self) -> None:
-        """End of the replay: nothing is in the window yet."""
+        """Finish the replay, leaving the window empty."""
         self.window.clear(self.last_index + 1)
 
     def compact(self, index: int) -> None:
-        """Forget the entries up to and including ``index``; only durable ones can go."""
+        """Drop the durable entries up to and including ``index``."""
         index = min(index, self.located_last)
         if index <= self.base_index:
             return
@@ -212,7 +211,7 @@ class LogIndex:
         self.window.shrink(-1, index)
 
     def reset(self, index: int, term: int) -> None:
-        """Forget all entries; the log continues behind ``index``."""
+        """Drop all entries. The log continues after ``index``."""
         self.base_index = self.last_index = index
         self._run_starts, self._run_terms = [index], [term]
         self._locations = array("Q")

@@ -1,4 +1,4 @@
-"""What a log counts about its writes."""
+"""Write metrics of the write-ahead log."""
 
 import msgspec
 

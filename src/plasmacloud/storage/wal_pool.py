@@ -1,14 +1,13 @@
-"""Empty segments, made before they are needed, and old ones, removed when nobody waits.
+"""Background preallocation of new log segments and removal of old ones.
 
-Both jobs are slow (writing and syncing zeros, freeing blocks) and neither may delay an append, so a worker in the
-background does them. A segment under construction has a temporary name that recovery deletes; it gets its real name
-only after its header is durable. A file with a segment's name is therefore always a whole segment, and anything else
-is damage.
+Both are slow (writing and syncing zeros, freeing blocks) and must not delay an append, so a worker does them. A segment
+under construction has a temporary name, which recovery deletes, and gets its real name only after its header is
+durable. A file with a segment name is therefore either a whole segment or damaged.
 
-A disk that fills up is noticed here first, one segment before an append would have to wait: `problem` is set and the
-callback called, while appends go on into the space that is already reserved.
+A full disk is noticed here first, one segment before an append would have to wait: `problem` is set and the callback is
+called, while appends continue into the space already reserved.
 
-A group that is larger than a segment gets one of its own size, made when it is needed.
+A group that is larger than a segment gets a segment of its own size, created on demand.
 """
 
 import threading
@@ -36,7 +35,7 @@ class PreparedSegment:
 
 
 class SegmentPool:
-    """Prepares the next segment and removes old ones; inline until `start` is called. Any thread."""
+    """Prepares the next segment and removes old ones, inline until `start` is called. Thread-safe."""
 
     def __init__(self, disk: Disk, directory: Path, segment_bytes: int) -> None:
         self._disk = disk
@@ -56,24 +55,24 @@ class SegmentPool:
 
     @property
     def problem(self) -> WriteFailed | None:
-        """Why the segment that is needed, or the next one, cannot be prepared."""
+        """The error that prevents preparing the required or next segment, if any."""
         return self._large_problem or self._next_problem
 
     def remove_leftovers(self) -> None:
-        """Delete what an earlier process was preparing when it died."""
+        """Delete the temporary segments left by an earlier process."""
         for name in self._disk.list_directory(self._directory):
             if name.endswith(PREPARED_SUFFIX):
                 self._disk.remove(self._directory / name)
 
     def start(self, workers: Workers, on_problem: Callable[[WriteFailed | None], None]) -> None:
-        """Work in the background from now on. ``on_problem`` is called there: an error, or None when it is over."""
+        """Start the background worker, which calls ``on_problem`` with an error, or with None once it clears."""
         assert self._worker is None
         self._on_problem = on_problem
         self._worker = workers.start("wal-pool", self._work)
         self._worker.wake()
 
     def stop(self, timeout_s: float) -> bool:
-        """Stop the worker, finish removals, drop the prepared segment; False when the worker did not end in time."""
+        """Stop the worker, finish removals and drop the prepared segment. Return False on timeout."""
         with self._changed:
             self._stopping = True
         if self._worker is not None and not self._worker.stop(timeout_s):
@@ -92,10 +91,10 @@ class SegmentPool:
         return True
 
     def take(self, size_bytes: int = 0, *, divisible: bool = False) -> PreparedSegment:
-        """A prepared segment of at least so many bytes; makes one in the calling thread when none is ready.
+        """Return a prepared segment of at least ``size_bytes``, creating one on the calling thread if none is ready.
 
-        ``divisible``: without so much space, less will do. Raises `NoSegment`, after which it may be called again, or
-        `WriteFailed`.
+        ``divisible`` means that the caller can split its group, so failing to create an oversized segment is not
+        recorded as a `problem`. Raises `NoSegment`, after which the call may be retried, or `WriteFailed`.
         """
         if size_bytes > self._segment_bytes:
             return self._take_large(size_bytes, divisible)
@@ -120,10 +119,10 @@ class SegmentPool:
             raise problem from error
         finally:
             self._large_problem = None if divisible else problem
-            self._tell(before)
+            self._notify_problem(before)
 
     def remove(self, paths: list[Path]) -> None:
-        """Remove segments, oldest first; in the background once that works."""
+        """Remove segments, oldest first, in the background if the worker is running."""
         with self._changed:
             self._doomed.extend(paths)
         if self._worker is None:
@@ -161,9 +160,9 @@ class SegmentPool:
         before, self._next_problem = self.problem, problem
         if problem is not None and self._worker is not None:
             self._worker.wake(_RETRY_S)
-        self._tell(before)
+        self._notify_problem(before)
 
-    def _tell(self, before: WriteFailed | None) -> None:
+    def _notify_problem(self, before: WriteFailed | None) -> None:
         problem = self.problem
         if self._on_problem is not None and (before is None) != (problem is None):
             self._on_problem(problem)
@@ -192,7 +191,7 @@ class SegmentPool:
             pass  # the next start removes it
 
     def _remove_doomed(self) -> None:
-        """Each removal is made durable before the next, so that a crash leaves no hole in the sequence."""
+        """Remove queued segments, syncing after each so that a crash leaves no gap in the sequence."""
         while True:
             with self._changed:
                 if not self._doomed:

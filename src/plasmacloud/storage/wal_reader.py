@@ -1,7 +1,7 @@
-"""Reading old entries back from the segments, verified.
+"""Verified reads of old log entries from the segments.
 
-A follower that fell behind, or a restart, reads entries that left the memory window long ago. Every record's
-checksum, index and term are compared with what the log knows, because what is read here may be sent to other members.
+A lagging follower or a restart needs entries that have left the in-memory window. Each record's checksum, index and
+term are verified, because the entries may be sent to other members.
 """
 
 from collections import OrderedDict
@@ -28,7 +28,7 @@ class SegmentReader:
         self._files: OrderedDict[int, DiskFile] = OrderedDict()
 
     def read(self, index: LogIndex, lo: int, hi: int, max_bytes: int) -> list[Entry]:
-        """Entries of [lo, hi), as many as fit ``max_bytes`` of records, at least one. Raises `CorruptLog`."""
+        """Read entries from [lo, hi) up to ``max_bytes``, but always at least one. Raises `CorruptLog`."""
         found: list[Entry] = []
         chunk, chunk_segment, chunk_at = b"", 0, 0
         left = max_bytes
@@ -60,7 +60,7 @@ class SegmentReader:
         return found
 
     def forget(self, segment: int) -> None:
-        """Close the segment's file; it is about to be removed."""
+        """Close the file of a segment that is about to be removed."""
         file = self._files.pop(segment, None)
         if file is not None:
             file.close()

@@ -1,19 +1,18 @@
-"""Reading the log back: what is whole, what was torn by a crash, and what is damage that nobody may guess about.
+"""Log replay, which distinguishes a tail torn by a crash from damage to acknowledged data.
 
-The writer syncs every group before it starts the next, so after a power loss at most the last group can be
-incomplete, and nothing in it was acknowledged. Hence the rule:
+The writer syncs every group before it starts the next, so after a power loss only the last group can be incomplete, and
+nothing in it was acknowledged. This gives the rules:
 
-- bad bytes with **no** valid group header behind them: the torn end of the log; cut, zeroed, reported;
-- a whole record of a kind that only a newer version knows is neither: the log refuses to open (`UnsupportedFormat`);
-- bad bytes **with** a valid group header behind them, or in a segment that has a successor: the bytes had been
-  acknowledged and are damaged; the log refuses to open (`CorruptLog`).
+- bad bytes with **no** valid group header after them are a torn tail, which is cut off, zeroed and reported;
+- bad bytes **with** a valid group header after them, or in a segment that has a successor, were acknowledged and are
+  damaged: the log refuses to open (`CorruptLog`);
+- a valid record of a kind that only a newer version knows also prevents opening (`UnsupportedFormat`).
 
-A bit that rots inside the very last group looks exactly like a torn write and is cut. To keep that window small the
-log writes an empty group when it is opened and when it is closed: everything before is then followed by a valid
-header.
+Bit rot in the very last group looks exactly like a torn write and is cut off. To keep that window small, the log writes
+an empty group when it is opened and closed, so that all earlier groups are followed by a valid header.
 
-Each segment's header repeats the state of the log at its start. The replay must arrive at the same state, so a lost
-end of an earlier segment, a missing segment or a file from elsewhere is noticed even when every checksum is right.
+Each segment header repeats the state of the log at its start, and the replay must arrive at the same state. A lost end
+of an earlier segment, a missing segment or a foreign file is thus detected even if every checksum is valid.
 """
 
 import re
@@ -58,7 +57,7 @@ _SKIPPED = bytes(_SKIPPED_BYTES)
 
 
 class TornTail(msgspec.Struct, frozen=True):
-    """What was cut from the end of the log: an unfinished, never acknowledged write."""
+    """An incomplete, unacknowledged write that was cut from the end of the log."""
 
     file: str
     offset: int
@@ -66,7 +65,7 @@ class TornTail(msgspec.Struct, frozen=True):
 
 
 class RecoveryReport(msgspec.Struct):
-    """What opening the directory found."""
+    """A summary of what was found when the log was opened."""
 
     created: bool = False
     segments: int = 0
@@ -75,7 +74,7 @@ class RecoveryReport(msgspec.Struct):
 
 
 class Recovered(msgspec.Struct):
-    """The log as the disk holds it."""
+    """The state of the log after replay."""
 
     index: LogIndex
     hard_state: HardState
@@ -87,12 +86,12 @@ class Recovered(msgspec.Struct):
 
 
 def segment_name(number: int) -> str:
-    """File name of a segment."""
+    """Return the file name of a segment."""
     return f"{number:010d}.wal"
 
 
 def list_segments(disk: Disk, directory: Path) -> list[int]:
-    """Numbers of the segments in the directory, ascending; raises `CorruptLog` when one in between is missing."""
+    """Return the segment numbers in the directory, ascending. Raises `CorruptLog` if there is a gap."""
     numbers = sorted(
         int(match[1]) for name in disk.list_directory(directory) if (match := _SEGMENT_NAME.fullmatch(name))
     )
@@ -113,9 +112,9 @@ def recover(
     *,
     repair: bool = True,
 ) -> Recovered:
-    """Replay the segments; cut a torn end. Raises `CorruptLog`, `WrongIdentity` or `UnsupportedFormat`.
+    """Replay the segments and cut off a torn tail. Raises `CorruptLog`, `WrongIdentity` or `UnsupportedFormat`.
 
-    Without an identity, that of the oldest segment is taken. Without ``repair`` a torn end stays on the disk as it is.
+    If ``identity`` is None, that of the oldest segment is used. Without ``repair``, a torn tail is left on disk.
     """
     assert numbers
     replay: _Replay | None = None
@@ -218,7 +217,7 @@ class _Replay:
             raise CorruptLog(str(path), offset, f"damaged although newer segments exist: {damage}")
 
     def _check_continuity(self, path: Path, header: SegmentHeader) -> None:
-        """The header must describe exactly the state that the replay arrived at."""
+        """Check that the segment header matches the state that the replay has reached."""
         pairs = (
             ("group", self.next_sequence, header.first_sequence),
             ("last index", self.index.last_index, header.last_index),
@@ -236,7 +235,7 @@ class _Replay:
                 )
 
     def _judge_tail(self, path: Path, data: bytes, header: SegmentHeader, damage: str) -> None:
-        """Decide whether the bytes behind the last whole group are an unfinished write or damage."""
+        """Decide whether the bytes after the last whole group are an unfinished write or damage."""
         start = self.tail_offset
         end = _end_of_content(data, start)
         later = _find_group(data, start + BLOCK_BYTES, end, header)
@@ -251,14 +250,16 @@ class _Replay:
             self.report.torn = TornTail(path.name, start, end - start)
 
     def _record(self, path: Path, segment: int, record: Record) -> None:
-        """Apply one record; its checksum is right, but it must also make sense here."""
+        """Apply one record whose checksum is valid, verifying that it is consistent with the log so far."""
         index, kind = record.index, record.kind
         log = self.index
         if kind == KIND_HARD_STATE:
             self.hard_state = decode_hard_state(record)
         elif kind in (KIND_MARK, KIND_RESET):
             if index < self.mark.index or (kind == KIND_MARK and index > log.last_index):
-                raise CorruptLog(str(path), record.offset, f"a log mark at {index} makes no sense here")
+                raise CorruptLog(
+                    str(path), record.offset, f"the log mark at index {index} is inconsistent with the log"
+                )
             self.mark = LogMark(index, record.term, record.data)
             if kind == KIND_RESET:
                 log.reset(index, record.term)
@@ -273,14 +274,14 @@ class _Replay:
             log.recover_entry(index, record.term, pack_location(segment, record.offset))
 
     def finish(self, directory: Path) -> Recovered:
-        """Last checks over the whole log."""
+        """Run the final consistency checks and return the recovered log."""
         log, mark, state = self.index, self.mark, self.hard_state
         log.recovered()
         if mark.index < log.base_index:
             raise CorruptLog(
                 str(directory / segment_name(self.headers[0].segment - 1)),
                 0,
-                f"the segment is missing: the log starts behind entry {log.base_index}, "
+                f"the segment is missing: the log starts after entry {log.base_index}, "
                 f"but only the state up to {mark.index} was saved elsewhere",
             )
         if mark.index > log.last_index or state.commit > log.last_index:
@@ -301,7 +302,7 @@ class _Replay:
 
 
 def _end_of_content(data: bytes, start: int) -> int:
-    """Behind the last byte that is not zero, or ``start``. Most of a segment is zeros: they are skipped in blocks."""
+    """Return the offset after the last nonzero byte, or ``start``. Trailing zeros are skipped in blocks."""
     end = len(data)
     while end - _SKIPPED_BYTES >= start and data.startswith(_SKIPPED, end - _SKIPPED_BYTES):
         end -= _SKIPPED_BYTES
@@ -310,7 +311,7 @@ def _end_of_content(data: bytes, start: int) -> int:
 
 
 def _find_group(data: bytes, start: int, end: int, header: SegmentHeader) -> int | None:
-    """Offset of a valid group header at or behind ``start`` and before ``end``."""
+    """Return the offset of the first valid group header in [start, end), or None."""
     seed = salt_seed(header.salt)
     offset = data.find(GROUP_MAGIC, start, end)
     while offset >= 0:
@@ -321,22 +322,21 @@ def _find_group(data: bytes, start: int, end: int, header: SegmentHeader) -> int
 
 
 def _settle(file: DiskFile, data: bytes, start: int, end: int) -> None:
-    """Make what was read durable before anybody believes in it: it may have come from memory only.
+    """Make the last group durable before it is relied on, since it may have been read from the page cache only.
 
-    A process that died between a write and its sync leaves both in the page cache, where its successor reads them. All
-    groups but the last one had been synced. That one is written once more, because pages whose sync has failed count as
-    clean from then on, and no other sync would carry them to the disk. In 0.1.0 a group that was longer than a segment
-    made the file longer; of its end, which is padding, a crash may have left less.
+    A process that died between a write and its sync leaves the data in the page cache. All earlier groups had been
+    synced. The last is written again, because pages whose sync failed are marked clean and no later sync would write
+    them. In release 0.1.0, a group larger than a segment extended the file, and a crash may have cut its padding short.
     """
     if file.pwritev([data[start:end].ljust(end - start, b"\0")], start) != end - start:
-        raise StorageError(f"the disk did not take {end - start} bytes at byte {start}")
+        raise StorageError(f"short write while rewriting {end - start} bytes of the log at byte {start}")
     file.fdatasync()
 
 
 def _zero(file: DiskFile, start: int, end: int) -> None:
-    """Overwrite the torn end, durably, so that it can never be mistaken for anything."""
+    """Durably overwrite the torn tail with zeros, so that it can never be mistaken for data."""
     for offset in range(start, end, len(_ZERO_CHUNK)):
         chunk = _ZERO_CHUNK[: min(len(_ZERO_CHUNK), end - offset)]
         if file.pwritev([chunk], offset) != len(chunk):
-            raise StorageError(f"the disk did not take {len(chunk)} zeros at byte {offset}")
+            raise StorageError(f"short write while zeroing {len(chunk)} bytes of the log at byte {offset}")
     file.fdatasync()

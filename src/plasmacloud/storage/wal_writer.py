@@ -1,7 +1,7 @@
-"""Composing and writing groups, and moving on to the next segment. One thread at a time.
+"""Writing of log groups and rotation of segments, by one thread at a time.
 
-The writer knows only what is on disk: the open segment, the place of the next group, and the state that the next
-segment's header has to repeat. What the rest of the log looks like is not its business.
+The writer tracks only on-disk state: the open segment, the offset of the next group, and the state that the next
+segment header must repeat.
 """
 
 from array import array
@@ -47,7 +47,7 @@ class MarkChange(NamedTuple):
 
 
 class AppendRequest:
-    """One append on its way to the disk. ``locations`` is filled by the writer, the rest is fixed but for ``live``."""
+    """One pending append. The writer fills in ``locations``, and the index owner may lower ``live``."""
 
     __slots__ = (
         "entries",
@@ -75,10 +75,10 @@ class AppendRequest:
         self.mark = mark
         self.on_durable = on_durable
         self.size_bytes = size_bytes  # of the entries' records
-        self.live = len(entries)  # how many of the entries no later request has cut off; the index owner's field
+        self.live = len(entries)  # entries not truncated by a later request; owned by the index's thread
         self.locations: array[int] | None = None
         self.opened: SegmentHeader | None = None  # a segment that was opened for this request's group
-        self.room_bytes = 0  # left in the open segment behind the group
+        self.room_bytes = 0  # free space in the open segment after the group
         self.finished: Callable[[], None] | None = None  # called by the flusher thread, also when it failed
 
 
@@ -137,17 +137,17 @@ class SegmentWriter:
         self._hard_state, self._mark = recovered.hard_state, recovered.mark
 
     def seal(self) -> None:
-        """Write an empty group, where there is room: bad bytes before it can then never pass as a torn end."""
+        """Write an empty group if it fits, so that earlier damage cannot be mistaken for a torn tail."""
         if self._offset + BLOCK_BYTES <= self._capacity:
             self._put(0, 0, [])
 
     @property
     def room_bytes(self) -> int:
-        """Left in the open segment."""
+        """The free space in the open segment."""
         return self._capacity - self._offset
 
     def has_room(self, payload_bytes: int) -> bool:
-        """Whether a group of so many bytes of entries fits the open segment."""
+        """Return whether a group with ``payload_bytes`` of entries fits into the open segment."""
         return self._offset + group_size_bytes(payload_bytes + HARD_STATE_BYTES) <= self._capacity
 
     def write(self, requests: Sequence[AppendRequest]) -> None:
@@ -165,7 +165,7 @@ class SegmentWriter:
                 buffers += [entry.record for entry in request.entries]
             if request.hard_state is not None:
                 hard_state = request.hard_state
-        if hard_state is not None:  # a group counts whole or not at all, so the last one is enough
+        if hard_state is not None:  # a group is atomic, so its last hard state is enough
             buffers.append(encode_hard_state(hard_state))
         if buffers:
             self._write_group(requests, buffers)
@@ -188,7 +188,7 @@ class SegmentWriter:
             self._file = None
 
     def _publish(self, requests: Sequence[AppendRequest], offset: int) -> None:
-        """Note where the entries lie, and what the next segment header has to say."""
+        """Record the entries' locations and the state for the next segment header."""
         for request in requests:
             if request.mark is not None:
                 self._mark = request.mark.mark
@@ -205,7 +205,7 @@ class SegmentWriter:
                 self._hard_state = request.hard_state
 
     def _put(self, payload_bytes: int, records: int, buffers: list[bytes]) -> None:
-        """One group: one write, one sync."""
+        """Write and sync one group."""
         assert self._file is not None
         size_bytes = group_size_bytes(payload_bytes)
         padding = _ZEROS[: size_bytes - GROUP_HEADER_BYTES - payload_bytes]
@@ -230,7 +230,7 @@ class SegmentWriter:
             raise DiskFull(
                 f"writing at byte {offset} of {self._directory / name} failed: "
                 f"the disk took only {written} of {size_bytes} bytes",
-                hint="the disk is full or a quota or file size limit is reached; free space, then start again",
+                hint="the disk is full or a quota or file size limit is reached; free disk space, then restart",
             )
         took_s = self._stopwatch() - before
         metrics = self._metrics
@@ -241,9 +241,9 @@ class SegmentWriter:
         metrics.max_sync_s = max(metrics.max_sync_s, took_s)
 
     def _next_segment(self, group_bytes: int = 0, *, divisible: bool = False) -> SegmentHeader:
-        """Give the prepared segment its header, make that durable, and only then its name.
+        """Open a new segment with space for a group of ``group_bytes``.
 
-        A group of ``group_bytes`` has room in it.
+        The header is made durable before the file gets its segment name.
         """
         size_bytes = padded(SEGMENT_HEADER_BYTES + len(self._mark.conf)) + group_bytes
         segment = self._pool.take(size_bytes, divisible=divisible)

@@ -1,8 +1,8 @@
-"""Work beside the event loop: pieces that wait for a disk, one after the other, and what is told when one is done.
+"""Background workers that run blocking disk work off the event loop, one piece at a time.
 
-The log has two such jobs (`wal_flusher`, `wal_pool`). What they do is theirs; where and when it happens is a matter of
-the `Workers` they are given. In production each job has a thread. Where time is virtual, a piece runs on the event loop
-instead, and the time that its disk would have taken passes before it or between it and its report.
+The log has two such jobs (`wal_flusher`, `wal_pool`); the `Workers` passed to them decide where and when they run. In
+production each job has a thread. Under virtual time a piece runs on the event loop, and its simulated disk time passes
+before it or between it and its report.
 """
 
 import threading
@@ -11,40 +11,40 @@ from queue import Empty, SimpleQueue
 from typing import Protocol
 
 Report = Callable[[], None]
-"""Tells the owner what a piece of work has done. Called once, behind it."""
+"""Reports the result of a piece of work to its owner. Called once, after that piece."""
 Work = Callable[[], Report | None]
-"""One piece of work, which may block. None when there was nothing to do. Never raises what it can report."""
+"""One piece of work, which may block. Returns None if idle. Expected errors are reported, not raised."""
 
 
 class Worker(Protocol):
-    """Does the pieces of one job, never two at a time, and each one's report before the next piece."""
+    """Runs the pieces of one job sequentially, each followed by its report."""
 
     def wake(self, after_s: float = 0.0) -> None:
-        """Do a piece: now, or behind the one under way. Any thread; many calls may lead to one piece.
+        """Run a piece now, or after the current one. Thread-safe; several calls may result in one piece.
 
-        With ``after_s``, which only a report of this job may give: in so many seconds, unless it is woken before.
+        With ``after_s``, which only this job's reports may pass, run it after that delay unless woken earlier.
         """
 
     def stop(self, timeout_s: float) -> bool:
-        """Do what is left, until a piece finds nothing to do, and end. False when that takes longer than the timeout.
+        """Run pieces until no work is left, then stop. Return False on timeout.
 
-        Blocks; on return nothing is under way, and nothing will ever be.
+        Blocks. After a successful stop, no work is running or will run again.
         """
 
 
 class Workers(Protocol):
-    """Where jobs are done."""
+    """A factory for workers."""
 
     def start(self, name: str, work: Work) -> Worker:
-        """A worker for this job. Does nothing before it is woken."""
+        """Create a worker for a job. It is idle until woken."""
 
 
 class ThreadWorker:
-    """A thread of its own."""
+    """A `Worker` with its own thread."""
 
     def __init__(self, name: str, work: Work) -> None:
         self._work = work
-        self._calls: SimpleQueue[bool] = SimpleQueue()  # False: the last one
+        self._calls: SimpleQueue[bool] = SimpleQueue()  # False means stop
         self._woken = False
         self._again_s: float | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -53,7 +53,7 @@ class ThreadWorker:
     def wake(self, after_s: float = 0.0) -> None:
         if after_s > 0:
             self._again_s = after_s
-        elif not self._woken:  # a call that was made and not taken yet will see everything that is there now
+        elif not self._woken:  # a pending wakeup will also see the new work
             self._woken = True
             self._calls.put(True)
 
@@ -69,7 +69,7 @@ class ThreadWorker:
             try:
                 goes_on = calls.get(timeout=self._again_s)
             except Empty:
-                pass  # the time has come
+                pass  # the delay has expired
             self._again_s = None
             self._woken = False
             report = work()
@@ -79,7 +79,7 @@ class ThreadWorker:
 
 
 class ThreadWorkers:
-    """A thread for each job. Stateless."""
+    """Creates one thread per job."""
 
     def start(self, name: str, work: Work) -> Worker:
         return ThreadWorker(name, work)
