@@ -21,7 +21,7 @@ def test_a_pool_follows_its_file_and_remembers_those_that_stay(tmp_path: Path) -
     file = EndpointFile(path, parse_endpoint)
     pool = FileEndpointPool(file.read(), random.Random(1), backoff_first=100.0, backoff_max=100.0, file=file)
     assert names(pool, 0.0) == {"10.0.0.1:2379"}
-    pool.broke(parse_endpoint("10.0.0.1:2379"), 0.0, "unreachable")
+    pool.record_failure(parse_endpoint("10.0.0.1:2379"), 0.0, "unreachable")
 
     (tmp_path / "new").write_text("10.0.0.1:2379\n10.0.0.2:2379\n")
     (tmp_path / "new").rename(path)
@@ -34,7 +34,7 @@ def test_a_pool_follows_its_file_and_remembers_those_that_stay(tmp_path: Path) -
         assert names(pool, 3.0 + len(unusable)) == {"10.0.0.2:2379"}
     path.write_text("10.0.0.3\n")
     assert names(pool, 50.0) == {"10.0.0.3:2379"}
-    pool.worked(parse_endpoint("10.0.0.1:2379"))  # an answer that was still under way
+    pool.record_success(parse_endpoint("10.0.0.1:2379"))  # an answer that was still under way
     assert names(pool, 51.0) == {"10.0.0.3:2379"}
 
 
@@ -44,5 +44,5 @@ def test_a_client_takes_the_name_of_a_file_in_place_of_endpoints(tmp_path: Path)
         Client(f"@{path}")
     path.write_text("10.0.0.1\n10.0.0.2:12379\n")
     assert Client([f"@{path}"]).endpoints == ("10.0.0.1:2379", "10.0.0.2:12379")
-    with pytest.raises(ConfigError, match="stands alone"):
+    with pytest.raises(ConfigError, match="cannot be combined"):
         Client(f"@{path},10.0.0.3")

@@ -58,21 +58,21 @@ def test_no_endpoint_is_preferred_at_first() -> None:
 
 def test_the_one_that_answered_stays_first_and_the_others_follow_in_turn() -> None:
     p = pool()
-    p.worked(B)
+    p.record_success(B)
     assert p.order(0.0) == [B, C, A]
 
 
 def test_one_that_declines_goes_behind_but_stays() -> None:
     p = pool()
-    p.worked(A)
-    p.declined(A, "no leader")
+    p.record_success(A)
+    p.record_unavailable(A, "no leader")
     assert p.order(0.0) == [B, C, A]
 
 
 def test_one_that_broke_is_left_out_until_its_time_is_over() -> None:
     p = pool()
-    p.worked(A)
-    p.broke(A, 10.0, "refused")
+    p.record_success(A)
+    p.record_failure(A, 10.0, "refused")
     assert p.order(10.0) == [B, C]
     assert set(p.order(11.01)) == {A, B, C}
 
@@ -80,18 +80,18 @@ def test_one_that_broke_is_left_out_until_its_time_is_over() -> None:
 def test_it_is_left_out_longer_each_time_up_to_a_limit() -> None:
     p = pool(A, B)
     for longest in (1.0, 2.0, 4.0, 8.0, 8.0):
-        p.broke(A, 0.0, "refused")
+        p.record_failure(A, 0.0, "refused")
         assert A not in p.order(0.79 * longest)
         assert A in p.order(longest)
-    p.worked(A)
-    p.broke(A, 0.0, "refused")
+    p.record_success(A)
+    p.record_failure(A, 0.0, "refused")
     assert A in p.order(1.0)
 
 
 def test_when_all_are_broken_all_are_asked_the_longest_waiting_first() -> None:
     p = pool()
     for when, endpoint in enumerate((C, A, B)):
-        p.broke(endpoint, 0.5 * when, "refused")
+        p.record_failure(endpoint, 0.5 * when, "refused")
     assert p.order(0.5) == [C, A, B]
 
 
@@ -104,11 +104,11 @@ def test_there_is_always_somebody_to_ask_and_nobody_twice(history: list[tuple[st
     for now, (event, endpoint) in enumerate(history):
         match event:
             case "worked":
-                p.worked(endpoint)
+                p.record_success(endpoint)
             case "declined":
-                p.declined(endpoint, "no")
+                p.record_unavailable(endpoint, "no")
             case _:
-                p.broke(endpoint, float(now), "gone")
+                p.record_failure(endpoint, float(now), "gone")
         order = p.order(now + 0.5)
         assert order
         assert len(set(order)) == len(order)

@@ -59,9 +59,9 @@ def test_a_comparison_is_not_a_truth_value() -> None:
 
 
 def test_operands_must_fit_the_target() -> None:
-    with pytest.raises(TypeError, match="value compares with bytes"):
+    with pytest.raises(TypeError, match="value comparison needs bytes"):
         value("k").compare(ops.Relation.EQUAL, 3)
-    with pytest.raises(TypeError, match="mod compares with int"):
+    with pytest.raises(TypeError, match="mod comparison needs int"):
         mod_revision("k").compare(ops.Relation.EQUAL, "3")
 
 

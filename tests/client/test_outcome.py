@@ -64,7 +64,7 @@ ANSWERS = [
         NOT_EXECUTED,
         NOT_EXECUTED,
     ),
-    (StatusCode.RESOURCE_EXHAUSTED, "the answer was dropped: grpc: received message larger", UNKNOWN, REFUSED),
+    (StatusCode.RESOURCE_EXHAUSTED, "the response was dropped: grpc: received message larger", UNKNOWN, REFUSED),
     (StatusCode.UNAVAILABLE, "a proxy's own words", UNKNOWN, NOT_EXECUTED),
 ]
 

@@ -93,7 +93,7 @@ def test_a_compacted_past_says_where_to_go_on(cluster: Store) -> None:
 def test_without_any_member_it_says_so() -> None:
     async def main() -> None:
         async with Client(["127.0.0.1:1"]) as client:
-            with pytest.raises(Unavailable, match="no member accepts the watch"):
+            with pytest.raises(Unavailable, match="no member accepted the watch"):
                 await take(client.watch("key", timeout=0.2), 1)
 
     asyncio.run(main())

@@ -72,7 +72,7 @@ def test_a_member_that_knows_no_leader_is_left() -> None:
         async with watch_server({2: 1}, []) as (behind, old), watch_server({2: 1, 9: 1}, []) as (_, new):
             behind.leader = 0
             async with Client([old, new]) as client:
-                client._caller.pool.worked(parse_endpoint(old))  # ask this one first
+                client._caller.pool.record_success(parse_endpoint(old))  # ask this one first
                 assert [revision for revision, _ in await seen(client.watch("", prefix=True, start_revision=1), 9)] == [
                     2,
                     9,

@@ -229,7 +229,7 @@ def test_a_second_installation_waits_for_the_first(tmp_path: Path, member: Path)
 
 
 def test_the_mark_must_be_that_of_the_snapshot(tmp_path: Path, member: Path) -> None:
-    with pytest.raises(BadInstall, match="of index 100"):
+    with pytest.raises(BadInstall, match="at index 100"):
         begin_install(member, make_snapshot(tmp_path, 100), identity=IDENTITY, mark=LogMark(99, 2, b""))
 
 
@@ -238,13 +238,13 @@ def test_an_older_snapshot_than_the_log_begins_with_is_refused(tmp_path: Path, m
     wal.mark_blocking(30, 2, b"")
     wal.close()
     begin_install(member, make_snapshot(tmp_path, 20), identity=IDENTITY)
-    with pytest.raises(BadInstall, match="begins behind 30"):
+    with pytest.raises(BadInstall, match="starts after entry 30"):
         finish_pending(member)
 
 
 def test_a_snapshot_that_contradicts_what_is_committed_is_refused(tmp_path: Path, member: Path) -> None:
     begin_install(member, make_snapshot(tmp_path, 20, term=1), identity=IDENTITY)
-    with pytest.raises(BadInstall, match="committed another entry 20"):
+    with pytest.raises(BadInstall, match=r"committed entry 20 .* conflicts with the snapshot"):
         finish_pending(member)
 
 
@@ -267,7 +267,7 @@ def test_what_is_kept_aside_stays_until_it_is_forgotten(member: Path) -> None:
         create_log(member / "wal.new", identity=OTHER, mark=LogMark(7, 2, b"c"), hard_state=HardState(2, 0, 7))
         (member / "member.json.new").write_text(str(number))
         decide(member, Pending("x", tuple(replacement(name, aside=aside[name]) for name in aside)))
-        with pytest.raises(BadInstall, match="begun and not finished"):
+        with pytest.raises(BadInstall, match="started but not finished"):
             finish_pending(member)  # who starts a member does not change whose it is
         finish_pending(member, change_owner=True)
         finish_pending(member)

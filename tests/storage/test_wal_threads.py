@@ -114,7 +114,7 @@ def test_a_short_write_is_fatal_and_named(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_what_is_larger_than_a_segment_waits_for_space_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_pool, "_RETRY_S", 0.02)
-    monkeypatch.setattr(wal_flusher, "_SPACE_S", 0.02)
+    monkeypatch.setattr(wal_flusher, "_SPACE_RETRY_S", 0.02)
 
     async def main() -> None:
         disk = FaultDisk()
@@ -153,7 +153,7 @@ def fill_up(wal: Wal, acknowledged: list[int], last: int) -> int:
 
 def test_a_full_disk_warns_and_what_finds_no_place_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_pool, "_RETRY_S", 0.02)
-    monkeypatch.setattr(wal_flusher, "_SPACE_S", 0.02)
+    monkeypatch.setattr(wal_flusher, "_SPACE_RETRY_S", 0.02)
 
     async def main() -> None:
         disk = FaultDisk()
@@ -187,7 +187,7 @@ def test_a_full_disk_warns_and_what_finds_no_place_waits_for_it(monkeypatch: pyt
 
 @pytest.mark.slow
 def test_a_log_that_waits_for_space_can_be_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal_flusher, "_SPACE_S", 60.0)
+    monkeypatch.setattr(wal_flusher, "_SPACE_RETRY_S", 60.0)
 
     async def main() -> None:
         disk = FaultDisk()

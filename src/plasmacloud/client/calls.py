@@ -280,16 +280,16 @@ class Caller:
             if verdict is Verdict.NOT_EXECUTED:
                 return error
             raise self._final(verdict, error, request, endpoint) from error
-        self.pool.worked(endpoint)
+        self.pool.record_success(endpoint)
         return answer
 
     def _remember(self, endpoint: Endpoint, error: RpcError) -> None:
         if error.executed is not Execution.ANSWERED:
-            self.pool.broke(endpoint, self._now(), error.message)
+            self.pool.record_failure(endpoint, self._now(), error.message)
         elif error.code not in (StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED):
-            self.pool.worked(endpoint)  # the endpoint is healthy; it rejected the request
+            self.pool.record_success(endpoint)  # the endpoint is healthy; it rejected the request
         else:
-            self.pool.declined(endpoint, error.message)
+            self.pool.record_unavailable(endpoint, error.message)
 
     def _final(self, verdict: Verdict, error: RpcError, request: _Request, endpoint: Endpoint) -> ClientError:
         """Build the error for a request that was refused or whose outcome is unknown."""

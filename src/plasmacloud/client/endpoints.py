@@ -114,21 +114,21 @@ class EndpointPool:
         ready = [endpoint for endpoint in ring if self._states[endpoint].retry_at <= now]
         return ready or sorted(ring, key=lambda endpoint: self._states[endpoint].retry_at)
 
-    def worked(self, endpoint: Endpoint) -> None:
+    def record_success(self, endpoint: Endpoint) -> None:
         """Record a response: clear the endpoint's failures and try it first from now on."""
         if (state := self._states.get(endpoint)) is None:
             return
         state.failures, state.retry_at, state.last_error = 0, 0.0, ""
         self._next = self._ring.index(endpoint)
 
-    def declined(self, endpoint: Endpoint, problem: str) -> None:
+    def record_unavailable(self, endpoint: Endpoint, problem: str) -> None:
         """Record that the endpoint responded but cannot serve requests now, and move on to the next one."""
         if (state := self._states.get(endpoint)) is None:
             return
         state.last_error = problem
         self._next = (self._ring.index(endpoint) + 1) % len(self._ring)
 
-    def broke(self, endpoint: Endpoint, now: float, problem: str) -> None:
+    def record_failure(self, endpoint: Endpoint, now: float, problem: str) -> None:
         """Record that the endpoint was unreachable or unresponsive, and put it in backoff."""
         if (state := self._states.get(endpoint)) is None:
             return

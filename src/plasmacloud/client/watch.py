@@ -142,7 +142,7 @@ class Watch:
                     if _refused(error):
                         raise refusal(error, tuple(attempts)) from error
                 else:
-                    self._caller.pool.worked(endpoint)
+                    self._caller.pool.record_success(endpoint)
                     self._watching = True
                     return
             if not self._watching and self._loop.time() >= deadline_s:

@@ -74,7 +74,7 @@ class Core:
         self._uncommitted_bytes = 0
         self._sending_due = False  # something may have to be sent to the members
         self._commit_notice_pending = False  # a lazy commit notification has not been sent yet
-        self._news_due = False  # it must be sent now
+        self._commit_notice_due = False  # it must be sent now
         self._read_round = 0
         self._reads_waiting: list[tuple[int, int]] = []  # (requester, context)
         self._read_batches: deque[tuple[int, int, list[tuple[int, int]]]] = deque()  # (round, read index, requests)
@@ -117,7 +117,7 @@ class Core:
 
     def _reset(self, term: int) -> None:
         """Enter ``term``, or restart the current one, and clear all state about the other members."""
-        assert term >= self.term, "the term must not decrease"
+        assert term >= self.term, "a term never falls"
         if term != self.term:
             self.term = term
             self.vote = 0
@@ -131,7 +131,7 @@ class Core:
         self._uncommitted.clear()
         self._uncommitted_bytes = 0
         self._sending_due = False
-        self._commit_notice_pending = self._news_due = False
+        self._commit_notice_pending = self._commit_notice_due = False
         self._read_round = 0
         self._reads_waiting = []
         self._read_batches.clear()

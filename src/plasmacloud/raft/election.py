@@ -271,7 +271,7 @@ class Election(Replication):
         self._pump()
         progress = self.tracker.progress[to]
         if progress.state is ProgressState.REPLICATE and progress.next > self.log.last_index:
-            self._pass_on(to)  # arrives after all the entries that the member needs
+            self._send_timeout_now(to)  # arrives after all the entries that the member needs
         self._sending_due = True
 
     def _on_transfer_leader(self, message: Message) -> None:
@@ -288,9 +288,9 @@ class Election(Replication):
 
     def _after_progress(self, member: int, progress: Progress) -> None:
         if member == self._transferee and progress.match == self.log.last_index:
-            self._pass_on(member)
+            self._send_timeout_now(member)
 
-    def _pass_on(self, to: int) -> None:
+    def _send_timeout_now(self, to: int) -> None:
         """Tell the member to campaign, provided that it has this leader's last entry."""
         log = self.log
         self._messages.append(

@@ -170,7 +170,7 @@ class Raft(Election):
             self.tracker.forget_activity()
         if self._commit_notice_pending:
             self._commit_notice_pending = False
-            self._sending_due = self._news_due = True
+            self._sending_due = self._commit_notice_due = True
         self._tick_reads()
         self._heartbeat_elapsed += 1 + missed
         if self._heartbeat_elapsed >= self.config.heartbeat_ticks:

@@ -61,7 +61,7 @@ class Reads(Core):
             if self._quick and self._read_round % RACE_EVERY and self.log.commit == self.log.last_index:
                 for member in self._quick:
                     self._send_heartbeat(member, self.tracker.progress[member].match)
-                self._tell_commit(requests)
+                self._notify_readers_of_commit(requests)
             else:
                 self._ask_all_voters()
 
@@ -74,7 +74,7 @@ class Reads(Core):
             if conf.is_voter(member):
                 self._send_heartbeat(member, progress.match)
 
-    def _tell_commit(self, requests: list[tuple[int, int]]) -> None:
+    def _notify_readers_of_commit(self, requests: list[tuple[int, int]]) -> None:
         """Schedule a commit notification for requesters that get no heartbeat in this round; their reads need it."""
         commit = self.log.commit
         for requester, _ in requests:

@@ -95,7 +95,7 @@ class Replication(Reads):
         """Send each member the entries that its window allows, or else a commit notification if one is due."""
         self._sending_due = False
         last, commit = self.log.last_index, self.log.commit
-        at_once, self._news_due = self._news_due or not self.config.lazy_commit, False
+        at_once, self._commit_notice_due = self._commit_notice_due or not self.config.lazy_commit, False
         for member, progress in self.tracker.peers(self.id):
             if progress.state is ProgressState.REPLICATE:
                 while progress.next <= last and not progress.inflights.full:

@@ -105,9 +105,9 @@ class _Framed(asyncio.BufferedProtocol):
             self.transport.writelines(unsent)
 
 
-class _Served(_Framed):
+class _ServerProtocol(_Framed):
     def __init__(
-        self, handler: BulkHandler, secret: bytes, connections: set["_Served"], memory: AlignedMemory | None
+        self, handler: BulkHandler, secret: bytes, connections: set["_ServerProtocol"], memory: AlignedMemory | None
     ) -> None:
         super().__init__(_HELLO_BYTES, memory)
         self.tasks: set[asyncio.Task[None]] = set()
@@ -155,10 +155,12 @@ async def serve_bulk(
 
     ``memory`` provides aligned buffers for large bodies that the handler writes to disk and then releases.
     """
-    connections: set[_Served] = set()
+    connections: set[_ServerProtocol] = set()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     server = await asyncio.get_running_loop().create_server(
-        lambda: _Served(handler, secret, connections, memory), sock=sock, ssl=None if tls is None else tls.context
+        lambda: _ServerProtocol(handler, secret, connections, memory),
+        sock=sock,
+        ssl=None if tls is None else tls.context,
     )
     try:
         yield
@@ -169,7 +171,7 @@ async def serve_bulk(
             await cancel_all(*connection.tasks)
 
 
-class _Calling(_Framed):
+class _ClientProtocol(_Framed):
     def __init__(self, address: Address, on_lost: Callable[[], None]) -> None:
         super().__init__(MAX_FRAME_BYTES)
         self.calls: dict[int, asyncio.Future[Message]] = {}
@@ -205,7 +207,7 @@ class BulkChannel:
         self.on_lost: Callable[[], None] = lambda: None
         self._secret = secret
         self._tls = tls
-        self._connection: _Calling | None = None
+        self._connection: _ClientProtocol | None = None
         self._connecting: asyncio.Task[str] | None = None
         self._calls = 0
         self._unanswered_bytes = 0
@@ -238,7 +240,7 @@ class BulkChannel:
             self._connection.transport.abort()
 
     async def _call(
-        self, connection: _Calling, method: int, head: Bytes, body: Sequence[Bytes], timeout_s: float
+        self, connection: _ClientProtocol, method: int, head: Bytes, body: Sequence[Bytes], timeout_s: float
     ) -> Message:
         loop = asyncio.get_running_loop()
         call = self._calls = self._calls % 0xFFFFFFFF + 1
@@ -252,7 +254,7 @@ class BulkChannel:
             timer.cancel()
             del connection.calls[call]
 
-    async def _connected(self) -> _Calling:
+    async def _connected(self) -> _ClientProtocol:
         problem = ""
         if self._connection is None or self._connection.transport.is_closing():
             if self._connecting is None or self._connecting.done():
@@ -268,7 +270,7 @@ class BulkChannel:
         try:
             async with asyncio.timeout(_CONNECT_S):
                 _, connection = await asyncio.get_running_loop().create_connection(
-                    lambda: _Calling(self.address, self.on_lost), self.address.host, self.address.port, ssl=tls
+                    lambda: _ClientProtocol(self.address, self.on_lost), self.address.host, self.address.port, ssl=tls
                 )
         except OSError as error:
             return error.strerror or str(error) or "connection timed out"

@@ -40,7 +40,7 @@ class Execution(Enum):
     NOT_EXECUTED = "not executed"
     """The server certainly did not run it: never sent, refused, or beyond the peer's GOAWAY. Safe to retry."""
     UNKNOWN = "unknown"
-    """It was sent, and the connection died or the deadline passed before an answer."""
+    """The request was sent, but the connection was lost or the deadline passed before a response."""
     ANSWERED = "answered"
     """The server's own status arrived. The service defines what it means."""
 

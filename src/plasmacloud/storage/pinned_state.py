@@ -100,7 +100,7 @@ class PinnedState:
         if chunk:
             yield chunk
 
-    def let_go(self, why: str) -> None:
+    def release(self, why: str) -> None:
         """End the read transaction, from any thread; idempotent."""
         with self._mutex:
             if self._txn is not None:

@@ -211,7 +211,7 @@ class StateStore:
         except lmdb.Error as error:
             raise _translate(error, self.path, "reading") from error
         finally:
-            pinned.let_go("the pin was released")
+            pinned.release("the pin was released")
             self._pins.pop(pinned, None)
             self.longest_pin_s = max(self.longest_pin_s, pinned.age_s)
 
@@ -245,7 +245,7 @@ class StateStore:
         with self._writer, self._pin_gate, self._remap:
             if not self._closed:
                 self._closed = True
-                self._let_go_of_pins("the store was closed")
+                self._release_pins("the store was closed")
                 self._env.close()
 
     # --- internals ----------------------------------------------------------------------------------------------
@@ -311,16 +311,16 @@ class StateStore:
     def _end_old_pins(self) -> None:
         for pinned, max_age_s in list(self._pins.items()):
             if pinned.age_s > max_age_s:
-                pinned.let_go(f"it exceeded the limit of {format_duration(max_age_s)}, and commits need the space")
+                pinned.release(f"it exceeded the limit of {format_duration(max_age_s)}, and commits need the space")
 
-    def _let_go_of_pins(self, why: str) -> None:
+    def _release_pins(self, why: str) -> None:
         """Revoke all pins before the memory map is moved or closed."""
         for pinned in list(self._pins):
-            pinned.let_go(why)
+            pinned.release(why)
 
     def _grow(self) -> None:
         with self._pin_gate, self._remap:
-            self._let_go_of_pins("the store had to grow")
+            self._release_pins("the store had to grow")
             self._env.set_mapsize(self._env.info()["map_size"] * 2)
 
     def _read(self, key: bytes, db: "lmdb._Database") -> bytes | None:

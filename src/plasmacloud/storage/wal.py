@@ -95,7 +95,7 @@ class Wal:
         self._mark = LogMark()
         self._durable_mark = 0
         self._segments: deque[SegmentHeader] = deque()
-        self._room_bytes = 0  # free space in the open segment after the last finished request
+        self._free_bytes = 0  # free space in the open segment after the last finished request
         self._pending: deque[AppendRequest] = deque()
         self._flusher: Flusher | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -164,7 +164,7 @@ class Wal:
             self._writer.resume(recovered)
             self._writer.seal()
         self._durable_mark = self._mark.index
-        self._room_bytes = self._writer.room_bytes
+        self._free_bytes = self._writer.free_bytes
 
     # --- what is in the log -------------------------------------------------------------------------------------
 
@@ -296,7 +296,7 @@ class Wal:
         if self._pool.problem is None:
             return True
         sizes = [size_bytes, *(request.size_bytes for request in self._pending)]
-        return sum([group_size_bytes(size + HARD_STATE_BYTES) for size in sizes]) <= self._room_bytes
+        return sum([group_size_bytes(size + HARD_STATE_BYTES) for size in sizes]) <= self._free_bytes
 
     @property
     def space_problem(self) -> StorageError | None:
@@ -471,7 +471,7 @@ class Wal:
         """Record the locations of a durable request's entries, and drop the segments that its mark frees."""
         assert self._pending[0] is request
         self._pending.popleft()
-        self._room_bytes = request.room_bytes
+        self._free_bytes = request.free_bytes
         if request.opened is not None:
             self._segments.append(request.opened)
         if request.live:

@@ -52,13 +52,13 @@ class AppendRequest:
     __slots__ = (
         "entries",
         "finished",
+        "free_bytes",
         "hard_state",
         "live",
         "locations",
         "mark",
         "on_durable",
         "opened",
-        "room_bytes",
         "size_bytes",
     )
 
@@ -78,7 +78,7 @@ class AppendRequest:
         self.live = len(entries)  # entries not truncated by a later request; owned by the index's thread
         self.locations: array[int] | None = None
         self.opened: SegmentHeader | None = None  # a segment that was opened for this request's group
-        self.room_bytes = 0  # free space in the open segment after the group
+        self.free_bytes = 0  # free space in the open segment after the group
         self.finished: Callable[[], None] | None = None  # called by the flusher thread, also when it failed
 
 
@@ -142,7 +142,7 @@ class SegmentWriter:
             self._put(0, 0, [])
 
     @property
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """The free space in the open segment."""
         return self._capacity - self._offset
 
@@ -170,7 +170,7 @@ class SegmentWriter:
         if buffers:
             self._write_group(requests, buffers)
         for request in requests:
-            request.room_bytes = self.room_bytes
+            request.free_bytes = self.free_bytes
 
     def _write_group(self, requests: Sequence[AppendRequest], buffers: list[bytes]) -> None:
         payload_bytes = sum(map(len, buffers))

@@ -94,7 +94,7 @@ def test_other_files_are_no_database_of_etcd(tmp_path: Path, content: bytes) -> 
     path = tmp_path / "file"
     path.write_bytes(content)
     assert not is_etcd_file(path)
-    with pytest.raises(NotEtcd, match="no database of etcd") as refused, EtcdFile(path):
+    with pytest.raises(NotEtcd, match="not an etcd database") as refused, EtcdFile(path):
         pass
     assert refused.value.hint
     assert ("ChainFire" in refused.value.hint) == content.startswith(b"PLASM")

@@ -282,7 +282,7 @@ def test_an_interrupted_import_goes_on(etcd: SyncClient, chainfire: SyncClient) 
 def test_what_is_no_etcd_is_refused(chainfire: SyncClient, tmp_path: Path) -> None:
     text = tmp_path / "notes.txt"
     text.write_text("hello\n" * 1000)
-    assert "no database of etcd" in run(text, chainfire, code=8).stderr
+    assert "not an etcd database" in run(text, chainfire, code=8).stderr
     assert "snapshot restore" in run(save(chainfire, tmp_path / "own.snapshot"), chainfire, code=8).stderr
     assert "there is no file" in run(tmp_path / "missing", chainfire, code=6).stderr
     assert "same cluster" in run(url(chainfire), chainfire, code=6).stderr

@@ -8,7 +8,7 @@ from peer_members import Answerer, Caller, Member, fully_connected, run, until
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
 from plasmacloud.rpc.peer.frames import FrameType
-from plasmacloud.rpc.peer.log_filter import Takeovers
+from plasmacloud.rpc.peer.log_filter import DuplicateMemberDetector
 from plasmacloud.rpc.peer.transport import PeerOptions
 from plasmacloud.rpc.peer.wire import (
     PROTOCOL_VERSION,
@@ -281,14 +281,14 @@ def test_two_processes_that_take_turns_are_warned_of_once() -> None:
         with kept_events() as logs:
             for turn in range(6):
                 await Caller.accepted(one.port, incarnation=5 + turn % 2)
-        warnings = [entry for entry in logs if "two processes" in entry["event"]]
+        warnings = [entry for entry in logs if "two running processes" in entry["event"]]
         assert [entry["member"] for entry in warnings] == [f"{2:016x}"]
 
     run(main)
 
 
 def test_restarts_are_not_mistaken_for_two_processes() -> None:
-    takeovers = Takeovers()
+    takeovers = DuplicateMemberDetector()
     assert not any(takeovers.replaced(2, life, life + 1) for life in range(100))
     assert takeovers.replaced(2, 100, 99)
     assert not takeovers.replaced(2, 99, 100), "once is enough"

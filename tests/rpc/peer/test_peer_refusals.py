@@ -171,7 +171,7 @@ def test_a_caller_that_never_finishes_its_greeting_is_sent_away(sent: bytes) -> 
             caller = await Caller.dial(one.port)
             caller.writer.write(sent)
             await caller.closed_by_other_side()
-        assert [entry["reason"] for entry in logs] == ["no greeting in time"]
+        assert [entry["reason"] for entry in logs] == ["handshake timed out"]
 
     run(main)
 
@@ -182,7 +182,7 @@ def test_a_listener_that_never_answers_is_dialled_again() -> None:
         port = await answerer.start()
         one = (await Member(1, options=PeerOptions(handshake_timeout_s=0.05)).start()).knows(2, port)
         await until(lambda: len(answerer.greetings) >= 3)
-        assert one.peer(2).last_error == "no greeting in time"
+        assert one.peer(2).last_error == "handshake timed out"
         assert one.connected == one.lost == []
 
     run(main)

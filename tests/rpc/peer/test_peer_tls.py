@@ -88,7 +88,7 @@ def test_a_member_that_is_called_differently_than_its_certificate_is_refused_and
         logged.clear()
         one, two = secured(pki, 1, "one"), secured(pki, 2, "two", certificate="three")
         await meet(one, two)
-        reason = "it calls itself 'two', and its certificate is that of 'three'"
+        reason = "peer claims to be 'two', but its certificate is for 'three'"
         await until(lambda: any(line.startswith("refused a peer") and reason in line for line in logged))
         await until(lambda: any(line.startswith("cannot connect to peer") and reason in line for line in logged))
         assert not one.frames
@@ -186,8 +186,8 @@ def test_plaintext_and_tls_tell_each_other_apart(pki: Path) -> None:
         plain = await Member(2, options=SOON).start()
         plain.knows(1, one.port)
         one.knows(2, plain.port)
-        await until(lambda: "over TLS here" in (plain.peer(1).last_error or ""))
-        await until(lambda: "does it speak TLS there?" in (one.peer(2).last_error or ""))
+        await until(lambda: "requires TLS" in (plain.peer(1).last_error or ""))
+        await until(lambda: "peer uses TLS on this port" in (one.peer(2).last_error or ""))
 
     run(scene)
 

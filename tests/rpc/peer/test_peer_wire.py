@@ -138,11 +138,11 @@ def test_texts_of_strangers_are_clipped_and_printable() -> None:
 @pytest.mark.parametrize(
     ("expected", "frame", "why"),
     [
-        (LISTENER_GREETING, encode_frame(FrameType.DATA, b"x"), "DATA frame where none is allowed"),
-        (OPEN, encode_frame(FrameType.HELLO, bytes(40)), "HELLO frame where none is allowed"),
-        (OPEN, encode_frame(FrameType.PONG, bytes(8)), "PONG frame where none is allowed"),
-        (DIALER_OPEN, encode_frame(FrameType.DATA, b"x"), "DATA frame where none is allowed"),
-        (OPEN, encode_frame(FrameType.DATA, bytes(1001)), "DATA frame of 1001 bytes, allowed are 0 to 1000"),
+        (LISTENER_GREETING, encode_frame(FrameType.DATA, b"x"), "unexpected DATA frame"),
+        (OPEN, encode_frame(FrameType.HELLO, bytes(40)), "unexpected HELLO frame"),
+        (OPEN, encode_frame(FrameType.PONG, bytes(8)), "unexpected PONG frame"),
+        (DIALER_OPEN, encode_frame(FrameType.DATA, b"x"), "unexpected DATA frame"),
+        (OPEN, encode_frame(FrameType.DATA, bytes(1001)), "DATA frame of 1001 bytes; the allowed size is 0 to 1000"),
         (OPEN, encode_frame(FrameType.PING, bytes(7)), "PING frame of 7 bytes"),
         (OPEN, struct.pack("<IB", 0, 99), "unknown type 99"),
         (OPEN, struct.pack("<IB", 2**32 - 1, FrameType.DATA), "DATA frame of 4294967295 bytes"),
@@ -159,7 +159,7 @@ def test_a_wrong_header_is_refused_before_its_payload_arrives(expected: Expected
 
 @pytest.mark.parametrize("greeting", [b"GET / HTTP/1.1\r\n", b"\x16\x03\x01", b"\x89PNG", b"P"])
 def test_another_protocol_is_noticed_at_its_first_wrong_byte(greeting: bytes) -> None:
-    with pytest.raises(PeerProtocolError, match="not a member's greeting"):
+    with pytest.raises(PeerProtocolError, match="not a peer protocol handshake"):
         parse(LISTENER_GREETING, greeting, magic=True)
 
 
@@ -256,8 +256,8 @@ def test_a_caller_of_our_cluster_is_welcome_in_the_highest_common_version() -> N
         ({"version_min": 1, "version_max": 1}, RefusalCode.VERSION, "the caller speaks 1 to 1"),
         ({"cluster_id": 0xC2}, RefusalCode.CLUSTER, "cluster 0+c1, the caller belongs to cluster 0+c2"),
         ({"receiver_id": 0xD}, RefusalCode.RECEIVER, "member 0+a, the caller looked for member 0+d"),
-        ({"member_id": 0xA}, RefusalCode.SENDER, "calls itself member 0+a"),
-        ({"member_id": 0}, RefusalCode.SENDER, "calls itself member 0+"),
+        ({"member_id": 0xA}, RefusalCode.SENDER, "duplicate member ID 0+a"),
+        ({"member_id": 0}, RefusalCode.SENDER, "duplicate member ID 0+"),
     ],
 )
 def test_reasons_to_refuse_a_caller(changes: dict[str, object], code: RefusalCode, words: str) -> None:
@@ -275,7 +275,7 @@ def test_an_operator_is_told_which_side_has_to_change() -> None:
     assert "start it with the version that the other members run" in too_old.reason
     too_new = ours.judge_hello(hello(version_min=4, version_max=4))
     assert isinstance(too_new, PeerRefusal)
-    assert "the member that was called is too old" in too_new.reason
+    assert "the called member's plasmacloud is too old" in too_new.reason
 
 
 def test_what_a_member_says_of_its_program_comes_last() -> None:
@@ -319,9 +319,9 @@ def test_a_greeting_of_the_first_version_is_understood_well_enough_to_be_refused
 
 
 def test_a_greeting_of_this_version_must_say_which_life_it_is() -> None:
-    with pytest.raises(PeerProtocolError, match="HELLO is cut short"):
+    with pytest.raises(PeerProtocolError, match="HELLO is truncated"):
         decode_hello(encode_hello(hello())[13:-1])
-    with pytest.raises(PeerProtocolError, match="WELCOME is cut short"):
+    with pytest.raises(PeerProtocolError, match="WELCOME is truncated"):
         decode_welcome(encode_welcome(Welcome(2, 2, 3, 4))[5:-1])
 
 
@@ -345,7 +345,7 @@ def test_a_removed_member_is_told_so() -> None:
 
 def test_impossible_versions_are_garbage() -> None:
     ((_, payload),) = parse(LISTENER_GREETING, encode_hello(hello(version_min=3, version_max=2)), magic=True)
-    with pytest.raises(PeerProtocolError, match="impossible versions 3 to 2"):
+    with pytest.raises(PeerProtocolError, match="invalid version range 3 to 2"):
         decode_hello(payload)
 
 

@@ -73,7 +73,7 @@ def attacked(hostile: Hostile, *, told: bool) -> None:
             for size, (_, writer) in enumerate(held[:2], 1):
                 await hostile(writer, size * 100 * KIB)
             await until(lambda: sum(c.held_bytes for c in server.connections) >= 300 * KIB)
-            server._look()
+            server._check_connections()
             assert server.counters.closed_for_memory == 0
             for size, (_, writer) in enumerate(held[2:], 3):
                 await hostile(writer, size * 100 * KIB)
@@ -89,7 +89,7 @@ def attacked(hostile: Hostile, *, told: bool) -> None:
             if told:
                 assert goaway_code(split_frames(received)) is ErrorCode.ENHANCE_YOUR_CALM
             await until(lambda: len(server.connections) == 5)
-            server._look()
+            server._check_connections()
             assert server.counters.closed_for_memory == 1
             assert server.held_bytes <= LIMITS.max_held_bytes
             assert await channel.unary(UNARY, b"after", timeout=10) == b"after"

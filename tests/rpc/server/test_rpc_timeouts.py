@@ -267,15 +267,15 @@ def test_one_connection_that_fails_to_be_looked_at_does_not_end_the_patience_wit
         server = Server(EchoService().table)
         fine, broken = Odd(None), Odd(ValueError("a bug"))
         server.connections = {fine, broken}
-        server._look()
+        server._check_connections()
         assert (fine.looks, broken.looks) == (1, 1)
         assert (fine.aborted, broken.aborted) == (False, True)
-        assert server._looking is not None
-        assert server._looking.when() > asyncio.get_running_loop().time(), "and looks again"
-        server._looking.cancel()
+        assert server._check_timer is not None
+        assert server._check_timer.when() > asyncio.get_running_loop().time(), "and looks again"
+        server._check_timer.cancel()
 
     run(main())
-    assert "could not be looked at" in capsys.readouterr().err
+    assert "connection timeout check failed" in capsys.readouterr().err
 
 
 def test_one_deadline_that_fails_does_not_keep_others_waiting(capsys: pytest.CaptureFixture[str]) -> None:

@@ -30,7 +30,7 @@ _QUIET_S: Final = 0.5
 """How long the source must go without writes to count as idle."""
 
 
-class Found(Enum):
+class KeyStatus(Enum):
     """The result of comparing one key."""
 
     SAME = "same"
@@ -39,7 +39,7 @@ class Found(Enum):
     EXTRA = "extra"
 
 
-_Pair = tuple[Found, KeyValue | None, KeyValue | None]
+_Pair = tuple[KeyStatus, KeyValue | None, KeyValue | None]
 """The comparison result for a key, its entry in the source and its entry in the target."""
 
 
@@ -65,7 +65,7 @@ class Comparison(msgspec.Struct):
         """Whether source and target are identical."""
         return not (self.missing or self.changed or self.extra)
 
-    def count(self, found: Found, wanted: KeyValue | None, present: KeyValue | None) -> None:
+    def count(self, found: KeyStatus, wanted: KeyValue | None, present: KeyValue | None) -> None:
         """Add one key's result to the totals."""
         if wanted is not None:
             size = len(wanted.key) + len(wanted.value)
@@ -73,7 +73,7 @@ class Comparison(msgspec.Struct):
             self.size_bytes += size
             self.leased += bool(wanted.lease)
             self.largest_bytes = max(self.largest_bytes, size)
-        if found is Found.SAME:
+        if found is KeyStatus.SAME:
             return
         setattr(self, found.value, getattr(self, found.value) + 1)
         either = wanted or present
@@ -82,7 +82,7 @@ class Comparison(msgspec.Struct):
             self.examples.append(either.key)
 
 
-class HandedOver(NamedTuple):
+class HandoverResult(NamedTuple):
     """The result of a handover. ``further`` counts the source's revisions since the final comparison."""
 
     comparison: Comparison
@@ -149,10 +149,10 @@ class StoreCopy:
                 self._on_progress(comparison)
                 if (wanted and wanted.lease) or (present and present.lease):
                     leased.append((found, wanted, present))
-                elif found is Found.EXTRA:
+                elif found is KeyStatus.EXTRA:
                     assert present is not None
                     await writer.add(delete(present.key))
-                elif found is not Found.SAME:
+                elif found is not KeyStatus.SAME:
                     assert wanted is not None
                     await writer.add(_put(wanted))
         await self._copy_leased(leased)
@@ -166,7 +166,7 @@ class StoreCopy:
         Keys created in one revision are written together, and other keys in separate revisions, so that two waiters for
         a lock never both come first.
         """
-        if all(found is Found.SAME for found, _, _ in pairs):
+        if all(found is KeyStatus.SAME for found, _, _ in pairs):
             return
         async with StoreWriter(self._target) as writer:
             for _, _, present in pairs:
@@ -183,14 +183,14 @@ class StoreCopy:
         wanted, present = await anext(wanted_keys, None), await anext(present_keys, None)
         while wanted is not None or present is not None:
             if present is None or (wanted is not None and wanted.key < present.key):
-                yield Found.MISSING, wanted, None
+                yield KeyStatus.MISSING, wanted, None
                 wanted = await anext(wanted_keys, None)
             elif wanted is None or present.key < wanted.key:
-                yield Found.EXTRA, None, present
+                yield KeyStatus.EXTRA, None, present
                 present = await anext(present_keys, None)
             else:
                 same = (wanted.value, wanted.lease) == (present.value, present.lease)
-                yield Found.SAME if same else Found.CHANGED, wanted, present
+                yield KeyStatus.SAME if same else KeyStatus.CHANGED, wanted, present
                 wanted, present = await anext(wanted_keys, None), await anext(present_keys, None)
 
     async def _chosen(self, keys: AsyncIterator[KeyValue]) -> AsyncIterator[KeyValue]:
@@ -223,7 +223,7 @@ class StoreCopy:
 
     async def hand_over(
         self, on_caught_up: Callable[[int], None], stopped: Callable[[], Awaitable[object]]
-    ) -> "HandedOver":
+    ) -> "HandoverResult":
         """Follow the source until ``stopped`` completes, which signals that writes have ended, then compare the stores.
 
         ``on_caught_up`` is called with the revision when the target first catches up with the source.
@@ -242,7 +242,7 @@ class StoreCopy:
                     break
                 if not further:  # for example, the keys of a lease that was not renewed in time
                     await self.copy()
-            return HandedOver(comparison, further)
+            return HandoverResult(comparison, further)
         finally:
             for task in background:
                 task.cancel()

@@ -37,7 +37,7 @@ def _unavailable(message: str) -> RpcError:
     return RpcError(StatusCode.UNAVAILABLE, message, executed=Execution.NOT_EXECUTED)
 
 
-def _too_late(message: str) -> RpcError:
+def _deadline_exceeded(message: str) -> RpcError:
     return RpcError(StatusCode.DEADLINE_EXCEEDED, message, executed=Execution.NOT_EXECUTED)
 
 
@@ -126,7 +126,7 @@ class Channel:
         connection = self._connection
         deadline_s = asyncio.get_running_loop().time() + timeout
         if timeout <= 0:
-            raise _too_late(f"the deadline passed before {path} was called")
+            raise _deadline_exceeded(f"the deadline passed before {path} was called")
         while connection is None or not connection.usable or not connection.has_slot:
             connection = await self._ready(deadline_s)
         call = connection.start_unary(self._block(path, timeout, metadata), body, deadline_s)
@@ -202,7 +202,7 @@ class Channel:
                     raise _unavailable(f"{self.address} is unreachable: {error}")
                 return attempt.result()
         except TimeoutError:
-            raise _too_late(f"timed out connecting to {self.address}") from None
+            raise _deadline_exceeded(f"timed out connecting to {self.address}") from None
 
     async def _wait_for_slot(self, connection: ClientConnection) -> None:
         if connection.has_slot:
@@ -270,7 +270,7 @@ class Channel:
             self._connection = None
         self._leaving.discard(connection)
 
-    def ping_less(self) -> None:
+    def slow_down_pings(self) -> None:
         """Double the keepalive interval after the server complained about too many pings."""
         self.keepalive_factor = min(self.keepalive_factor * 2, _MAX_KEEPALIVE_FACTOR)
 

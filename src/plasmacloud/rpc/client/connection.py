@@ -173,7 +173,7 @@ class ClientConnection(Connection):
     def on_goaway(self, last_stream_id: int, code: int, debug: bytes) -> None:
         self.leaving = True
         if code == ErrorCode.ENHANCE_YOUR_CALM and debug == b"too_many_pings":
-            self.channel.ping_less()
+            self.channel.slow_down_pings()
         if code != ErrorCode.NO_ERROR:
             detail = debug.decode("latin-1")[:200]
             self.lost_reason = f"{self.peer} closed the connection: {code_name(code)} {detail}".rstrip()

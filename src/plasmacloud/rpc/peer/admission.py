@@ -43,7 +43,7 @@ class PeerAdmission:
         self._awaited: set[int] = set()  # members whose first verdict is outstanding
         self._held: dict[PeerLink, None] = {}
 
-    def speak_as(self, identity: Identity) -> None:
+    def set_identity(self, identity: Identity) -> None:
         """Replace the identity that the local member presents."""
         self._identity = identity
 

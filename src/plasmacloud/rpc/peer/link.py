@@ -301,7 +301,7 @@ class IncomingLink(PeerLink):
         self._max_data_bytes = max_data_bytes
         self._heard = False  # data has arrived since our last response
 
-    def show_life(self) -> None:
+    def send_keepalive(self) -> None:
         """Send an unsolicited PONG, for a sender whose pings are stuck behind a large frame."""
         if self.open and self._heard:
             self._answer(_ALIVE)

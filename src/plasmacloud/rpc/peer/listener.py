@@ -22,7 +22,7 @@ _SPEAK_TLS = encode_refusal(
 )
 
 
-class Listening(Protocol):
+class Listener(Protocol):
     """A listener that accepts connections."""
 
     def close(self) -> None:
@@ -40,7 +40,7 @@ async def listen(
     tls: ServerTls | None,
     options: PeerOptions,
     on_refused: Callable[[str, str], None],
-) -> tuple[Listening, tuple[str, int]]:
+) -> tuple[Listener, tuple[str, int]]:
     """Start accepting connections, and return the listener and its address. Raises OSError.
 
     ``on_refused(host:port, reason)`` is called when a TLS handshake fails.

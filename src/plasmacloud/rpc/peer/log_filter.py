@@ -25,7 +25,7 @@ class OncePerReason:
             del self._seen[reason]
 
 
-class Takeovers:
+class DuplicateMemberDetector:
     """Detects two running processes that claim the same member ID and keep replacing each other.
 
     A restart replaces a process permanently, so if a replaced incarnation comes back, both are running.

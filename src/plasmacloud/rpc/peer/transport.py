@@ -24,8 +24,8 @@ from plasmacloud.base.tls import ClientTls, ServerTls
 from plasmacloud.rpc.peer.admission import PeerAdmission, PeerValidator
 from plasmacloud.rpc.peer.frames import PeerProtocolError
 from plasmacloud.rpc.peer.link import IncomingLink, OutgoingLink, PeerLink, format_address
-from plasmacloud.rpc.peer.listener import Listening, describe, listen, listen_refused
-from plasmacloud.rpc.peer.log_filter import OncePerReason, Takeovers
+from plasmacloud.rpc.peer.listener import Listener, describe, listen, listen_refused
+from plasmacloud.rpc.peer.log_filter import DuplicateMemberDetector, OncePerReason
 from plasmacloud.rpc.peer.options import PeerOptions, PeerState
 from plasmacloud.rpc.peer.release import Release
 from plasmacloud.rpc.peer.wire import FINAL, PROTOCOL_VERSION, Hello, Identity, PeerRefusal, Welcome
@@ -132,11 +132,11 @@ class PeerTransport:
         self._links: dict[PeerLink, None] = {}  # every connection that exists, oldest first
         self._logged = OncePerReason()
         self._admission = PeerAdmission(self._identity, judge, self._logged, self._opened)
-        self._takeovers = Takeovers()
+        self._takeovers = DuplicateMemberDetector()
         self._random = rng or random.Random()
         self._clock_ns = clock_ns
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._server: Listening | None = None
+        self._server: Listener | None = None
         self._ticker: asyncio.TimerHandle | None = None
         self._settler: asyncio.TimerHandle | None = None
         self._ticked_at = 0.0
@@ -243,7 +243,7 @@ class PeerTransport:
     def require_version(self, version_min: int) -> None:
         """Raise the minimum protocol version. Connections with an older one are closed and reported as lost."""
         self._identity = msgspec.structs.replace(self._identity, version_min=version_min)
-        self._admission.speak_as(self._identity)
+        self._admission.set_identity(self._identity)
         for link in list(self._links):
             if link.open and link.version < version_min:
                 link.lose("the peer's plasmacloud is too old for the new cluster version")
@@ -443,12 +443,12 @@ class PeerTransport:
                 continue
             if old.incarnation != link.incarnation:
                 if self._takeovers.replaced(link.member_id, old.incarnation, link.incarnation):
-                    self._warn_of_two(link, old)
+                    self._warn_duplicate_member(link, old)
                 old.lose("the member was restarted")
             elif isinstance(link, IncomingLink) and old is old_in:
                 old.give_up()
 
-    def _warn_of_two(self, link: PeerLink, old: PeerLink) -> None:
+    def _warn_duplicate_member(self, link: PeerLink, old: PeerLink) -> None:
         log.warning(
             "two running processes claim the same member ID; stop one of them",
             member=f"{link.member_id:016x}",
@@ -537,4 +537,4 @@ class PeerTransport:
             if isinstance(link, OutgoingLink):
                 link.ping()
             elif isinstance(link, IncomingLink):
-                link.show_life()
+                link.send_keepalive()

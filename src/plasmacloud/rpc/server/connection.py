@@ -116,7 +116,7 @@ class ServerConnection(Connection):
         self._greeting = b""
         self._timeouts = Timeouts(self.limits, self.received_s)
         self._turns = server.turns
-        self._in_line = False  # queued in the read scheduler; reading is paused
+        self._read_queued = False  # queued in the read scheduler; reading is paused
         self._arrived_in = 0  # the scheduler turn in which the current input arrived
         self._late = False  # the current input was queued for too long
         self._writing_paused = False
@@ -207,36 +207,36 @@ class ServerConnection(Connection):
     def _set_reading(self) -> None:
         if self.transport is None or self.transport.is_closing():
             return
-        if self._in_line or self._writing_paused:
+        if self._read_queued or self._writing_paused:
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
 
     def handle_received(self) -> None:
-        if self._in_line:  # the transport delivered data after it was paused
+        if self._read_queued:  # the transport delivered data after it was paused
             return
         self._arrived_in = self._turns.number
         if self._turns.may_begin():
             super().handle_received()
         else:
-            self._stand_in_line()
+            self._join_read_queue()
 
     def _consume(self, data: bytes) -> int:
         position, more = self._handle_frames(data, 0, SHARE_FRAMES)
-        while more and self._turns.may_go_on():
+        while more and self._turns.may_continue():
             position, more = self._handle_frames(data, position, SHARE_FRAMES)
         if more:
-            self._stand_in_line()
+            self._join_read_queue()
         return position
 
-    def _stand_in_line(self) -> None:
-        self._in_line = True
+    def _join_read_queue(self) -> None:
+        self._read_queued = True
         self._turns.join(self)
         self._set_reading()
 
     def take_turn(self) -> None:
         """Handle one share of the buffered input, when the read scheduler reaches this connection."""
-        self._in_line = False
+        self._read_queued = False
         if self.failed or self.transport is None:
             return
         self._late = (
@@ -245,7 +245,7 @@ class ServerConnection(Connection):
         )
         super().handle_received()
         self._late = False
-        if not self._in_line:
+        if not self._read_queued:
             self._set_reading()
 
     def on_batch_end(self) -> None:
@@ -269,14 +269,14 @@ class ServerConnection(Connection):
             self.last_peer_stream = stream_id
             self.requests += 1
             try:
-                head = self._understand(fields, len(block))
+                head = self._parse_head(fields, len(block))
             except Malformed:
                 self.requests_refused += 1
                 self.reset(stream_id, ErrorCode.PROTOCOL_ERROR)
                 self._control.spend()
                 return
             if len(block) <= _MAX_CACHED_BLOCK_BYTES and self._cacheable:
-                self._make_room(len(block))
+                self._trim_caches(len(block))
                 self._heads[block] = head
         else:
             if not stream_id & 1:
@@ -295,7 +295,7 @@ class ServerConnection(Connection):
             self._heads.clear()
         return fields
 
-    def _make_room(self, size: int) -> None:
+    def _trim_caches(self, size: int) -> None:
         """Clear the caches when they grow too large, however a client varies its headers."""
         self._cache_bytes += size
         if self._cache_bytes > _MAX_CACHE_BYTES or len(self._heads) + len(self._templates) >= _MAX_CACHED_HEADS:
@@ -303,7 +303,7 @@ class ServerConnection(Connection):
             self._templates.clear()
             self._cache_bytes = size
 
-    def _understand(self, fields: list[Field] | None, block_bytes: int) -> RequestHead:
+    def _parse_head(self, fields: list[Field] | None, block_bytes: int) -> RequestHead:
         if fields is None:
             return _OVERSIZED
         timeout: bytes | None = None
@@ -317,7 +317,7 @@ class ServerConnection(Connection):
         if template is None:
             template = parse_request(key, self._routes)
             if block_bytes <= _MAX_CACHED_BLOCK_BYTES:
-                self._make_room(sum(len(name) + len(value) for name, value in key))
+                self._trim_caches(sum(len(name) + len(value) for name, value in key))
                 self._templates[key] = template
         return template if timeout is None else template.with_timeout(timeout)
 

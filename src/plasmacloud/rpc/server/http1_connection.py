@@ -63,7 +63,7 @@ class Http1Connection(asyncio.Protocol):
         self._body = bytearray()
         self._task: asyncio.Task[None] | None = None
         self._turns = server.turns
-        self._in_line = False
+        self._read_queued = False
         self._arrived = (0, 0.0)  # scheduler turn and loop time at which the queued input arrived
         self._late = False
         self._write_paused = False
@@ -88,7 +88,7 @@ class Http1Connection(asyncio.Protocol):
         self._handle()
 
     def eof_received(self) -> bool:
-        if not self._refused and not self._waits_long() and (self._task is not None or self._in_line):
+        if not self._refused and not self._waits_long() and (self._task is not None or self._read_queued):
             self._leaving = True
             return True  # a client that has shut its side still reads the answer
         return False
@@ -119,18 +119,18 @@ class Http1Connection(asyncio.Protocol):
 
     def _handle(self) -> None:
         """Process the buffered input now, or queue this connection in the read scheduler."""
-        if not (self._in_line or self._write_paused or self._task is not None or self._refused):
+        if not (self._read_queued or self._write_paused or self._task is not None or self._refused):
             if self._turns.may_begin():
                 self._read()
             elif self._wire.trailing_data[0]:
-                self._in_line = True
+                self._read_queued = True
                 self._arrived = (self._turns.number, self._loop.time())
                 self._turns.join(self)
         self._set_reading()
 
     def take_turn(self) -> None:
         """Handle up to one request, when the read scheduler reaches this connection."""
-        self._in_line = False
+        self._read_queued = False
         if self._refused or self._transport.is_closing():
             return
         turn, arrived_s = self._arrived
@@ -149,7 +149,7 @@ class Http1Connection(asyncio.Protocol):
         if self._transport.is_closing():
             return
         ahead = self._task is not None and len(self._wire.trailing_data[0]) > _MAX_AHEAD_BYTES
-        if (self._in_line or self._write_paused or ahead) and not self._refused:
+        if (self._read_queued or self._write_paused or ahead) and not self._refused:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
@@ -297,7 +297,7 @@ class Http1Connection(asyncio.Protocol):
         else:
             self._transport.close()
 
-    # The `Served` interface
+    # The `ServedConnection` interface
 
     def check(self, now_s: float) -> None:
         """Close the connection if a request is incomplete, the client does not read, or it is idle for too long."""
@@ -311,7 +311,7 @@ class Http1Connection(asyncio.Protocol):
             self._transport.is_closing()
             or self._task is not None
             or self._refused
-            or self._in_line
+            or self._read_queued
             or self._write_paused
         ):
             return
@@ -332,7 +332,7 @@ class Http1Connection(asyncio.Protocol):
     def drain(self) -> None:
         """Finish the request under way and close."""
         self._leaving = True
-        if self._task is None and not self._in_line:
+        if self._task is None and not self._read_queued:
             self._transport.close()
 
     def abort(self) -> None:

@@ -25,7 +25,7 @@ class Reader(Protocol):
     """A connection that can be queued for reading."""
 
     def take_turn(self) -> None:
-        """Handle one share, continue while `ReadScheduler.may_go_on` allows, and rejoin the queue if input remains."""
+        """Handle one share, continue while `ReadScheduler.may_continue` allows, and requeue if input remains."""
 
 
 class ReadScheduler:
@@ -59,7 +59,7 @@ class ReadScheduler:
             return True
         return self._clock() < self._until
 
-    def may_go_on(self) -> bool:
+    def may_continue(self) -> bool:
         """Return whether a connection that has handled its share may handle another at once."""
         return not self._line and self._until is not None and self._clock() < self._until
 

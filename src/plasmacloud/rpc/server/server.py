@@ -32,7 +32,7 @@ _FAST_CHECK_INTERVAL_S = 0.1
 _FULL_WARNING_INTERVAL_S = 10.0
 
 
-class Served(Protocol):
+class ServedConnection(Protocol):
     """An HTTP/1.1 or HTTP/2 connection, as the server sees it."""
 
     peer: str
@@ -75,7 +75,7 @@ class Counters(msgspec.Struct):
     throttled: int = 0
     """The number of times that a connection was queued by the `read_scheduler`."""
 
-    def add(self, connection: Served) -> None:
+    def add(self, connection: ServedConnection) -> None:
         """Add the counts of a connection."""
         self.requests += connection.requests
         self.bytes_received += connection.bytes_received
@@ -98,7 +98,7 @@ class Server:
         self.noted = RateLimitedLog(time.monotonic)
         self.held_bytes = 0
         """The memory held by all connections at the last check; see `Limits.max_held_bytes`."""
-        self.connections: set[Served] = set()
+        self.connections: set[ServedConnection] = set()
         self.local_ends = 0
         """Client ends of in-process connections (`rpc.gateway.local_channel`), which count as connections too.
 
@@ -109,7 +109,7 @@ class Server:
         self._listeners: list[asyncio.Server | TlsListener] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._idle: asyncio.Event = asyncio.Event()
-        self._looking: asyncio.TimerHandle | None = None
+        self._check_timer: asyncio.TimerHandle | None = None
         self._logged = OncePerReason()
 
     async def start(self, host: str, port: int, *, tls: ServerTls | None = None) -> tuple[str, int]:
@@ -121,7 +121,7 @@ class Server:
         if not self._listeners:
             self.wheel = DeadlineWheel(loop)
             self.turns = ReadScheduler(loop.call_soon, loop.time)
-            self._looking = loop.call_later(_CHECK_INTERVAL_S, self._look)
+            self._check_timer = loop.call_later(_CHECK_INTERVAL_S, self._check_connections)
         if tls is not None:
             sockets = await bind(host, port, backlog=_BACKLOG)
             secured = TlsListener(
@@ -150,8 +150,8 @@ class Server:
             listener.close()
             if isinstance(listener, TlsListener):
                 await listener.wait_closed()
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
         self._note_idle()
         for connection in list(self.connections):
             connection.drain()
@@ -174,10 +174,12 @@ class Server:
         if self._listeners:
             self.wheel.close()
 
-    def _look(self) -> None:
+    def _check_connections(self) -> None:
         loop = asyncio.get_running_loop()
         closely = self.held_bytes > self.limits.max_held_bytes // 2
-        self._looking = loop.call_later(_FAST_CHECK_INTERVAL_S if closely else _CHECK_INTERVAL_S, self._look)
+        self._check_timer = loop.call_later(
+            _FAST_CHECK_INTERVAL_S if closely else _CHECK_INTERVAL_S, self._check_connections
+        )
         now_s = loop.time()
         for connection in list(self.connections):
             try:
@@ -213,7 +215,7 @@ class Server:
             totals.add(connection)
         return totals
 
-    def admit(self, connection: Served) -> bool:
+    def admit(self, connection: ServedConnection) -> bool:
         """Register a new connection. Return False if there are too many or the server is closing."""
         full = len(self.connections) + self.local_ends >= self.limits.max_connections
         if full and (now_s := asyncio.get_running_loop().time()) >= self._next_full_warning_s:
@@ -228,12 +230,12 @@ class Server:
         self._idle.clear()
         return admitted
 
-    def succeed(self, connection: Served, successor: Served) -> None:
+    def succeed(self, connection: ServedConnection, successor: ServedConnection) -> None:
         """Replace a connection object when another protocol takes over its socket."""
         self.connections.add(successor)
         self.connections.discard(connection)
 
-    def dismiss(self, connection: Served) -> None:
+    def dismiss(self, connection: ServedConnection) -> None:
         """Unregister a closed connection."""
         if connection in self.connections:
             self.counters.add(connection)
