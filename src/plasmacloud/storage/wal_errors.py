@@ -7,7 +7,7 @@ from plasmacloud.base.errors import ConfigError, StorageError
 
 _REJOIN = (
     "this member's log can no longer be trusted. If a majority of the other members is healthy, they hold the data: "
-    "move this directory aside, remove the member from the cluster and let it join again as a new one. "
+    "move this directory away, remove the member from the cluster and let it join again as a new one. "
     "Never do that with the last surviving member; restore a backup there"
 )
 

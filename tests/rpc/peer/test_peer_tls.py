@@ -125,7 +125,7 @@ def test_a_clients_certificate_is_no_members(pki: Path) -> None:
         _, payload = await caller.read_frame()
         refusal = decode_refusal(payload)
         assert refusal.code is RefusalCode.CERTIFICATE
-        assert "the certificate of 'client' is no member's" in refusal.reason
+        assert "the certificate of 'client' is not a member certificate" in refusal.reason
         await caller.closed_by_other_side()
 
     run(scene)

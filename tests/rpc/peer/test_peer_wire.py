@@ -252,7 +252,7 @@ def test_a_caller_of_our_cluster_is_welcome_in_the_highest_common_version() -> N
 @pytest.mark.parametrize(
     ("changes", "code", "words"),
     [
-        ({"version_min": 5, "version_max": 6}, RefusalCode.VERSION, "versions 2 to 4 .* the caller speaks 5 to 6"),
+        ({"version_min": 5, "version_max": 6}, RefusalCode.VERSION, "versions 2 to 4, the caller speaks 5 to 6"),
         ({"version_min": 1, "version_max": 1}, RefusalCode.VERSION, "the caller speaks 1 to 1"),
         ({"cluster_id": 0xC2}, RefusalCode.CLUSTER, "cluster 0+c1, the caller belongs to cluster 0+c2"),
         ({"receiver_id": 0xD}, RefusalCode.RECEIVER, "member 0+a, the caller looked for member 0+d"),
