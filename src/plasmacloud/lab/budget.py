@@ -1,6 +1,6 @@
-"""Which scenarios, and how many trials of each, fit into a given time. Pure.
+"""Selection of the scenarios and trial counts that fit a time budget. No I/O.
 
-The costs are what scenarios took on two busy cores. They are estimates: a run that takes longer is not cut off.
+The costs were measured on two busy cores. They are estimates: a run that takes longer is not aborted.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,7 @@ from plasmacloud.lab.scenarios.restart_storm import UP_S, RestartStorm
 
 
 class Cost(NamedTuple):
-    """Seconds besides the start of the cluster: for the scenario, and for each trial."""
+    """Run time in seconds, excluding cluster startup: once per scenario, and per trial."""
 
     once: float
     trial: float
@@ -60,18 +60,19 @@ COSTS: Final[Mapping[str, Cost]] = {
     "storm": Cost(5, 8),
     "soak": Cost(5, 8),
 }
-"""In the order in which scenarios are chosen: what tells most comes first."""
+"""Costs in order of selection: the most informative scenarios come first."""
 
 
 def fit(
     plans: Sequence[ScenarioPlan], budget_s: float, ready_s: Mapping[str, float]
 ) -> tuple[list[ScenarioPlan], list[str]]:
-    """The plans that fit, in their order, and what was left out. ``ready_s``: how long a target takes to start.
+    """Return the plans that fit the budget, in their original order, and remarks about those left out.
 
-    Every scenario that fits gets one trial first; then all get more in turn, up to as many as were planned.
+    ``ready_s`` is the startup time of each target. Every scenario that fits first gets one trial; further trials are
+    then added round-robin, up to the planned number.
     """
     order = [*COSTS]
-    possible = [at for at, plan in enumerate(plans) if plan.scenario in COSTS]  # nobody knows how long a suite takes
+    possible = [at for at, plan in enumerate(plans) if plan.scenario in COSTS]  # Suites have no cost estimate.
     wanted = sorted(possible, key=lambda at: order.index(plans[at].scenario))
     trials: dict[int, int] = {}
     left_s = budget_s
@@ -96,23 +97,23 @@ def fit(
         if at in trials
     ]
     out = [f"{plan.target}/{plan.scenario}" for at, plan in enumerate(plans) if at not in trials]
-    return kept, [f"does not fit into {budget_s:g} s: {', '.join(out)}"] if out else []
+    return kept, [f"skipped to fit the {budget_s:g} s budget: {', '.join(out)}"] if out else []
 
 
 def too_slow(scenario: str, ready_s: float) -> str | None:
-    """Why a scenario would say nothing about nodes that take so long to get ready; None: it would."""
+    """Return why the scenario is meaningless for nodes with this startup time, or None if it is useful."""
     if scenario == RestartStorm.name and ready_s > UP_S[1]:
-        return f"nodes are killed within {UP_S[1]:g} s there, and take {ready_s:.0f} s to get ready"
+        return f"the scenario kills nodes within {UP_S[1]:g} s, but they take {ready_s:.0f} s to become ready"
     return None
 
 
 def _once_s(plan: ScenarioPlan, ready_s: Mapping[str, float]) -> float:
-    """Without the trials."""
+    """Return the cost of the scenario without its trials."""
     longer = {"cluster-formation": plan.hold_s, "write-replicate-commit": plan.load_s, "restart-storm": plan.storm_s}
     return COSTS[plan.scenario].once + longer.get(plan.scenario, 0.0) + ready_s.get(plan.target, 1.0)
 
 
 def _trial_s(plan: ScenarioPlan, ready_s: Mapping[str, float]) -> float:
-    """One more trial; nodes start again in each."""
+    """Return the cost of one trial, including the node restart."""
     cost = COSTS[plan.scenario].trial
     return cost + ready_s.get(plan.target, 0.0) if cost else 0.0

@@ -1,4 +1,4 @@
-"""The judgement of one scenario: from its evidence directory to a verdict, for a fresh run and an old one alike."""
+"""Evaluation of one scenario: from its evidence directory to a verdict, for new and old runs alike."""
 
 from pathlib import Path
 
@@ -16,12 +16,12 @@ from plasmacloud.verify.events import Stopped
 
 
 def judge_directory(directory: Path) -> Judgement:
-    """Load and judge. Raises `UnreadableEvidence`."""
+    """Load and evaluate the evidence of one scenario. Raises `UnreadableEvidence` if it cannot be loaded."""
     return judge_record(load_record(directory), directory)
 
 
 def judge_record(record: Record, directory: Path) -> Judgement:
-    """Judge a record. ``directory``: where suites find more."""
+    """Evaluate loaded evidence. Suites read their additional files from ``directory``."""
     case = Case(record)
     suite = SUITES.get(case.plan.scenario)
     if suite is not None:

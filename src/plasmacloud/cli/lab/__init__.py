@@ -1,1 +1,1 @@
-"""`plasma lab` and `plasma sim`."""
+"""The `plasma lab` and `plasma sim` commands."""

@@ -1,4 +1,4 @@
-"""`plasma lab check-history`: judge a recorded history, the lab's own or a published one, for linearizability."""
+"""`plasma lab check-history`: check a history from the lab or from another tool for linearizability."""
 
 import time
 from pathlib import Path
@@ -30,11 +30,11 @@ MODEL_NAMES = ("register", "versioned", "counter", "list", "set", "text")
     "--model",
     "model_name",
     type=click.Choice(MODEL_NAMES),
-    help="What the object is. [default: versioned for the lab's files, else what fits its operations]",
+    help="Data model to check against. [default: versioned for lab evidence, otherwise auto-detected]",
 )
-@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the result as a page, too.")
-@click.option("--max-steps", type=click.IntRange(1), help="Bound of the search for each key. [default: 5000000]")
-@click.option("--time-limit", type=click.FloatRange(0, min_open=True), help="Bound of the whole search, in seconds.")
+@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Also write an HTML report to this file.")
+@click.option("--max-steps", type=click.IntRange(1), help="Maximum search steps per key. [default: 5000000]")
+@click.option("--time-limit", type=click.FloatRange(0, min_open=True), help="Time limit for the search, in seconds.")
 @click.pass_context
 def check_history(
     ctx: click.Context,
@@ -44,11 +44,11 @@ def check_history(
     max_steps: int | None,
     time_limit: float | None,
 ) -> None:
-    """Say whether the history in FILE is linearizable.
+    """Check whether the history in FILE is linearizable.
 
-    FILE is a registers.jsonl of the lab's evidence, a Jepsen log, or a history.edn or history.txt. Exit status 0 if it
-    is linearizable, 1 if it is not, 4 if the search was given up before it knew, 8 if the file cannot be read as a
-    history or has nothing to judge.
+    FILE is a registers.jsonl from lab evidence, a Jepsen log, a history.edn or a history.txt. Exit status: 0 if the
+    history is linearizable, 1 if it is not, 4 if the search reached a limit without a result, 8 if the file is not a
+    readable history or contains no completed operation.
     """
     from plasmacloud.verify.counterexample import text
     from plasmacloud.verify.linearizability import MAX_STEPS, check
@@ -63,7 +63,7 @@ def check_history(
         click.echo(text(example))
     for part in result.parts:
         if part.answer is Answer.UNKNOWN:
-            click.echo(f"{part.key or file.name}: unknown, given up after {part.reason}")
+            click.echo(f"{part.key or file.name}: unknown, search stopped after {part.reason}")
     opened = sum(not op.known for op in history)
     click.echo(
         f"{result.answer.value}: {result.operations} operations ({opened} of unknown outcome) on {len(result.parts)} "
@@ -92,7 +92,7 @@ def _load(file: Path, model_name: str | None) -> "tuple[list[Operation], Model]"
         history = read_history(text.split("\n"), model)
     if not any(op.known for op in history):
         raise UnreadableHistory(
-            f"{file.name}: there is nothing to judge: no operation in it was answered",
-            hint="a history has the ends of operations (:ok) as well as their beginnings",
+            f"{file.name}: nothing to check: the history contains no completed operation",
+            hint="a history must record completions (:ok) as well as invocations",
         )
     return history, model

@@ -1,4 +1,4 @@
-"""`plasma lab`: run scenarios, list them, and check the evidence of an old run, or a single history, again."""
+"""`plasma lab`: run and list scenarios, and re-check the evidence of an earlier run."""
 
 import random
 from datetime import datetime
@@ -33,27 +33,25 @@ PRESET_NAMES = ("full", "quick", "demo", "resilience", "faults")
 @click.group(
     cls=LazyGroup,
     lazy={
-        "init": Lazy("plasmacloud.cli.lab.target:init", "Describe a service of your own in a file."),
-        "check": Lazy("plasmacloud.cli.lab.target:check", "Find the mistakes in such a file, and try it."),
-        "replay": Lazy("plasmacloud.cli.lab.storm:replay", "Run the schedule of a storm again."),
+        "init": Lazy("plasmacloud.cli.lab.target:init", "Create a target file for your own service."),
+        "check": Lazy("plasmacloud.cli.lab.target:check", "Validate and smoke-test a target file."),
+        "replay": Lazy("plasmacloud.cli.lab.storm:replay", "Replay the fault schedule of a storm."),
         "shrink": Lazy("plasmacloud.cli.lab.storm:shrink", "Find a shorter schedule that still fails."),
-        "drill": Lazy(
-            "plasmacloud.cli.cluster.maintenance:drill", "Kill this machine of a running cloud, and record it."
-        ),
-        "docs": Lazy("plasmacloud.cli.lab.docs:docs", "Write what survives what, as a page made of a run."),
+        "drill": Lazy("plasmacloud.cli.cluster.maintenance:drill", "Kill this host and record the failover."),
+        "docs": Lazy("plasmacloud.cli.lab.docs:docs", "Generate an HA behavior page from a run."),
         "check-history": Lazy(
-            "plasmacloud.cli.lab.check_history:check_history", "Judge a history for linearizability."
+            "plasmacloud.cli.lab.check_history:check_history", "Check a history for linearizability."
         ),
     },
     epilog=examples(
         "plasma lab run",
         "plasma lab run leader-kill --target chainfire --target etcd",
-        "plasma lab init                # describe a service of your own, and test that",
+        "plasma lab init                # create a target file for your own service",
         "plasma lab list",
     ),
 )
 def lab() -> None:
-    """Prove high availability: break real clusters, measure, and keep the evidence."""
+    """Test high availability: inject faults into real clusters and record the evidence."""
 
 
 @lab.command(
@@ -64,13 +62,13 @@ def lab() -> None:
         "plasma lab run --preset resilience --target chainfire --target etcd",
         "plasma lab run vm-power-cut                               # does a Linux VM survive a power cut?",
         "plasma lab run val13 --trials 20                          # leader election on PostgreSQL",
-        "plasma lab run val13x --only partition_leader             # and where VAL13 stops",
+        "plasma lab run val13x --only partition_leader             # faults that VAL13 does not cover",
         "plasma lab run power-loss --target canary                 # a broken store: must FAIL",
-        "plasma lab run storm --minutes 5 --seed 7                 # faults drawn from a seed",
+        "plasma lab run storm --minutes 5 --seed 7                 # random faults from a seed",
         "plasma lab run --target target.toml                       # your own service: see plasma lab init",
-        "plasma lab run --target target.toml --budget 5m           # what fits into five minutes",
+        "plasma lab run --target target.toml --budget 5m           # run what fits in five minutes",
         "plasma lab run leader-kill --threshold leader-kill.rto_max_ms=500",
-        "plasma lab run --baseline plasma-lab/20260101-120000       # with the differences in report.html",
+        "plasma lab run --baseline plasma-lab/20260101-120000       # show the differences in report.html",
     )
 )
 @click.argument("scenarios", nargs=-1, metavar="[SCENARIO]...", shell_complete=completion.scenarios)
@@ -80,33 +78,33 @@ def lab() -> None:
     multiple=True,
     metavar="NAME",
     shell_complete=completion.targets,
-    help="System under test, or the file that describes your own; repeatable. [default: chainfire]",
+    help="System under test, or the path of a target file; repeatable. [default: chainfire]",
 )
-@click.option("--preset", type=click.Choice(PRESET_NAMES), default="full", show_default=True, help="How thorough.")
+@click.option("--preset", type=click.Choice(PRESET_NAMES), default="full", show_default=True, help="Test preset.")
 @click.option("--quick", is_flag=True, help="Short for --preset quick.")
 @click.option(
     "--trials", type=click.IntRange(1, 10_000), help="Repetitions of each fault. [default: 20, or the scenario's]"
 )
-@click.option("--budget", metavar="DURATION", help="Choose scenarios and trials that fit into it, such as 5m.")
-@click.option("--minutes", type=click.FloatRange(0.1, 24 * 60), help="storm and soak: about how long.")
-@click.option("--seed", type=int, help="For everything that is drawn. [default: random]")
+@click.option("--budget", metavar="DURATION", help="Run only the scenarios and trials that fit, such as 5m.")
+@click.option("--minutes", type=click.FloatRange(0.1, 24 * 60), help="storm and soak: approximate duration.")
+@click.option("--seed", type=int, help="Seed for all random choices. [default: random]")
 @click.option(
     "--out", type=click.Path(path_type=Path), help="New directory for the evidence. [default: plasma-lab/TIME]"
 )
-@click.option("--nodes", type=int, default=3, show_default=True, help="Size of the cluster.")
+@click.option("--nodes", type=int, default=3, show_default=True, help="Number of cluster nodes.")
 @click.option(
     "--rate",
     type=click.IntRange(10, 20_000),
     default=800,
-    show_default="800, or what the target's file says",
-    help="Writes per second, all clients.",
+    show_default="800, or the value in the target file",
+    help="Total writes per second across all clients.",
 )
 @click.option("--clients", type=click.IntRange(1, 5_000), help="Concurrent clients. [default: rate x op-timeout]")
 @click.option(
     "--op-timeout",
     default="250ms",
-    show_default="250ms, or what the target's file says",
-    help="How long a client waits for one write.",
+    show_default="250ms, or the value in the target file",
+    help="Client timeout for one write.",
 )
 @click.option(
     "--threshold", "thresholds", multiple=True, metavar="SCENARIO.NAME=VALUE", help="Change a threshold; repeatable."
@@ -121,26 +119,26 @@ def lab() -> None:
     "--postgres",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     metavar="DIR",
-    help="val13 and val13x: directory of PostgreSQL's programs. [default: the wheel, or else Debian's]",
+    help="val13 and val13x: PostgreSQL bin directory. [default: the Python wheel, otherwise the Debian package]",
 )
 @click.option(
     "--network",
     type=click.Choice(["namespaces", "proxies"]),
-    help="val13x and services: how networks are cut. [default: namespaces where there can be any]",
+    help="val13x and services: how to partition the network. [default: namespaces, if available]",
 )
-@click.option("--only", multiple=True, metavar="NAME", help="val13x: this scenario, and no other; repeatable.")
+@click.option("--only", multiple=True, metavar="NAME", help="val13x: run only this scenario; repeatable.")
 @click.option(
     "--store",
     type=click.Choice(["chainfire", "etcd"]),
     default="chainfire",
     show_default=True,
-    help="vm-*: the store under the hosts.",
+    help="vm-*: the cluster store that the VM hosts use.",
 )
 @click.option(
     "--released",
     type=click.Path(exists=True, path_type=Path),
     metavar="PATH",
-    help="rolling-upgrade: the program to upgrade from, its `plasma` command or a folder with its source. "
+    help="rolling-upgrade: the release to upgrade from, as a `plasma` executable or a source directory. "
     "[default: release 0.1.0 from this repository's history]",
 )
 @click.option(
@@ -149,8 +147,8 @@ def lab() -> None:
     metavar="DIRECTORY",
     help="Evidence of an earlier run to compare with.",
 )
-@click.option("--fail-if-slower", is_flag=True, help="Exit with 1 if outages are provably longer than in --baseline.")
-@click.option("--live", is_flag=True, help="Serve the report on this machine while it grows.")
+@click.option("--fail-if-slower", is_flag=True, help="Exit 1 if outages are significantly longer than in --baseline.")
+@click.option("--live", is_flag=True, help="Serve a live report on localhost during the run.")
 @click.pass_context
 def run(
     ctx: click.Context,
@@ -180,7 +178,7 @@ def run(
 ) -> None:
     """Run SCENARIOs (default: all) and write an evidence directory.
 
-    Exit status 0 only if everything passed; 1 if anything failed or proved nothing; 130 after Ctrl-C.
+    Exit status: 0 if everything passed, 1 if any scenario failed or was inconclusive or void, 130 after Ctrl-C.
     """
     from plasmacloud.cli.lab.target import require_service
     from plasmacloud.lab.budget import fit, too_slow
@@ -190,11 +188,11 @@ def run(
     from plasmacloud.lab.report.baseline import read_baseline
 
     if quick and preset not in ("full", "quick"):
-        raise click.UsageError("--quick and --preset exclude each other")
+        raise click.UsageError("--quick and --preset are mutually exclusive")
     if _given(ctx, "nodes") and any(name.endswith(".toml") for name in targets):
-        raise click.UsageError("--nodes is for the lab's own targets; a target's file says how many nodes it has")
+        raise click.UsageError("--nodes applies only to built-in targets; set the node count in the target file")
     if minutes is not None and not {"storm", "soak"} & {*scenarios}:
-        raise click.UsageError("--minutes is for storm and soak: plasma lab run storm --minutes 5")
+        raise click.UsageError("--minutes applies only to storm and soak: plasma lab run storm --minutes 5")
     chosen = "quick" if quick else preset
     request = RunRequest(
         scenarios=scenarios,
@@ -228,7 +226,7 @@ def run(
         plans, too_long = fit(plans, parse_duration(budget), ready_s)
         remarks += too_long
         if not plans:
-            raise ConfigError(f"nothing fits into {budget}", hint="half a minute is enough for one scenario")
+            raise ConfigError(f"no scenario fits in a budget of {budget}", hint="allow at least 30s for one scenario")
     for remark in remarks:
         errors.say(remark)
     root = evidence_directory(out)
@@ -240,7 +238,7 @@ def run(
 
 
 def evidence_directory(named: Path | None) -> Path:
-    """The one that was named, or one that is called after the time; made, and empty."""
+    """Create and return an empty evidence directory: ``named``, or by default one named after the current time."""
     from plasmacloud.lab.runner import prepare_directory
 
     root = named if named is not None else Path("plasma-lab") / datetime.now().strftime("%Y%m%d-%H%M%S")
@@ -257,7 +255,7 @@ def run_and_exit(
     *,
     fail_if_slower: bool = False,
 ) -> NoReturn:
-    """Run the plans, show what came out, and end with the status that says it. ``earlier``: to compare with."""
+    """Run the plans, print the summary and exit with the verdict's status. ``earlier`` is the baseline, if any."""
     from rich.text import Text
 
     from plasmacloud.lab.live_display import display_for
@@ -281,7 +279,7 @@ def run_and_exit(
 @lab.command(name="list", epilog=examples("plasma lab list", "plasma lab list -o json | jq -r '.scenarios[].name'"))
 @cluster_command
 def list_(settings: Settings) -> None:
-    """List scenarios with their thresholds, and targets."""
+    """List the scenarios with their thresholds, and the available targets."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -301,7 +299,7 @@ def list_(settings: Settings) -> None:
         limits = "\n".join(f"{name}={value:g}" for name, value in scenario.thresholds.items())
         table.add_row(scenario.name, str(scenario.default_trials), scenario.must_hold, limits)
     targets = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-    for name in ("target", "what it is", "here"):
+    for name in ("target", "description", "available"):
         targets.add_column(name)
     for target in map(find_target, TARGET_NAMES):
         targets.add_row(target.name, target.describe, Text(target.missing() or "yes"))
@@ -315,7 +313,7 @@ def list_(settings: Settings) -> None:
 
 
 def _listed(every: "Sequence[Scenario | Suite]") -> dict[str, Any]:
-    """The same as plain values."""
+    """Return the scenarios and targets as plain values for structured output."""
     from plasmacloud.lab.registry.targets import TARGET_NAMES, find_target
 
     return {
@@ -349,9 +347,9 @@ def _listed(every: "Sequence[Scenario | Suite]") -> dict[str, Any]:
     metavar="DIRECTORY",
     help="Evidence of an earlier run to compare with.",
 )
-@click.option("--fail-if-slower", is_flag=True, help="Exit with 1 if outages are provably longer than in --baseline.")
-@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the page there.")
-@click.option("--svg", type=click.Path(dir_okay=False, path_type=Path), help="Write a figure of all outages there.")
+@click.option("--fail-if-slower", is_flag=True, help="Exit 1 if outages are significantly longer than in --baseline.")
+@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the HTML report to this file.")
+@click.option("--svg", type=click.Path(dir_okay=False, path_type=Path), help="Write an outage chart to this file.")
 @click.pass_context
 def report(
     ctx: click.Context,
@@ -361,10 +359,10 @@ def report(
     html: Path | None,
     svg: Path | None,
 ) -> None:
-    """Judge the evidence in DIRECTORY again, from its files alone.
+    """Re-evaluate the evidence in DIRECTORY, using only its files.
 
-    Verifies the manifest, computes every check anew, and says what differs from the report that is there.
-    Exit status 0 only if the evidence is intact and everything passed.
+    Verifies the manifest, recomputes every check and prints any difference from the stored report. The exit status is 0
+    only if the evidence is intact and everything passed.
     """
     from rich.text import Text
 
@@ -389,21 +387,21 @@ def report(
         write_page(svg, report_figure(directory, found))
     console.print(f"manifest  sha256 {manifest_sha256(directory)}", style="dim", soft_wrap=True)
     if again.altered:
-        console.print("DO NOT TRUST THIS: the files are not as they were recorded", style="bold red", soft_wrap=True)
+        console.print("DO NOT TRUST THIS: the evidence files have been modified", style="bold red", soft_wrap=True)
         for problem in again.altered:
             console.print(Text(f"  {problem}"), soft_wrap=True)
     if again.contradiction:
-        console.print("the report does not follow from the evidence", style="bold red", soft_wrap=True)
+        console.print("the stored report does not match the evidence", style="bold red", soft_wrap=True)
         console.print(Text(f"  {again.contradiction}"), soft_wrap=True)
-        console.print(Text(f"  it was written by commit {found.run.commit}"), soft_wrap=True)
+        console.print(Text(f"  the report was written by commit {found.run.commit}"), soft_wrap=True)
     if not again.intact:
         ctx.exit(ExitCode.FAILED)
-    console.print("the evidence is intact, and judging it again gives the same report", style="green")
+    console.print("the evidence is intact, and re-evaluating it gives the same report", style="green")
     ctx.exit(_exit_code(found, too_slow=slower and fail_if_slower))
 
 
 def _print_comparison(console: "Console", report: "Report", earlier: "Baseline") -> bool:
-    """Returns whether a failover has become slower."""
+    """Print the comparison with the baseline, and return whether any failover has become slower."""
     from plasmacloud.lab.report.comparison import compare, slower_failovers
     from plasmacloud.lab.report.tables import render_comparison
 
@@ -423,7 +421,7 @@ def _check_baseline(earlier: "Baseline | None", *, needed: bool) -> None:
 
 def _check_outside(path: Path | None, directory: Path) -> None:
     if path is not None and path.resolve().is_relative_to(directory.resolve()):
-        raise ConfigError(f"{path} is inside of {directory}", hint="evidence is not added to: name a file elsewhere")
+        raise ConfigError(f"{path} is inside the evidence directory {directory}", hint="choose a path outside it")
 
 
 def _exit_code(report: "Report", *, too_slow: bool) -> int:
@@ -435,7 +433,7 @@ def _exit_code(report: "Report", *, too_slow: bool) -> int:
 
 
 def _given(ctx: click.Context, name: str) -> bool:
-    """Whether the user has set an option; the default is the target's business."""
+    """Return whether the user set the option. If not, the target's default applies."""
     return ctx.get_parameter_source(name) is not ParameterSource.DEFAULT
 
 
@@ -444,12 +442,12 @@ def _threshold(text: str) -> tuple[str, float]:
     try:
         return name, float(value)
     except ValueError:
-        what = f"{value!r} is not a number" if equals else "there is no value"
+        what = f"{value!r} is not a number" if equals else "the value is missing"
         raise ConfigError(f"--threshold {text}: {what}", hint="write SCENARIO.NAME=VALUE") from None
 
 
 def lab_console() -> "Console":
-    """Where the lab prints tables."""
+    """Return the console on which the lab prints its tables."""
     from rich.console import Console
 
     console = Console(no_color=not errors.color_wanted(), highlight=False)

@@ -1,4 +1,4 @@
-"""`plasma lab docs`: what survives what, as a page made of a run's report."""
+"""`plasma lab docs`: generate the HA behavior page from the report of a run."""
 
 import functools
 from pathlib import Path
@@ -14,7 +14,7 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.command(
     epilog=examples(
         "plasma lab docs plasma-lab/20260101-120000/report.json > ha-behavior.md",
-        "plasma lab docs plasma-lab/20260101-120000/report.json --facts ha-behavior.json   # keep what the page needs",
+        "plasma lab docs plasma-lab/20260101-120000/report.json --facts ha-behavior.json   # also save the page's data",
     )
 )
 @click.argument(
@@ -24,18 +24,18 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
     required=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
 )
-@click.option("--facts", type=_FILE, help="Also write what the page needs of REPORT, which will do in its place.")
-@click.option("--faults", is_flag=True, help="Print the table of each fault of the networks instead.")
+@click.option("--facts", type=_FILE, help="Also write a reduced REPORT that is enough to regenerate the page.")
+@click.option("--faults", is_flag=True, help="Print the table of virtual network faults instead.")
 def docs(reports: tuple[Path, ...], facts: Path | None, *, faults: bool) -> None:
-    """Print what each component survives, how long that takes and what to do, as Markdown.
+    """Print, as Markdown, which faults each component survives, the recovery times and what to do.
 
-    REPORT is the report.json of a run. The page says no more than the run has shown. Scenarios of a further
-    REPORT take the place of those before, and the page says so.
+    REPORT is the report.json of a run. The page states only what the run measured. Scenarios in a later REPORT replace
+    the same scenarios in earlier ones, and the page notes the replacement.
     """
     from plasmacloud.lab.report.behavior import encode_facts, read_report, render_faults, render_page, with_later
 
     found = functools.reduce(with_later, map(read_report, reports))
     if facts is not None:
         write_page(facts, encode_facts(found).decode())
-        found = read_report(facts)  # its numbers are rounded, and the page has to come out the same of it
+        found = read_report(facts)  # The file holds rounded numbers, and must reproduce the same page.
     click.echo(render_faults(found) if faults else render_page(found), nl=False)

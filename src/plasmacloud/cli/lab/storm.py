@@ -1,4 +1,4 @@
-"""`plasma lab replay` and `plasma lab shrink`: the schedule of a storm, again and shorter."""
+"""`plasma lab replay` and `plasma lab shrink`: replay and minimize the fault schedule of a storm."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,7 +20,7 @@ _target = click.option(
     "--target",
     metavar="NAME",
     shell_complete=completion.targets,
-    help="Another system than the one that the schedule names.",
+    help="Run against this target instead of the one named in the schedule.",
 )
 _out = click.option(
     "--out", type=click.Path(path_type=Path), help="New directory for the evidence. [default: plasma-lab/TIME]"
@@ -38,9 +38,9 @@ _out = click.option(
 @_out
 @click.pass_context
 def replay(ctx: click.Context, source: Path, target: str | None, out: Path | None) -> None:
-    """Run the schedule in FILE, or that of the storm in EVIDENCE, once more.
+    """Replay the fault schedule in FILE, or the schedule of the storm recorded in EVIDENCE.
 
-    Exit status as of `plasma lab run`.
+    The exit status is the same as for `plasma lab run`.
     """
     from plasmacloud.lab.replay.plan import plan_again
 
@@ -51,7 +51,7 @@ def replay(ctx: click.Context, source: Path, target: str | None, out: Path | Non
 @click.command(
     epilog=examples(
         "plasma lab shrink plasma-lab/20260101-120000",
-        "plasma lab shrink schedule.jsonl --attempts 10            # for what fails seldom",
+        "plasma lab shrink schedule.jsonl --attempts 10            # for a rare failure",
     )
 )
 @_source
@@ -61,15 +61,16 @@ def replay(ctx: click.Context, source: Path, target: str | None, out: Path | Non
     type=click.IntRange(1, 1000),
     default=3,
     show_default=True,
-    help="Runs without a failure before a schedule counts as good.",
+    help="Number of runs without a failure after which a schedule counts as passing.",
 )
 @_out
 @click.pass_context
 def shrink(ctx: click.Context, source: Path, target: str | None, attempts: int, out: Path | None) -> None:
-    """Find a shorter schedule that still fails as the one in FILE, or as the storm in EVIDENCE.
+    """Minimize the failing fault schedule in FILE, or that of the storm recorded in EVIDENCE.
 
-    Faults are left out for as long as it does. The shortest so far is always in shortest.jsonl, so you can stop with
-    Ctrl-C. Exit status 0 when a schedule was found that fails, 1 when the whole one never failed.
+    Faults are removed for as long as the same failure still occurs. The shortest failing schedule so far is saved in
+    shortest.jsonl, so you can stop with Ctrl-C. Exit status: 0 if a failing schedule was found, 1 if the full schedule
+    never failed.
     """
     from plasmacloud.lab.evaluation import judge_directory
     from plasmacloud.lab.live_display import QuietDisplay
@@ -82,7 +83,7 @@ def shrink(ctx: click.Context, source: Path, target: str | None, attempts: int, 
     plan = plan_again(source, target)
     wanted = failed_checks(judge_directory(find_storm(source))) if source.is_dir() and target is None else frozenset()
     if source.is_dir() and target is None and not wanted:
-        raise ConfigError(f"the storm in {source} did not fail", hint="there is nothing to make shorter")
+        raise ConfigError(f"the storm in {source} did not fail", hint="only a failing schedule can be shrunk")
     root = evidence_directory(out)
     runs = RealRuns(plan, root, QuietDisplay(lab_console()), wanted)
     shortest = root / SHORTEST
@@ -95,10 +96,10 @@ def shrink(ctx: click.Context, source: Path, target: str | None, attempts: int, 
     try:
         result = make_shorter(schedule_of(plan), runs.run, attempts, tell)
     except Interrupted:
-        click.echo(f"stopped; the shortest so far: {shortest}" if shortest.exists() else "stopped; nothing failed yet")
+        click.echo(f"stopped; shortest schedule: {shortest}" if shortest.exists() else "stopped; nothing failed yet")
         ctx.exit(ExitCode.INTERRUPTED)
     if result is None:
-        click.echo(f"it did not fail in {attempts} runs; --attempts {attempts * 5} tries harder")
+        click.echo(f"the schedule did not fail in {attempts} runs; try --attempts {attempts * 5}")
         ctx.exit(ExitCode.FAILED)
     click.echo(f"fails in  {', '.join(sorted(runs.wanted))}")
     click.echo(f"schedule  {shortest}   again: plasma lab replay {shortest}")

@@ -1,4 +1,4 @@
-"""`plasma lab init` and `plasma lab check`: a service of your own as a target of the lab."""
+"""`plasma lab init` and `plasma lab check`: set up a user's own service as a lab target."""
 
 import re
 import shutil
@@ -32,12 +32,12 @@ _START = "./my-service --port {port} --data {dir}"
     )
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default="target.toml")
-@click.option("--start", metavar="COMMAND", help=f"How a node is started. [default: {_START}]")
-@click.option("--nodes", type=click.IntRange(1, 9), help="How many there are. [default: 1]")
-@click.option("--way", type=click.Choice(_WAYS), help="How clients write and read. [default: http]")
-@click.option("--ready", metavar="REQUEST", help="What succeeds once a node serves: 'GET /health', or a command.")
-@click.option("--leader", metavar="REQUEST", help="What succeeds on the leader only: 'GET /primary', or a command.")
-@click.option("--example", type=click.Choice(_EXAMPLES), help="Copy one that works, with its service.")
+@click.option("--start", metavar="COMMAND", help=f"Command that starts a node. [default: {_START}]")
+@click.option("--nodes", type=click.IntRange(1, 9), help="Number of nodes. [default: 1]")
+@click.option("--way", type=click.Choice(_WAYS), help="Protocol that clients use to write and read. [default: http]")
+@click.option("--ready", metavar="REQUEST", help="Readiness check for a node: 'GET /health', or a command.")
+@click.option("--leader", metavar="REQUEST", help="Check that only the leader passes: 'GET /primary', or a command.")
+@click.option("--example", type=click.Choice(_EXAMPLES), help="Copy a working example and its service.")
 def init(
     file: Path,
     start: str | None,
@@ -47,9 +47,9 @@ def init(
     leader: str | None,
     example: str | None,
 ) -> None:
-    """Write FILE, which tells the lab about your service, with an explanation of every line.
+    """Create FILE, a commented target file that describes your service to the lab.
 
-    What no flag says is asked for on a terminal, and taken as the default elsewhere.
+    On a terminal, the command prompts for settings that no flag provides. Otherwise it uses the defaults.
     """
     from plasmacloud.lab.targets.service.template import CLIENT, Answers, render
 
@@ -65,16 +65,16 @@ def init(
             kind = click.Choice(_WAYS)
             way = click.prompt("How do clients write and read?", default=_WAYS[0], type=kind) if asked else _WAYS[0]
         if ready is None and asked:
-            ready = _optional("What succeeds once a node serves? (GET /health, a command, or nothing)")
+            ready = _optional("Readiness check for a node (GET /health, a command, or empty)")
         if leader is None and asked and nodes > 1:
-            leader = _optional("What succeeds on the leader only? (GET /primary, a command, or nothing)")
+            leader = _optional("Check that only the leader passes (GET /primary, a command, or empty)")
         client = file.with_name("client.py")
         name = re.sub(r"[^a-z0-9]+", "-", file.absolute().parent.name.lower()).strip("-")[:40] or "service"
         _refuse_existing(file, *([client] if way == "python" else []))
         write_page(file, render(Answers(name, start, nodes, way, ready or "", leader or ""), str(file), client.name))
         if way == "python":
             write_page(client, CLIENT)
-    click.echo(f"{file} is written. Read it through, then: plasma lab check {file}")
+    click.echo(f"Wrote {file}. Review it, then run: plasma lab check {file}")
 
 
 def _optional(question: str) -> str:
@@ -84,11 +84,11 @@ def _optional(question: str) -> str:
 def _refuse_existing(*files: Path) -> None:
     for file in files:
         if file.exists():
-            raise ConfigError(f"{file} is there already", hint="name another file, or remove it")
+            raise ConfigError(f"{file} already exists", hint="choose another file name, or remove the file")
 
 
 def _copy_example(name: str, file: Path) -> None:
-    """The file, and the programs that it names."""
+    """Copy an example target file and the programs that it refers to."""
     from plasmacloud.lab import examples as shipped
 
     folder = Path(shipped.__path__[0])
@@ -102,12 +102,12 @@ def _copy_example(name: str, file: Path) -> None:
 
 @click.command(epilog=examples("plasma lab check target.toml", "plasma lab check target.toml --no-start"))
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--no-start", is_flag=True, help="Only read the file.")
+@click.option("--no-start", is_flag=True, help="Validate the file without starting the service.")
 @click.pass_context
 def check(ctx: click.Context, file: Path, no_start: bool) -> None:
-    """Find the mistakes in a target's FILE, line by line; then start the service once, write, read and stop it.
+    """Validate the target FILE, then start the service once, write, read and stop it.
 
-    Nothing is killed. Says which scenarios the file makes possible, and what the others would need.
+    No faults are injected. The command lists the scenarios that the file supports, and what the others require.
     """
     from plasmacloud.lab.targets.service.target_file import BadTargetFile, open_target
 
@@ -126,7 +126,7 @@ def check(ctx: click.Context, file: Path, no_start: bool) -> None:
 
 
 def _tried(target: "ServiceTarget", file: Path) -> bool:
-    """Try it, and tell each step; whether all were good."""
+    """Run the smoke test, print each step, and return whether all steps passed."""
     from plasmacloud.lab.targets.service.smoke_test import Step, run_smoke_test
     from plasmacloud.lab.targets.service.target_file import line_of
 
@@ -141,8 +141,11 @@ def _tried(target: "ServiceTarget", file: Path) -> bool:
 
 
 def require_service(file: str, plans: "Sequence[ScenarioPlan]") -> tuple[str, float]:
-    """The name of the target that ``file`` describes, and how many seconds it takes to get ready. Raises `PlasmaError`
-    when its ``plans`` could not even begin: one clear word in place of many scenarios that prove nothing."""
+    """Smoke-test the target in ``file``, and return its name and its startup time in seconds.
+
+    Raises `PlasmaError` if its ``plans`` could not even start: one clear error is better than many inconclusive
+    scenarios.
+    """
     from plasmacloud.lab.engine.plan import NETWORK
     from plasmacloud.lab.registry.scenarios import cuts_network
     from plasmacloud.lab.targets.service.smoke_test import Step, run_smoke_test
@@ -153,7 +156,7 @@ def require_service(file: str, plans: "Sequence[ScenarioPlan]") -> tuple[str, fl
     cut = [plan.options.get(NETWORK) for plan in plans if plan.target == target.name and cuts_network(plan)]
     bad = run_smoke_test(target, steps.append, briefly=True, apart=bool(cut), network=cut[0] if cut else None)
     if bad is not None:
-        hint = f"plasma lab check {file} tries it step by step"
+        hint = f"test it step by step with: plasma lab check {file}"
         raise PlasmaError(f"{target.name} cannot be tested: {bad.section}: {bad.what}", hint=hint)
     return target.name, max(step.ready_s for step in steps)
 
@@ -169,7 +172,7 @@ def _say_possible(target: "ServiceTarget") -> None:
     click.echo(f"can run: {', '.join(name for name, problem in here.items() if problem is None)}")
     if target.uncuttable() is None:
         mechanism, why = choose()
-        click.echo(f"networks are cut by {mechanism}{f' ({why})' if why else ''}")
+        click.echo(f"network partitions use {mechanism}{f' ({why})' if why else ''}")
     for name, problem in here.items():
         if problem is not None:
             click.echo(f"cannot run here: {name}: {problem}")

@@ -1,1 +1,1 @@
-"""What every scenario runs on: plans, the cluster under test, the workload, the evidence and common checks."""
+"""The scenario engine: plans, the cluster under test, the workload, the evidence and common checks."""

@@ -1,4 +1,4 @@
-"""What every rig does beside its own faults: record, tell the live display, and wait for what its clients see."""
+"""The base class of all rigs: event recording, progress reporting and waiting for client traffic."""
 
 import asyncio
 import time
@@ -18,7 +18,7 @@ _STALL_S = 0.025
 
 
 class Progress(msgspec.Struct):
-    """What the live display shows about the scenario under way."""
+    """The state of the running scenario, as shown by the live display."""
 
     doing: str = ""
     trial: int = 0
@@ -26,18 +26,18 @@ class Progress(msgspec.Struct):
 
 
 class Load(Protocol):
-    """Clients that write, as far as they are waited for."""
+    """The part of a write workload that a rig waits on."""
 
     acknowledged: int
     newest_invoke_acknowledged_ns: int
-    """When the newest of all acknowledged writes was sent."""
+    """The latest send time of any acknowledged write."""
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until it holds; returns whether it did within ``timeout`` seconds."""
+        """Wait until ``condition`` holds, and return whether it did within ``timeout`` seconds."""
 
 
 class ObservedLoad:
-    """A plan that is carried out under load, and the record of it. ``trial`` is what events are counted for."""
+    """A scenario plan executed under load, with its recorder. Events are attributed to the current ``trial``."""
 
     workload: Load
 
@@ -54,24 +54,24 @@ class ObservedLoad:
         return event
 
     def record_dropped(self, node: str, dropped: Dropped) -> None:
-        """Record what a power cut did to the files of a node."""
+        """Record which unsynced writes a power cut dropped on a node."""
         self.record(UnsyncedDropped, node=node, **msgspec.structs.asdict(dropped))
 
     def doing(self, what: str) -> None:
-        """Tell the live display."""
+        """Set the activity that the live display shows."""
         self.progress.doing = what
 
     async def traffic(self, count: int, *, timeout: float = _TRAFFIC_S) -> None:
-        """Wait for ``count`` more acknowledged writes. Being late is not an error here: the judge counts."""
+        """Wait for ``count`` more acknowledged writes. A timeout is not an error here: the checks count traffic."""
         target = self.workload.acknowledged + count
         await self.workload.wait(lambda: self.workload.acknowledged >= target, timeout=timeout)
 
     def hopeless(self) -> bool:
-        """Whether there is nobody left who could serve."""
+        """Return whether no node is left that could serve requests."""
         return False
 
     async def resumed(self, after_ns: int) -> bool:
-        """Wait until a write that was sent after ``after_ns`` has been acknowledged; records it either way."""
+        """Wait until a write sent after ``after_ns`` is acknowledged, and record the result even on timeout."""
         workload = self.workload
 
         def done() -> bool:
@@ -83,7 +83,7 @@ class ObservedLoad:
         return ok
 
     async def watch_stalls(self) -> None:
-        """Record when the lab's own event loop was late: that limits what it can have measured. Never ends."""
+        """Record stalls of the lab's own event loop, which limit measurement accuracy. Runs until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             due = loop.time() + _TURN_S

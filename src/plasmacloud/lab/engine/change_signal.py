@@ -1,21 +1,21 @@
-"""Waiting for what others observe: a condition is looked at anew whenever something has changed."""
+"""Waiting for a condition that is re-evaluated whenever an observer signals a change."""
 
 import asyncio
 from collections.abc import Callable
 
 
 class Changes:
-    """One who observes tells, any number wait."""
+    """A change signal with one notifier and any number of waiters."""
 
     def __init__(self) -> None:
         self._changed = asyncio.Event()
 
     def tell(self) -> None:
-        """Something has changed."""
+        """Wake all waiters."""
         self._changed.set()
 
     async def until(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until ``condition`` holds; False: not within ``timeout`` seconds. What it raises ends the waiting."""
+        """Wait until ``condition`` holds; return False after ``timeout`` seconds. Its exceptions propagate."""
         try:
             async with asyncio.timeout(timeout):
                 while not condition():
@@ -27,7 +27,7 @@ class Changes:
 
 
 def going_on(task: asyncio.Task[None] | None) -> bool:
-    """Whether somebody observes. What ended an observer is raised: waiting for it would be in vain."""
+    """Return whether the observer task was started. Re-raise its exception if it failed, as waiting is then futile."""
     if task is not None and task.done():
         task.result()
     return task is not None

@@ -1,4 +1,4 @@
-"""From evidence to checks: the judgements that most scenarios share. Pure; works on a loaded record alone."""
+"""Checks that most scenarios share. They are pure functions of the loaded evidence."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -31,13 +31,13 @@ from plasmacloud.verify.search import Answer
 from plasmacloud.verify.statistics import summarize
 
 REGISTER_STEPS = 3_000_000
-"""Bounds the judgement of one contended key. In steps, not in time: judging again must give the same verdict."""
+"""Search limit per contended key. It counts steps, not time, so that re-evaluation gives the same verdict."""
 REGISTER_MIN = 20
-"""Fewer answers on contended keys say nothing."""
+"""With fewer successful operations on contended keys, the linearizability check is inconclusive."""
 
 
 class Outage(msgspec.Struct, frozen=True):
-    """The interruption of service that one trial's fault caused."""
+    """The service outage caused by the fault of one trial."""
 
     trial: int
     gap: Gap
@@ -47,10 +47,10 @@ class Outage(msgspec.Struct, frozen=True):
 
 
 class Case:
-    """One record, and everything derived from it that checks need more than once.
+    """The evidence of one scenario, with cached values that several checks derive from it.
 
-    ``trials`` lacks the one in which the user, or a failure of the lab itself, ended the scenario: what had not come by
-    then might have. It is ``unfinished``.
+    A trial that was cut short by the user or by a failure of the lab itself is in ``unfinished`` instead of ``trials``,
+    because the events that it lacks might still have occurred.
     """
 
     def __init__(self, record: Record) -> None:
@@ -64,28 +64,28 @@ class Case:
 
     @cached_property
     def ledger(self) -> LedgerResult:
-        """History against readings."""
+        """The result of comparing the write history with the data read back from the nodes."""
         return check_ledger(self.record.history, self.record.readings)
 
     @cached_property
     def outcomes(self) -> OutcomeCounts:
-        """Operations by outcome."""
+        """The number of operations with each outcome."""
         return count_outcomes(self.record.history)
 
     @cached_property
     def registers(self) -> Result:
-        """The linearizability of the contended keys."""
+        """The result of the linearizability check on the contended keys."""
         return check_registers(self.record.registers, max_steps=REGISTER_STEPS, numbered=self.plan.traits.numbered)
 
     @cached_property
     def end_ns(self) -> int:
-        """The last moment on record."""
+        """The latest timestamp in the evidence."""
         last_event = max((event.at_ns for event in self.record.events), default=0)
         return max([last_event, *(op.return_ns for op in self.record.history)])
 
     @cached_property
     def outages(self) -> list[Outage]:
-        """One for each trial whose fault was injected."""
+        """The outage of each trial in which a fault was injected."""
         return [self._outage(trial) for trial in self.trials if trial.fault is not None]
 
     def _outage(self, trial: Trial) -> Outage:
@@ -95,29 +95,29 @@ class Case:
         survivors = {s.node for s in self.record.statuses} - set(trial.fault.nodes)
         window = [s for s in self.record.statuses if fault_ns <= s.sent_ns <= (trial.closed_ns or self.end_ns)]
         split = split_outage(fault_ns, gap, trial.leader_member, trial.term, window, survivors)
-        if not self.plan.traits.numbered:  # followers never named the old leader, so nobody saw them give it up
+        if not self.plan.traits.numbered:  # Followers do not report a leader, so detection time is unobservable.
             took_ms = None if split.elect_ms is None else (split.detect_ms or 0.0) + split.elect_ms
             return Outage(trial.number, gap, None, took_ms, split.serve_ms)
         return Outage(trial.number, gap, split.detect_ms, split.elect_ms, split.serve_ms)
 
     def longest_stall_ms(self) -> float:
-        """The worst delay of the lab's own event loop."""
+        """Return the longest stall of the lab's own event loop."""
         return max((event.late_ms for event in self.record.events if isinstance(event, LoopStall)), default=0.0)
 
     def cadence_before_faults_ms(self) -> float | None:
-        """The longest pause in undisturbed traffic before any fault: no shorter outage can be told from noise."""
+        """Return the longest gap in traffic before any fault. Shorter outages cannot be distinguished from noise."""
         pauses = [cadence_ms(self.ack_ns, trial.began_ns, trial.fault.at_ns) for trial in self.trials if trial.fault]
         return max((pause for pause in pauses if pause is not None), default=None)
 
 
 def bad_if(findings: Iterable[str], bad: Verdict = Verdict.FAIL) -> tuple[Verdict, tuple[str, ...]]:
-    """PASS without findings, else ``bad`` and the findings, shortened."""
+    """Return PASS if there are no findings, otherwise ``bad``, together with the truncated findings."""
     found = shorten(findings)
     return (bad if found else Verdict.PASS), found
 
 
 def check_completed(case: Case, planned: int) -> Check:
-    """The scenario ran to its end: all trials, all steps, no server ended on its own."""
+    """Check that all trials and steps ran, and that no server exited unexpectedly."""
     done = sum(trial.complete for trial in case.trials)
     findings: list[str] = []
     verdict = Verdict.PASS if done >= planned else Verdict.INCONCLUSIVE
@@ -129,7 +129,7 @@ def check_completed(case: Case, planned: int) -> Check:
             case UnexpectedExit():
                 words = f": {event.words}" if event.words else ""
                 findings.append(
-                    f"{event.node} (process {event.pid}) ended on its own with status {event.status}{words}"
+                    f"{event.node} (process {event.pid}) exited unexpectedly with status {event.status}{words}"
                 )
                 verdict = Verdict.FAIL
             case _:
@@ -139,18 +139,18 @@ def check_completed(case: Case, planned: int) -> Check:
 
 
 def max_verdict(one: Verdict, two: Verdict) -> Verdict:
-    """FAIL stays FAIL; otherwise the second."""
+    """Return FAIL if ``one`` is FAIL, otherwise ``two``."""
     return one if one is Verdict.FAIL else two
 
 
 def check_assumptions(case: Case) -> Check:
-    """What the checkers take for granted about the history."""
+    """Check the assumptions that the other checks make about the history."""
     verdict, findings = bad_if(broken_assumptions(case.record.history), Verdict.INCONCLUSIVE)
     return Check("history", verdict, f"{case.outcomes.total} writes", "sequential clients, unique keys", findings)
 
 
 def check_traffic(case: Case) -> Check:
-    """Enough acknowledged writes before every fault, or the run says nothing."""
+    """Check that enough writes were acknowledged before every fault. Otherwise the run is void."""
     required = case.plan.min_traffic
     counts = [
         (trial.number, traffic(case.ack_ns, trial.began_ns, trial.fault.at_ns, required))
@@ -160,7 +160,7 @@ def check_traffic(case: Case) -> Check:
     short = [
         f"trial {n}: {gate.acknowledged} acknowledged writes before the fault" for n, gate in counts if not gate.passed
     ]
-    # A run that was stopped before its first fault was no worthless experiment: it was none.
+    # A run that was stopped before its first fault is inconclusive, not void: no experiment took place.
     bad = Verdict.VOID if counts or not case.cut_short else Verdict.INCONCLUSIVE
     verdict, findings = bad_if(short if counts else ["no fault was injected"], bad)
     least = min((gate.acknowledged for _, gate in counts), default=0)
@@ -168,13 +168,13 @@ def check_traffic(case: Case) -> Check:
 
 
 def check_total_traffic(case: Case, required: int) -> Check:
-    """For scenarios without a fault: enough acknowledged writes in all."""
+    """Check that enough writes were acknowledged in total, for scenarios without a fault."""
     verdict = Verdict.PASS if case.outcomes.ok >= required else Verdict.VOID
     return Check("traffic", verdict, f"{case.outcomes.ok} acknowledged writes", f">= {required} writes")
 
 
 def check_fault_landed(case: Case) -> Check:
-    """Every fault left proof that it happened."""
+    """Check that every injected fault has proof that it took effect."""
     injected = sum(len(trial.faults) for trial in case.trials)
     unproven = [
         f"trial {t.number}: {proof.evidence if proof else 'no proof was recorded'}"
@@ -194,7 +194,7 @@ def check_fault_landed(case: Case) -> Check:
 
 
 def check_rpo(case: Case) -> Check:
-    """No acknowledged write is missing on any node."""
+    """Check that no acknowledged write is missing on any node."""
     ledger = case.ledger
     lost = ledger.lost_keys()
     missing_on: dict[str, list[str]] = defaultdict(list)
@@ -210,7 +210,7 @@ def check_rpo(case: Case) -> Check:
 
 
 def check_integrity(case: Case) -> Check:
-    """What is stored is what was written: right value, right revision, once, and nothing that nobody wrote."""
+    """Check that each write is stored once, with the right value and revision, and that nothing else is stored."""
     kinds = [kind for kind in Disagreement if kind is not Disagreement.LOST]
     wrong = case.ledger.of_kind(*kinds)
     verdict, findings = bad_if(str(finding) for finding in wrong)
@@ -221,18 +221,18 @@ def check_integrity(case: Case) -> Check:
 
 
 def check_replicas(case: Case) -> Check:
-    """All nodes hold the same records at the same revisions."""
+    """Check that all nodes hold the same records at the same revisions."""
     result = check_same_everywhere(case.record.readings)
     complete = bool(case.record.readings) and all(r.complete for r in case.record.readings)
     verdict, findings = bad_if(result.findings)
     if verdict is Verdict.PASS and not complete:
-        verdict, findings = Verdict.INCONCLUSIVE, ("not every node was read in every reading",)
+        verdict, findings = Verdict.INCONCLUSIVE, ("some nodes could not be read back",)
     measured = f"{len(result.findings)} differences in {result.compared} records"
     return Check("replicas-equal", verdict, measured, "no difference", findings)
 
 
 def check_order(case: Case) -> Check:
-    """One order of writes that agrees with real time."""
+    """Check that the order of writes is consistent with real time."""
     result = check_real_time_order(case.record.history)
     verdict, findings = bad_if(result.findings)
     measured = f"{len(result.findings)} contradictions in {result.compared} writes"
@@ -240,23 +240,23 @@ def check_order(case: Case) -> Check:
 
 
 def check_one_leader_per_term(case: Case) -> Check:
-    """From all status answers."""
+    """Check that the status responses name at most one leader per term."""
     result = check_leadership(case.record.statuses, term_lags=case.plan.traits.term_lags)
     verdict, findings = bad_if(result.findings)
     if verdict is Verdict.PASS and not result.leaders:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no node ever named a leader",)
-    measured = f"{result.terms} terms in {result.samples} status answers"
+        verdict, findings = Verdict.INCONCLUSIVE, ("no node ever reported a leader",)
+    measured = f"{result.terms} terms in {result.samples} status responses"
     if result.excused:
-        measured += f", {result.excused} with a lagging term set aside"
+        measured += f", {result.excused} with a lagging term ignored"
     return Check("one-leader-per-term", verdict, measured, "at most 1 leader per term", findings)
 
 
 def check_longest(
     name: str, values_ms: list[tuple[int, float]], open_trials: Iterable[int], threshold_ms: float
 ) -> Check:
-    """The longest of a time measured in each trial against a threshold; a trial that never got there fails."""
+    """Check the longest per-trial duration against a threshold. A trial in ``open_trials`` timed out and fails."""
     findings = [f"trial {trial}: {value:.0f} ms" for trial, value in values_ms if value > threshold_ms]
-    findings += [f"trial {trial}: not within the deadline" for trial in open_trials]
+    findings += [f"trial {trial}: did not recover within the deadline" for trial in open_trials]
     if not values_ms and not findings:
         return Check(name, Verdict.INCONCLUSIVE, "not measured", f"max <= {threshold_ms:g} ms")
     verdict, found = bad_if(findings)
@@ -268,19 +268,22 @@ def check_longest(
 
 
 def has_length(case: Case, outage: Outage) -> bool:
-    """Whether the service came back, or was waited for: not where the last node had ended and nobody could wait."""
+    """Return whether the outage has a meaningful length: service resumed, or the lab waited for the full deadline.
+
+    The lab stops waiting early when the last node has exited.
+    """
     return not outage.gap.open or outage.gap.length_ms >= case.plan.recovery_deadline_s * 1000
 
 
 def check_rto(case: Case, name: str = "rto") -> Check:
-    """Longest time without an acknowledged write around each fault, against ``rto_max_ms``."""
+    """Check the longest time without an acknowledged write around each fault against ``rto_max_ms``."""
     values = [(outage.trial, outage.gap.length_ms) for outage in case.outages if has_length(case, outage)]
     open_trials = [outage.trial for outage in case.outages if outage.gap.open]
     return check_longest(name, values, open_trials, case.plan.threshold("rto_max_ms"))
 
 
 def check_rejoin(case: Case) -> Check:
-    """After its restart the node has everything, within ``rejoin_max_ms``."""
+    """Check that each restarted node caught up within ``rejoin_max_ms``."""
     restarted = [trial for trial in case.trials if trial.restarts]
     values = [(t.number, t.rejoin_ms) for t in restarted if t.rejoin_ms is not None]
     behind = [t.number for t in restarted if t.caught_up is not None and not t.caught_up.ok]
@@ -288,7 +291,7 @@ def check_rejoin(case: Case) -> Check:
 
 
 def check_stale_reads(case: Case) -> Check:
-    """No linearizable read showed less than had been acknowledged before it was sent."""
+    """Check that every linearizable read reflects all writes acknowledged before the read was sent."""
     result = check_reads(case.record.history, case.record.reads)
     verdict, findings = bad_if(result.findings)
     if verdict is Verdict.PASS and not result.compared:
@@ -298,7 +301,7 @@ def check_stale_reads(case: Case) -> Check:
 
 
 def check_linearizable(case: Case) -> Check:
-    """All answers about the contended keys follow from one order that respects real time."""
+    """Check that the operations on the contended keys are linearizable."""
     result = case.registers
     findings = [f"{part.key}: not decided within {part.reason}" for part in result.parts if part.reason]
     verdict = Verdict.INCONCLUSIVE if result.answer is Answer.UNKNOWN else Verdict.PASS
@@ -306,18 +309,21 @@ def check_linearizable(case: Case) -> Check:
         verdict, findings = Verdict.FAIL, [line for each in result.violations() for line in summary(each)] + findings
     answered = sum(op.outcome is Outcome.OK for op in case.record.registers)
     if verdict is Verdict.PASS and answered < REGISTER_MIN:
-        verdict, findings = Verdict.INCONCLUSIVE, [f"only {answered} answers about contended keys"]
+        verdict, findings = Verdict.INCONCLUSIVE, [f"only {answered} operations on contended keys succeeded"]
     opened = sum(op.outcome is Outcome.INFO for op in case.record.registers)
     measured = (
         f"{len(result.violations())} of {len(result.parts)} contended keys not linearizable; "
-        f"{answered} answers, {opened} unknown outcomes"
+        f"{answered} responses, {opened} unknown outcomes"
     )
-    return Check("linearizable", verdict, measured, "one order explains every answer", shorten(findings))
+    return Check("linearizable", verdict, measured, "every key linearizable", shorten(findings))
 
 
 def data_checks(case: Case, *, contended: bool = True) -> list[Check]:
-    """What must hold for the data and the leadership in every scenario. ``contended``: nothing acknowledged may have
-    been given up on purpose, so the contended keys must be linearizable too."""
+    """Return the data and leadership checks that apply to every scenario.
+
+    ``contended`` adds the linearizability check. Turn it off if the scenario may discard acknowledged writes on
+    purpose.
+    """
     traits = case.plan.traits
     return [
         check_rpo(case),
@@ -331,7 +337,7 @@ def data_checks(case: Case, *, contended: bool = True) -> list[Check]:
 
 
 def outage_distributions(case: Case) -> dict[str, list[float]]:
-    """RTO, and how long rejoining took: one value for each trial that has one."""
+    """Return the RTO and the rejoin time of each trial that has one."""
     lengths = [outage.gap.length_ms for outage in case.outages if has_length(case, outage)]
     result: dict[str, list[float]] = {"rto_ms": lengths}
     result["rejoin_ms"] = [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None]
@@ -339,7 +345,7 @@ def outage_distributions(case: Case) -> dict[str, list[float]]:
 
 
 def split_distributions(case: Case) -> dict[str, list[float]]:
-    """The parts of an outage that began with the death of a leader."""
+    """Return the detection, election and serving phases of the outages caused by a leader failure."""
     parts = {
         "detect_ms": [outage.detect_ms for outage in case.outages],
         "elect_ms": [outage.elect_ms for outage in case.outages],
@@ -350,7 +356,7 @@ def split_distributions(case: Case) -> dict[str, list[float]]:
 
 
 def write_latencies_ms(case: Case) -> list[float]:
-    """Round-trip times of acknowledged writes that did not overlap a fault's window."""
+    """Return the latencies of the acknowledged writes that did not overlap a fault window."""
     windows = sorted(
         (t.fault.at_ns, t.caught_up.at_ns if t.caught_up else case.end_ns)
         for t in (*case.trials, *case.unfinished)

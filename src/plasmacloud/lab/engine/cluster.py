@@ -1,4 +1,4 @@
-"""The processes of a target: started, signalled and stopped by the PID they were started with, never by name."""
+"""The server processes of a target. They are signalled and stopped by PID, never by name."""
 
 import shutil
 from collections.abc import Mapping, Sequence
@@ -35,8 +35,8 @@ class Node:
         return self.process.running
 
     def start(self) -> int:
-        """Start the server; returns its PID. Must be called on the main thread: children die with their thread."""
-        assert self.process.argv, f"nobody has said how to start {self.name}"
+        """Start the server and return its PID. Call this on the main thread: children die with their parent thread."""
+        assert self.process.argv, f"no command line is set for node {self.name}"
         self.process.start()
         self.incarnation += 1
         return self.process.pid
@@ -45,12 +45,13 @@ class Node:
 class Cluster:
     """All nodes of a target under test, on loopback addresses with allocated ports.
 
-    ``members`` are the nodes that belong to the cluster at present, as the scenario sees it: steps that mean "every
-    node" mean these. ``spares`` more nodes exist, with addresses and directories, for scenarios that let members come
-    and go. With ``cuttable`` each node is a host of a `network` that can be cut; None: that cannot be had here.
-    ``network``: its mechanism, unless it is to be the best that there is. With ``supervised`` the syncs of the nodes
-    can be made to fail; with ``cuts_power`` their unsynced writes are tracked, so that `power_cuts` can drop them;
-    with ``small_disks`` there can be no space left for them.
+    ``members`` are the nodes that the scenario currently considers part of the cluster; steps that apply to "every
+    node" use them. ``spares`` additional nodes get addresses and directories, for scenarios that change the membership.
+
+    With ``cuttable``, each node is a host in a `network` that can be partitioned; that attribute is None if this
+    machine cannot provide one. The ``network`` argument selects the mechanism (default: the best available).
+    ``supervised`` allows making the nodes' syncs fail. ``cuts_power`` tracks unsynced writes so that `power_cuts` can
+    drop them. ``small_disks`` gives each node a disk that can be filled up.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class Cluster:
             self.nodes[spec.name] = Node(spec, process)
 
     def _inside(self, spec: NodeSpec, cuts_power: bool) -> tuple[str, ...]:
-        """The words before the command of a node."""
+        """Return the wrapper arguments that precede the command line of a node."""
         host = self.network.inside(spec.name) if self.network is not None else ()
         tracked = self.target.tracked_directories(spec) if cuts_power else []
         return *host, *self.power_cuts.inside(spec.name, *tracked, io_uring=self.target.io_uring)
@@ -102,7 +103,7 @@ class Cluster:
         return self.nodes[name]
 
     def connect(self, name: str) -> Connection:
-        """A new connection to a node; close it."""
+        """Open a new connection to a node. The caller must close it."""
         return self.target.connect(self.nodes[name].spec)
 
     @property
@@ -111,32 +112,32 @@ class Cluster:
         return list(self.members)
 
     def running(self) -> list[str]:
-        """Names of the members whose process runs."""
+        """Return the names of the members whose process is running."""
         return [name for name in self.members if self.nodes[name].running]
 
     def others(self, *names: str) -> list[str]:
-        """Names of all other members."""
+        """Return the names of all members except ``names``."""
         return [name for name in self.members if name not in names]
 
     def outsiders(self) -> list[str]:
-        """Names of the nodes that are no members."""
+        """Return the names of the nodes that are not members."""
         return [name for name in self.nodes if name not in self.members]
 
     def prepare(self, name: str, argv: Sequence[str]) -> None:
-        """The command line of the node's next starts."""
+        """Set the command line for subsequent starts of the node."""
         self.nodes[name].process.argv = list(argv)
 
     def wipe(self, name: str) -> None:
-        """Destroy everything that a node has on disk. It must not run."""
+        """Delete the data directory of a stopped node."""
         node = self.nodes[name]
-        assert not node.running, f"{name} runs"
+        assert not node.running, f"cannot wipe {name} while it is running"
         if node.spec.data_dir.exists():
             shutil.rmtree(node.spec.data_dir)
 
     def ended(self) -> list[str]:
-        """Members that were started and do not run any more, with their last words and where to look."""
+        """Describe each member that has exited, with its exit status, last log line and log path."""
         return [
-            f"{name} ended with status {node.process.returncode}: "
+            f"{name} exited with status {node.process.returncode}: "
             + (f"{words}; " if (words := last_words(node.process.log_path)) else "")
             + f"see {node.process.log_path}"
             for name, node in ((name, self.nodes[name]) for name in self.members)
@@ -167,7 +168,7 @@ def _open_network(
     log_dir: Path,
     wanted: str | None,
 ) -> Network | None:
-    """One host for each node. The lab reaches the node at the same ports on loopback, whatever is cut."""
+    """Open a network with one host per node. Partitions never affect the lab's own loopback access to the nodes."""
     mechanism, _ = choose(wanted)
     if mechanism != NAMESPACES and not target.behind_proxies:
         return None
@@ -179,7 +180,7 @@ def _open_network(
 
 
 def _seen_from(node: NodeSpec, other: NodeSpec, network: Network | None) -> NodeSpec:
-    """Another node, or the same one, with the addresses at which ``node`` finds it."""
+    """Return the spec of ``other`` with the addresses at which ``node`` reaches it. Both may be the same node."""
     if network is None or (node == other and network.listen(node.name) == HOST):
         return other
     client, peer = (Address(*network.reach(node.name, other.name, each.port)) for each in (other.client, other.peer))

@@ -1,8 +1,8 @@
-"""What the lab's load and observers need of one node, whatever protocol the target speaks.
+"""The protocol-independent interface through which the workload and the observers reach one node.
 
-Each call goes to that node, once, and ends in exactly one of three outcomes: it returns, or it raises `AttemptFailed`,
-which says whether the write is known not to have been executed. `plasmacloud.lab.engine.etcd_connection.NodeApi`
-speaks etcd's protocol.
+Each call is sent once, to that node only, and has one of three outcomes: it returns, or it raises `AttemptFailed`,
+which says whether the write was not executed or its outcome is unknown.
+`plasmacloud.lab.engine.etcd_connection.NodeApi` implements the interface for the etcd protocol.
 """
 
 from typing import Protocol
@@ -12,22 +12,22 @@ from plasmacloud.verify.observations import KeyRecord
 
 
 class Connection(Protocol):
-    """One node, as clients see it. Timeouts in seconds."""
+    """A client connection to one node. Timeouts are in seconds."""
 
     async def put(self, key: str, value: str, *, timeout: float) -> int:
         """Write a key; returns the revision of the acknowledgement."""
 
     async def put_once(self, key: str, value: str, *, timeout: float) -> int:
-        """The same, in a way that is safe to repeat when the outcome of an attempt is unknown."""
+        """Write a key idempotently, so that the call can be retried after an unknown outcome."""
 
     async def read(self, key: str, *, timeout: float) -> tuple[int, str | None]:
-        """The revision of the answer, and the value or None."""
+        """Read a key, and return the revision of the response and the value, or None if the key is absent."""
 
     async def status(self, *, timeout: float) -> rpc_pb2.StatusResponse:
-        """The node's own view of itself."""
+        """Return the status that the node reports for itself."""
 
     async def read_prefix(self, prefix: str, revision: int, *, timeout: float) -> list[KeyRecord]:
-        """Everything this node itself holds under ``prefix`` at ``revision``."""
+        """Return all records that this node holds locally under ``prefix`` at ``revision``."""
 
     async def close(self) -> None:
         """Close the connection."""

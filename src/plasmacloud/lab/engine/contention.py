@@ -1,8 +1,7 @@
-"""Contenders: a few clients that read, write and compare-and-set the same few keys at the same time.
+"""Contenders: a few clients that concurrently read, write and compare-and-set a small set of shared keys.
 
-They run beside the writers of unique keys (`plasmacloud.lab.engine.workload`), on the same nodes and under the same
-time
-limit, and put little load on them. What they saw goes to a file of its own and is judged for linearizability.
+They run alongside the writers of unique keys (`plasmacloud.lab.engine.workload`), on the same nodes and with the same
+timeout, and add little load. Their operations are recorded in a separate file and checked for linearizability.
 """
 
 import asyncio
@@ -18,11 +17,11 @@ from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.registers import Kind, RegisterOp
 
 REGISTER_PREFIX = "lab-register/"
-"""Not below the prefix of the unique keys, which are read back and counted one by one."""
+"""Outside the prefix of the unique keys, because those are read back and counted individually."""
 KEYS = 2
 CONTENDERS = 8
 PERIOD_S = 0.125
-"""Each contender's turn: 64 attempts a second in all, on two keys."""
+"""Interval between the operations of one contender: 64 operations per second in total, on two keys."""
 READ_SHARE = 0.5
 WRITE_SHARE = 0.2
 
@@ -30,7 +29,7 @@ Record = Callable[[RegisterOp], None]
 
 
 class Contenders:
-    """All contenders of one scenario. ``gate`` and ``trial`` are those of the workload they belong to."""
+    """All contenders of one scenario. They share ``gate`` and ``trial`` with their workload."""
 
     def __init__(self, cluster: Cluster, plan: ScenarioPlan, record: Record, gate: asyncio.Event) -> None:
         self.trial = 0
@@ -46,18 +45,18 @@ class Contenders:
         self.tasks: list[asyncio.Task[None]] = []
 
     def route(self, nodes: Sequence[str]) -> None:
-        """Spread over these nodes, and use no other."""
+        """Distribute the contenders over these nodes only."""
         for contender in self._contenders:
             contender.route(nodes)
 
     def start(self) -> list[asyncio.Task[None]]:
-        """Begin; returns the tasks, so that somebody notices when one breaks."""
+        """Start the contenders, and return their tasks so that the caller can detect failures."""
         self.tasks = [asyncio.create_task(contender.run()) for contender in self._contenders]
         return self.tasks
 
 
 class _Contender:
-    """One sequential client. It compares with what it saw last, so that most of its conditions are close to true."""
+    """A sequential client. It compares against the last value it saw, so that its conditions often hold."""
 
     def __init__(self, all_: Contenders, cluster: Cluster, number: int, rng: random.Random) -> None:
         self.number = number
@@ -68,7 +67,7 @@ class _Contender:
         self._at = 0
         self._seq = 0
         self._apis: dict[str, NodeApi] = {}
-        self._connections: dict[str, Connection] = {}  # to a target without revisions
+        self._connections: dict[str, Connection] = {}  # for targets without revisions
         self._seen: dict[str, Seen] = {}
 
     def route(self, nodes: Sequence[str]) -> None:
@@ -77,7 +76,7 @@ class _Contender:
         self._at = self.number
 
     async def run(self) -> None:
-        """One attempt after the other until told to stop."""
+        """Issue operations one at a time until stopped."""
         shared = self._all
         loop = asyncio.get_running_loop()
         due = loop.time() + PERIOD_S * self.number / CONTENDERS
@@ -145,7 +144,7 @@ class _Contender:
         return self._rng.choice((Kind.CAS, Kind.WRITE_AT))
 
     async def _call(self, node: str, key: str, kind: Kind, value: str, guess: Seen) -> tuple[bool, int, Seen]:
-        """Whether it wrote, at which revision, and otherwise what was there."""
+        """Execute one operation. Return whether it wrote, the revision of the write, and otherwise the value seen."""
         if not self._all.numbered:
             return await self._call_plainly(node, key, kind, value)
         if node not in self._apis:
@@ -160,12 +159,12 @@ class _Contender:
             case Kind.CAS if guess.value is not None:
                 return await api.put_if_value(key, guess.value, value, timeout=timeout)
             case _:
-                # Without a value to expect, a compare-and-set is one that expects no key.
+                # Without an expected value, the compare-and-set expects the key to be absent.
                 revision = guess.revision if guess.value is not None else 0
                 return await api.put_if_revision(key, revision, value, timeout=timeout)
 
     async def _call_plainly(self, node: str, key: str, kind: Kind, value: str) -> tuple[bool, int, Seen]:
-        """The same for a target without revisions, and so without compare-and-set."""
+        """Like `_call`, for a target that has no revisions and therefore no compare-and-set."""
         if node not in self._connections:
             self._connections[node] = self._cluster.connect(node)
         connection, timeout = self._connections[node], self._all.timeout_s

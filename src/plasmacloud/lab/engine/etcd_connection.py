@@ -1,7 +1,7 @@
-"""How the lab speaks to one node: the public etcd v3 API, one call at one endpoint, never retried.
+"""A minimal etcd v3 client that sends each call to one endpoint and never retries.
 
-The client library spreads calls over endpoints and retries where that is safe. A tester needs the opposite: every
-attempt goes to a known node, once, and ends in exactly one of three outcomes (see `plasmacloud.verify.history`).
+The regular client library balances calls over endpoints and retries where that is safe. A test needs the opposite:
+every attempt goes to a known node, once, and has exactly one of three outcomes (see `plasmacloud.verify.history`).
 """
 
 from collections.abc import Awaitable, Iterable, Mapping
@@ -31,19 +31,21 @@ _MEMBER_PROMOTE = "/etcdserverpb.Cluster/MemberPromote"
 _NEEDS_LEADER = (("hasleader", "true"),)
 _PAGE_KEYS = 5_000
 _CONNECT_S = 5.0
-"""An attempt to connect outlives the call that began it, and serves the next one. On a busy machine, clients that began
-anew each time would never get there, and keep it busy."""
+"""A connection attempt outlives the call that started it and serves the next call.
+
+On a busy machine, clients that reconnected for every call would never get connected, and would keep the machine busy.
+"""
 
 
 class Known(Enum):
-    """What a failed attempt proves about the write."""
+    """What is known about a write after a failed attempt."""
 
     NOT_EXECUTED = "not executed"
     UNKNOWN = "unknown"
 
 
 class AttemptFailed(PlasmaError):
-    """One attempt at one node did not succeed. ``answered``: the node itself said so."""
+    """A call to one node failed. ``answered`` is true if the error came from the node itself."""
 
     def __init__(self, message: str, known: Known, *, answered: bool) -> None:
         super().__init__(message)
@@ -52,14 +54,14 @@ class AttemptFailed(PlasmaError):
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """A key as an answer showed it; without a value: it was not there."""
+    """The state of a key as returned by a node. A ``value`` of None means that the key was absent."""
 
     value: str | None = None
     revision: int = 0
 
 
 class NodeApi:
-    """Calls to one node. Timeouts in seconds; every failure is an `AttemptFailed`."""
+    """An etcd v3 connection to one node. Timeouts are in seconds, and every failure raises `AttemptFailed`."""
 
     def __init__(self, host: str, port: int) -> None:
         self._link = Link(Endpoint(host, port), connect_timeout=_CONNECT_S)
@@ -71,9 +73,9 @@ class NodeApi:
         return rpc_pb2.PutResponse.FromString(body).header.revision
 
     async def put_once(self, key: str, value: str, *, timeout: float) -> int:
-        """Write a key unless it is there already; returns the revision at which it was written.
+        """Write a key unless it already exists, and return the revision at which it was written.
 
-        Safe to repeat when the outcome of an attempt is unknown, as long as nobody else writes the key.
+        The call is safe to retry after an unknown outcome, provided that no other client writes the key.
         """
         name = key.encode()
         absent = rpc_pb2.Compare(key=name, target=rpc_pb2.Compare.VERSION, result=rpc_pb2.Compare.EQUAL, version=0)
@@ -98,32 +100,32 @@ class NodeApi:
         return rpc_pb2.TxnResponse.FromString(body).header.revision
 
     async def compact(self, revision: int, *, timeout: float) -> None:
-        """Forget the history before ``revision``."""
+        """Compact the history before ``revision``."""
         request = rpc_pb2.CompactionRequest(revision=revision)
         await self._call(_COMPACT, request.SerializeToString(), timeout, Effect.WRITE)
 
     async def read(self, key: str, *, timeout: float) -> tuple[int, str | None]:
-        """A linearizable read: the node's revision, and the value or None."""
+        """Read a key linearizably, and return the node's revision and the value, or None if the key is absent."""
         request = rpc_pb2.RangeRequest(key=key.encode()).SerializeToString()
         body = await self._call(_RANGE, request, timeout, Effect.READ, metadata=_NEEDS_LEADER)
         answer = rpc_pb2.RangeResponse.FromString(body)
         return answer.header.revision, answer.kvs[0].value.decode() if answer.kvs else None
 
     async def look(self, key: str, *, timeout: float) -> Seen:
-        """A linearizable read with the revision at which the key was written last."""
+        """Read a key linearizably, and return its value and mod revision."""
         request = rpc_pb2.RangeRequest(key=key.encode()).SerializeToString()
         body = await self._call(_RANGE, request, timeout, Effect.READ, metadata=_NEEDS_LEADER)
         return _seen(rpc_pb2.RangeResponse.FromString(body))
 
     async def put_if_value(self, key: str, expected: str, value: str, *, timeout: float) -> tuple[bool, int, Seen]:
-        """Write a key if it holds ``expected``: whether it did, the revision of the write, else what was there."""
+        """Write a key if it holds ``expected``. Return success, the write's revision and, on failure, the old value."""
         condition = rpc_pb2.Compare(
             key=key.encode(), target=rpc_pb2.Compare.VALUE, result=rpc_pb2.Compare.EQUAL, value=expected.encode()
         )
         return await self._put_if(condition, value, timeout)
 
     async def put_if_revision(self, key: str, revision: int, value: str, *, timeout: float) -> tuple[bool, int, Seen]:
-        """The same if it was written last at ``revision`` (0: it is not there)."""
+        """Like `put_if_value`, but compare the key's mod revision. Revision 0 means that the key is absent."""
         condition = rpc_pb2.Compare(
             key=key.encode(), target=rpc_pb2.Compare.MOD, result=rpc_pb2.Compare.EQUAL, mod_revision=revision
         )
@@ -141,16 +143,16 @@ class NodeApi:
         return False, 0, _seen(answer.responses[0].response_range)
 
     async def status(self, *, timeout: float) -> rpc_pb2.StatusResponse:
-        """The node's own view of itself; needs no quorum."""
+        """Return the status that the node reports for itself. This needs no quorum."""
         return rpc_pb2.StatusResponse.FromString(await self._call(_STATUS, b"", timeout, Effect.READ))
 
     async def move_leader(self, target_member: int, *, timeout: float) -> None:
-        """Ask this node, which must lead, to hand leadership over."""
+        """Ask this node, which must be the leader, to transfer leadership."""
         request = rpc_pb2.MoveLeaderRequest(targetID=target_member)
         await self._call(_MOVE_LEADER, request.SerializeToString(), timeout, Effect.WRITE)
 
     async def member_list(self, *, timeout: float) -> tuple[MemberRecord, ...]:
-        """The members, by a linearizable read; in the order of their ids."""
+        """Return the members, sorted by ID, using a linearizable read."""
         request = rpc_pb2.MemberListRequest(linearizable=True).SerializeToString()
         body = await self._call(_MEMBER_LIST, request, timeout, Effect.READ, metadata=_NEEDS_LEADER)
         members = rpc_pb2.MemberListResponse.FromString(body).members
@@ -167,12 +169,12 @@ class NodeApi:
         await self._call(_MEMBER_REMOVE, request.SerializeToString(), timeout, Effect.WRITE)
 
     async def member_promote(self, member: int, *, timeout: float) -> None:
-        """Make a learner a voter."""
+        """Promote a learner to a voter."""
         request = rpc_pb2.MemberPromoteRequest(ID=member)
         await self._call(_MEMBER_PROMOTE, request.SerializeToString(), timeout, Effect.WRITE)
 
     async def read_prefix(self, prefix: str, revision: int, *, timeout: float) -> list[KeyRecord]:
-        """Everything this node itself holds under ``prefix`` at ``revision`` (0: now), page by page."""
+        """Return all records that this node holds locally under ``prefix`` at ``revision`` (0 means the latest)."""
         start, end = prefix.encode(), prefix_end(prefix)
         records: list[KeyRecord] = []
         while True:
@@ -190,7 +192,6 @@ class NodeApi:
             start = after(page.kvs[-1].key)
 
     async def close(self) -> None:
-        """Close the connection."""
         await self._link.close()
 
     async def _call(self, path: str, body: bytes, timeout: float, effect: Effect, *, metadata: Metadata = ()) -> bytes:

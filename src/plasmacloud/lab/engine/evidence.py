@@ -1,27 +1,27 @@
-"""The evidence directory: its layout, the facts about where and how it came to be, and its manifest.
+"""The evidence directory: its layout, the description of the run's environment, and the manifest.
 
 Layout::
 
-    run.json                      when, where, what, by which command line
+    run.json                      time, machine, version and command line of the run
     lab.log                       the lab's own log
     TARGET/SCENARIO/plan.json     settings and thresholds
     TARGET/SCENARIO/events.jsonl  what the lab did, with proof of every fault
-    TARGET/storm/schedule.jsonl   when what was to be done to whom
-    TARGET/SCENARIO/history.jsonl every write that was tried
-    TARGET/SCENARIO/status.jsonl  what the nodes said about themselves
-    TARGET/SCENARIO/reads.jsonl   every linearizable read that was tried, where there were any
-    TARGET/SCENARIO/transactions.jsonl  every transaction in the watched range, where there was one
-    TARGET/SCENARIO/watches.jsonl every message that a watcher heard
-    TARGET/SCENARIO/leases.jsonl  every call of a holder of a lease
-    TARGET/SCENARIO/members.jsonl every change of the linearizable member list, where it was watched
-    TARGET/SCENARIO/readings/     what every node held
+    TARGET/storm/schedule.jsonl   the planned faults, with their times and nodes
+    TARGET/SCENARIO/history.jsonl every attempted write
+    TARGET/SCENARIO/status.jsonl  the status responses of the nodes
+    TARGET/SCENARIO/reads.jsonl   every attempted linearizable read, if any
+    TARGET/SCENARIO/transactions.jsonl  every transaction in the watched range, if any
+    TARGET/SCENARIO/watches.jsonl every message that a watcher received
+    TARGET/SCENARIO/leases.jsonl  every call made by a lease holder
+    TARGET/SCENARIO/members.jsonl every change of the linearizable member list, if it was polled
+    TARGET/SCENARIO/readings/     the data read back from every node
     TARGET/SCENARIO/logs/         output of every server process
-    baseline.json                 the report of the earlier run that this one is compared with, where one was named
+    baseline.json                 the report of the baseline run, if one was given
     report.txt report.json report.html junit.xml
     MANIFEST.sha256               SHA-256 of every other file, in the format of sha256sum
 
-``sha256sum -c MANIFEST.sha256`` checks it without us. The manifest detects damage and careless change; whoever wants
-to detect a forger keeps the manifest's own SHA-256, which the run prints, somewhere else.
+``sha256sum -c MANIFEST.sha256`` verifies the files without this program. The manifest detects corruption and accidental
+changes. To detect tampering, store the manifest's own SHA-256, which the run prints, elsewhere.
 """
 
 import hashlib
@@ -50,7 +50,7 @@ _LINE = re.compile(r"([0-9a-f]{64})  (.+)")
 
 
 class RunInfo(msgspec.Struct, frozen=True):
-    """Where the evidence comes from. ``monotonic_ns`` and ``started`` are the same moment on both clocks."""
+    """The environment of a run. ``monotonic_ns`` and ``started`` are the same instant on the two clocks."""
 
     format: int
     started: str
@@ -68,11 +68,11 @@ class RunInfo(msgspec.Struct, frozen=True):
     load_average: float
     file_system: str
     scenarios: list[str]
-    """What was planned, as TARGET/SCENARIO, in order."""
+    """The planned scenarios in order, as TARGET/SCENARIO."""
 
 
 def describe_run(command: list[str], seed: int, out: Path, scenarios: list[str], version: str) -> RunInfo:
-    """The facts of this machine, now."""
+    """Describe the current machine and this run."""
     return RunInfo(
         format=1,
         started=datetime.now(UTC).isoformat(timespec="milliseconds"),
@@ -94,7 +94,7 @@ def describe_run(command: list[str], seed: int, out: Path, scenarios: list[str],
 
 
 def _commit() -> str:
-    """The commit of the source tree this code runs from, if it is one."""
+    """Return the git commit of the source tree that this code runs from, if there is one."""
     here = Path(__file__).parent
     try:
         commit = _git(here, "rev-parse", "HEAD")
@@ -118,7 +118,7 @@ def _cpu_model() -> str:
 
 
 def _file_system(path: Path) -> str:
-    """Type of the file system that holds ``path``: on tmpfs a sync costs nothing, and the reader must know."""
+    """Return the type of the file system that holds ``path``. It matters because a sync costs nothing on tmpfs."""
     best, kind = "", "unknown"
     try:
         mounts = Path("/proc/mounts").read_text().splitlines()
@@ -133,7 +133,7 @@ def _file_system(path: Path) -> str:
 
 
 def command_line() -> list[str]:
-    """The command as given, without the directory that the program happens to be in."""
+    """Return the command line, without the directory of the executable."""
     return [Path(sys.argv[0]).name, *sys.argv[1:]]
 
 
@@ -145,12 +145,15 @@ def write_manifest(root: Path) -> str:
 
 
 def verify_manifest(root: Path) -> list[str]:
-    """What is not as the manifest says, one line each; empty when all is well. Raises `UnreadableEvidence`."""
+    """Return one line for each mismatch between the files and the manifest.
+
+    Raises `UnreadableEvidence` if the manifest cannot be read.
+    """
     try:
         text = (root / MANIFEST).read_text()
     except OSError as error:
         raise UnreadableEvidence(
-            f"{root} has no {MANIFEST}: {error.strerror}", hint="name the directory that `plasma lab run` printed"
+            f"{root} has no {MANIFEST}: {error.strerror}", hint="pass the directory that `plasma lab run` printed"
         ) from error
     listed: dict[str, str] = {}
     problems: list[str] = []
@@ -170,12 +173,12 @@ def verify_manifest(root: Path) -> list[str]:
 
 
 def manifest_sha256(root: Path) -> str:
-    """SHA-256 of the manifest itself."""
+    """Return the SHA-256 of the manifest file."""
     return _sha256(root / MANIFEST)
 
 
 def load_run(root: Path) -> RunInfo:
-    """The facts of an old run. Raises `UnreadableEvidence`."""
+    """Load the description of a recorded run, or raise `UnreadableEvidence`."""
     try:
         return msgspec.json.decode((root / RUN).read_bytes(), type=RunInfo)
     except (OSError, msgspec.DecodeError) as error:
@@ -183,7 +186,7 @@ def load_run(root: Path) -> RunInfo:
 
 
 def scenario_directories(root: Path, run: RunInfo) -> list[Path]:
-    """Directories of the scenarios that were begun, in the order of the plan."""
+    """Return the directories of the scenarios that were started, in plan order."""
     return [root / name for name in run.scenarios if (root / name).is_dir()]
 
 

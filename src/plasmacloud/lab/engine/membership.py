@@ -1,9 +1,8 @@
-"""Who belongs to the cluster: the member list, watched all the time, and the steps that change it.
+"""Continuous polling of the cluster's member list, and the steps that change the membership.
 
-A change is asked for again and again until a linearizable member list shows it, at whichever running member answers:
-a request that got no answer may have been executed, and only the list knows. Systems refuse changes for good reasons
-that pass (a member was connected only a moment ago; a learner is not in sync yet); how long that takes is measured,
-not excused.
+A change is retried on the running members until a linearizable member list shows it, because a request without a
+response may still have been executed. Targets also reject changes for valid transient reasons (a member has only just
+connected; a learner is not in sync yet). That delay is included in the measured time.
 """
 
 import asyncio
@@ -31,7 +30,7 @@ Attempt = Callable[[NodeApi], Awaitable[None]]
 
 
 class Roster:
-    """Watches the member list and changes it. Use as an async context: leaving it ends the watching."""
+    """Polls and changes the member list. Use it as an async context manager; polling stops on exit."""
 
     def __init__(self, rig: Rig) -> None:
         self._rig = rig
@@ -52,25 +51,25 @@ class Roster:
         if isinstance(ended, Exception) and error is None:
             raise ended
 
-    # -- what the list says ------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------------
 
     def find(self, name: str) -> MemberRecord | None:
-        """The member at the node's peer address, by the newest list."""
+        """Return the member with the node's peer address, according to the latest member list."""
         peer = str(self._rig.cluster[name].spec.peer)
         members = self.latest.members if self.latest is not None else ()
         return next((member for member in members if member.reached_at(peer)), None)
 
     async def fresh(self, name: str) -> MemberRecord | None:
-        """The member at the node's peer address, by a list that is asked for now."""
+        """Wait for a fresh member list, and return the member with the node's peer address."""
         await self._fresh(time.monotonic() + CHANGE_DEADLINE_S)
         return self.find(name)
 
     def votes(self, *names: str) -> bool:
-        """Whether all these nodes are voters that have started."""
+        """Return whether all these nodes are voters that have started."""
         return self.latest is not None and self.latest.voters() >= set(names)
 
     def describe(self) -> str:
-        """One line, for proofs and error messages."""
+        """Describe the members in one line, for fault proofs and error messages."""
         if self.latest is None:
             return "no member list"
         words = [
@@ -80,9 +79,9 @@ class Roster:
         return f"members: {', '.join(words)}"
 
     async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds; it is evaluated after every list. Raises `WaitedTooLong`."""
+        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitedTooLong` on timeout."""
         if not await self._changes.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"not within {timeout:g} s: {what}", hint=self.describe())
+            raise WaitedTooLong(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
 
     async def _watch(self) -> None:
         apis: dict[tuple[str, int], NodeApi] = {}
@@ -118,7 +117,7 @@ class Roster:
     # -- changes -----------------------------------------------------------------------------------------------
 
     async def add(self, name: str, *, learner: bool) -> MemberRecord:
-        """Add the node as a member; it need not run. A target that has no room for another learner gets a voter."""
+        """Add the node, which need not be running, as a member. At the target's learner limit, add it as a voter."""
         url = self._rig.cluster[name].spec.peer.url
         began_ns = time.monotonic_ns()
         as_learner = learner
@@ -131,7 +130,7 @@ class Roster:
                 if not as_learner or _TOO_MANY_LEARNERS not in str(error):
                     raise
                 as_learner = False
-                self._rig.record(Note, text=f"{name} is added as a voter, for a learner was refused: {error}")
+                self._rig.record(Note, text=f"adding {name} as a voter because the target rejected a learner: {error}")
 
         await self._change(lambda: self.find(name) is not None, attempt, what=f"{name} is a member")
         member = self.find(name)
@@ -140,7 +139,7 @@ class Roster:
         return member
 
     async def promote(self, name: str) -> None:
-        """Make the node a voter, as soon as the target agrees."""
+        """Promote the node to a voter, retrying until the target accepts."""
         began_ns = time.monotonic_ns()
 
         def done() -> bool:
@@ -158,7 +157,7 @@ class Roster:
             self._changed_to("promoted", name, member, began_ns)
 
     async def remove(self, name: str) -> None:
-        """Remove the node from the cluster; what is left of its process is the caller's business."""
+        """Remove the node from the cluster. The caller is responsible for stopping its process."""
         began_ns = time.monotonic_ns()
         member = self.find(name)
         if member is None:
@@ -170,7 +169,7 @@ class Roster:
         def gone() -> bool:
             return self.latest is not None and all(each.id != member.id for each in self.latest.members)
 
-        await self._change(gone, attempt, what=f"{name} is no member", avoid=name)
+        await self._change(gone, attempt, what=f"{name} is removed", avoid=name)
         self._changed_to("removed", name, member, began_ns)
 
     def _changed_to(self, change: str, name: str, member: MemberRecord, began_ns: int) -> None:
@@ -180,16 +179,18 @@ class Roster:
         )
 
     async def _change(self, done: Callable[[], bool], attempt: Attempt, *, what: str, avoid: str = "") -> None:
-        """Ask one running member after the other until the list shows it."""
+        """Retry ``attempt`` on the running members in turn until the member list satisfies ``done``."""
         deadline = time.monotonic() + CHANGE_DEADLINE_S
-        problem = "no member runs"
+        problem = "no member is running"
         turn = 0
         while True:
             await self._fresh(deadline)
             if done():
                 return
             if time.monotonic() >= deadline:
-                raise WaitedTooLong(f"not within {CHANGE_DEADLINE_S:g} s: {what}: {problem}", hint=self.describe())
+                raise WaitedTooLong(
+                    f"timed out after {CHANGE_DEADLINE_S:g} s waiting until {what}: {problem}", hint=self.describe()
+                )
             running = [name for name in self._rig.cluster.running() if name != avoid] or self._rig.cluster.running()
             if running:
                 address = self._rig.cluster[running[turn % len(running)]].spec.client
@@ -206,21 +207,21 @@ class Roster:
                 await asyncio.sleep(_RETRY_S)
 
     async def _fresh(self, deadline: float) -> None:
-        """Wait for a list that was asked for after this call."""
+        """Wait for a member list that was requested after this call."""
         now_ns = time.monotonic_ns()
         await self.until(
             lambda: self.latest is not None and self.latest.sent_ns >= now_ns,
             timeout=max(1.0, deadline - time.monotonic()),
-            what="a member list",
+            what="a node returns the member list",
         )
 
     # -- steps made of several changes -------------------------------------------------------------------------
 
     async def begin_join(self, name: str) -> None:
-        """Start the empty node as one that joins, added to the cluster before where the target wants that."""
+        """Start an empty node in join mode, first adding it as a member if the target requires that."""
         cluster, target = self._rig.cluster, self._rig.cluster.target
         spec = cluster[name].spec
-        assert not spec.data_dir.exists(), f"{name} is not empty"
+        assert not spec.data_dir.exists(), f"the data directory of {name} already exists"
         if not target.joins_by_itself:
             await self.add(name, learner=not target.promotes_by_itself)
         seeds = [cluster[other].spec for other in cluster.running() if other != name]
@@ -228,7 +229,7 @@ class Roster:
         self._rig.start_node(name)
 
     def _urls(self) -> dict[str, str]:
-        """Peer URLs by name, as the list has them; members that never started get the name of their node."""
+        """Return the peer URLs by member name. Members that never started are listed under their node's name."""
         by_peer = {str(node.spec.peer): name for name, node in self._rig.cluster.nodes.items()}
         members = self.latest.members if self.latest is not None else ()
         urls: dict[str, str] = {}
@@ -238,7 +239,7 @@ class Roster:
         return urls
 
     async def join(self, names: Sequence[str], *, timeout: float) -> None:
-        """Let empty nodes join, and wait until the list shows them as voters; they are members of the cluster then."""
+        """Join empty nodes to the cluster, wait until they are voters, and add them to the rig's members."""
         for name in names:
             await self.begin_join(name)
             member = self.find(name)
@@ -249,7 +250,7 @@ class Roster:
         cluster.members += [name for name in names if name not in cluster.members]
 
     async def dismiss(self, name: str) -> None:
-        """Remove the node from the cluster, see whether its process ends by itself, end it if not, wipe its disk."""
+        """Remove the node from the cluster, wait for its process to exit or kill it, and wipe its data."""
         cluster = self._rig.cluster
         node = cluster[name]
         ran = node.running
@@ -263,7 +264,7 @@ class Roster:
         cluster.wipe(name)
 
     async def _await_end(self, name: str) -> None:
-        """A server that was removed has to notice and to stop; the lab helps it after a while, and says so."""
+        """Wait for a removed server to exit by itself. Kill it after a timeout, and record which of these happened."""
         process = self._rig.cluster[name].process
         pid = process.pid
         try:

@@ -1,7 +1,7 @@
-"""The plan of one scenario on one target: everything that was decided before the run.
+"""The plan of one scenario on one target: all settings that are fixed before the run.
 
-It is written before the first process starts and read back by the judge, so that a verdict depends on the evidence
-directory alone and never on today's defaults.
+The plan is written before the first process starts and is read back for evaluation, so that a verdict depends only on
+the evidence directory and never on current defaults.
 """
 
 from typing import Final
@@ -11,20 +11,21 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 
 NETWORK: Final = "network"
-"""The option that says by which mechanism networks are cut; without it by the best that there is."""
+"""Plan option that selects the network partition mechanism. If it is absent, the best available one is used."""
 UNCUT: Final = "no_cuts"
-"""The option that says why the network of a target cannot be cut on this machine."""
+"""Plan option that holds the reason why the target's network cannot be partitioned on this machine."""
 
 
 class Traits(msgspec.Struct, frozen=True):
-    """What the lab must know about a target to judge it fairly.
+    """Properties of a target that determine which checks apply to it.
 
-    ``term_lags``: Status reports the term of the last applied entry, not of the leader it names.
-    ``graceful_statuses``: exit statuses (as of waitpid) that a clean stop on SIGTERM may end with.
-    ``election_timeout_ms``: the configured timeout of a silent leader; shown beside the results.
-    ``numbered``: answers carry revisions, and every node names the leader and its term. Otherwise a node says at most
-    that it leads, and what follows from such numbers is not judged.
-    ``separate_nodes``: each node can be read on its own. ``linearizable``: reads claim to be.
+    - ``term_lags``: Status reports the term of the last applied entry, not the term of the leader it names.
+    - ``graceful_statuses``: the exit statuses (as returned by waitpid) that count as a clean stop on SIGTERM.
+    - ``election_timeout_ms``: the configured election timeout, which is shown next to the results.
+    - ``numbered``: responses carry revisions, and every node reports the leader and its term. Otherwise a node
+      reports at most whether it is the leader, and checks that need revisions or terms are skipped.
+    - ``separate_nodes``: each node can be read individually.
+    - ``linearizable``: the target claims that its reads are linearizable.
     """
 
     term_lags: bool
@@ -36,10 +37,10 @@ class Traits(msgspec.Struct, frozen=True):
 
 
 class ScenarioPlan(msgspec.Struct, frozen=True):
-    """Settings of one scenario run. Times in the unit of their name.
+    """The settings of one scenario run. Times are in the unit that their name ends with.
 
-    ``reference``: run to compare with; its verdict is shown and does not count for the run's. ``options``: what only
-    this suite needs to know.
+    A ``reference`` run is for comparison only: its verdict is shown but does not affect the overall verdict.
+    ``options`` holds settings specific to one scenario or suite.
     """
 
     target: str
@@ -70,11 +71,11 @@ class ScenarioPlan(msgspec.Struct, frozen=True):
 
     @property
     def resolution_ms(self) -> float:
-        """Time between two attempts to write, by whichever client: no outage is known more exactly."""
+        """The interval between write attempts across all clients, which limits the precision of outage times."""
         return 1000 / self.rate_per_s
 
     def threshold(self, name: str) -> float:
-        """A threshold of the scenario; a missing one is a mistake in the scenario or in the evidence."""
+        """Return a threshold of the scenario. A missing one means a bug in the scenario or damaged evidence."""
         try:
             return self.thresholds[name]
         except KeyError:
@@ -82,8 +83,11 @@ class ScenarioPlan(msgspec.Struct, frozen=True):
 
 
 class Preset(msgspec.Struct, frozen=True):
-    """How thorough a run is. ``trials`` by scenario name; other scenarios use their own defaults. ``scenarios``: what
-    is run when the user names none; empty means all. ``suites``: what is run besides, each on a target of its own."""
+    """A named set of defaults that determines how thorough a run is.
+
+    ``trials`` maps scenario names to trial counts; other scenarios use their own defaults. ``scenarios`` run when the
+    user names none (empty means all). ``suites`` run in addition, each on its own target.
+    """
 
     name: str
     trials: dict[str, int]
@@ -132,7 +136,7 @@ TROUBLES = (
     "cpu-starved",
     "memory-pressure",
 )
-"""Faults that last: of the network, of disks, and of machines."""
+"""Scenarios with sustained network, disk and machine faults."""
 
 FULL = Preset(
     "full",
@@ -274,7 +278,7 @@ FAULTS = Preset(
     hold_s=6.0,
     load_s=3.0,
     storm_s=20.0,
-    shortened="every fault twice only",
+    shortened="only two trials of each fault",
     scenarios=TROUBLES,
 )
 
@@ -286,6 +290,6 @@ BUDGETED = Preset(
     storm_s=10.0,
     shortened="leadership held for 5 s instead of 30 s, a storm of 10 s instead of 60 s",
 )
-"""Where the time is limited: what only takes time takes less of it, for the sake of trials."""
+"""The preset for runs with a time budget: fixed waits are shortened to leave more time for trials."""
 
 PRESETS = {preset.name: preset for preset in (FULL, QUICK, DEMO, RESILIENCE, FAULTS)}

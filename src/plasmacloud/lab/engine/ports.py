@@ -1,4 +1,4 @@
-"""Who listens on a port: a fixed port that is taken is only half a message without the name of who has it."""
+"""Checks that fixed ports are free, with error messages that name the process using a port."""
 
 import os
 import socket
@@ -10,9 +10,9 @@ _LISTEN = "0A"
 
 
 def check_free(host: str, ports: dict[int, str], *, hint: str) -> None:
-    """Raise `ConfigError` naming the ports that are taken, what needs them, and who has them.
+    """Raise `ConfigError` if any port is in use, naming the port, its purpose and the process that holds it.
 
-    ``ports``: what each is for.
+    ``ports`` maps each port to its purpose.
     """
     taken = [
         f"port {port}, which {what} needs, is taken{_by(port)}" for port, what in ports.items() if not _free(host, port)
@@ -23,7 +23,7 @@ def check_free(host: str, ports: dict[int, str], *, hint: str) -> None:
 
 def _free(host: str, port: int) -> bool:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # what remains of old connections is no obstacle
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Ignore connections in TIME_WAIT.
         try:
             probe.bind((host, port))
         except OSError:
@@ -37,8 +37,10 @@ def _by(port: int) -> str:
 
 
 def holder_of(port: int) -> str | None:
-    """The process that listens on a TCP port of this machine, as ``process 12 (name)``; None when it cannot be seen,
-    for want of rights or because it listens in another namespace."""
+    """Return the process that listens on a local TCP port, as ``process 12 (name)``.
+
+    Return None if the process is not visible, for lack of permission or because it is in another namespace.
+    """
     sockets = {f"socket:[{inode}]" for inode in _listeners(port)}
     if not sockets:
         return None
@@ -55,7 +57,7 @@ def holder_of(port: int) -> str | None:
 
 
 def _listeners(port: int) -> list[str]:
-    """Inodes of the sockets that listen there, from /proc/net/tcp and tcp6 (proc(5))."""
+    """Return the inodes of the sockets that listen on the port, from /proc/net/tcp and tcp6 (see proc(5))."""
     found = []
     for table in ("tcp", "tcp6"):
         try:

@@ -1,7 +1,7 @@
-"""Writes what is observed to the evidence directory of one scenario.
+"""Writing and loading the evidence directory of one scenario.
 
-Events are written at once: they are few, and they explain everything else. Operations and status answers are
-buffered and written between trials, so that the lab's own disk use does not disturb what it measures.
+Events are written immediately, because they are few and explain everything else. Operations and status responses are
+buffered and written between trials, so that the lab's own disk I/O does not disturb the measurements.
 """
 
 from collections.abc import Iterable
@@ -38,7 +38,7 @@ LOGS = "logs"
 
 
 class ReadingInfo(msgspec.Struct, frozen=True):
-    """A reading without its contents, which are in one file for each node."""
+    """The metadata of one read-back. The records themselves are stored in one file per node."""
 
     label: str
     prefix: str
@@ -49,7 +49,7 @@ class ReadingInfo(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct, frozen=True):
-    """The evidence of one scenario, loaded: all that a judge may look at."""
+    """The loaded evidence of one scenario: the only input that checks may use."""
 
     plan: ScenarioPlan
     events: list[AnyEvent]
@@ -89,7 +89,7 @@ class Recorder:
         }
 
     def event(self, event: AnyEvent) -> None:
-        """Record what the lab did."""
+        """Write an event immediately."""
         self._append(EVENTS, [event])
 
     def op(self, op: Op) -> None:
@@ -97,7 +97,7 @@ class Recorder:
         self._ops.append(op)
 
     def status(self, sample: StatusSample) -> None:
-        """Record a status answer."""
+        """Record a status response."""
         self._statuses.append(sample)
 
     def members(self, sample: MembersSample) -> None:
@@ -117,11 +117,11 @@ class Recorder:
         self._transactions.append(txn)
 
     def watch(self, message: WatchMessage) -> None:
-        """Record what a watcher heard."""
+        """Record a message that a watcher received."""
         self._watches.append(message)
 
     def lease(self, call: LeaseCall) -> None:
-        """Record a finished call of a holder of a lease."""
+        """Record a finished call made by a lease holder."""
         self._leases.append(call)
 
     def reading(self, reading: Reading) -> None:
@@ -135,7 +135,7 @@ class Recorder:
         self._append(READING_INDEX, [info])
 
     def flush(self) -> None:
-        """Write what is buffered."""
+        """Write the buffered observations to disk."""
         self._append(HISTORY, self._ops)
         self._append(STATUSES, self._statuses)
         self._ops.clear()
@@ -151,7 +151,7 @@ class Recorder:
 
 
 def load_record(directory: Path) -> Record:
-    """Load the evidence of one scenario. Raises `UnreadableEvidence`."""
+    """Load the evidence of one scenario, or raise `UnreadableEvidence`."""
     readings = []
     index: list[ReadingInfo] = read_lines(directory / READING_INDEX, ReadingInfo)
     for info in index:
@@ -175,12 +175,12 @@ def load_record(directory: Path) -> Record:
 
 
 def _if_there(path: Path, kind: type[T]) -> list[T]:
-    """Observations that only some scenarios make."""
+    """Read a file that only some scenarios write. Return an empty list if it is absent."""
     return read_lines(path, kind) if path.exists() else []
 
 
 def load_plan(path: Path) -> ScenarioPlan:
-    """The plan in a file. Raises `UnreadableEvidence`."""
+    """Load a plan from a file, or raise `UnreadableEvidence`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=ScenarioPlan)
     except (OSError, msgspec.DecodeError) as error:

@@ -1,4 +1,4 @@
-"""What one scenario on one target came to, as reports, JUnit files and baselines show it."""
+"""The result of one scenario on one target, as used by reports, JUnit files and baselines."""
 
 import msgspec
 
@@ -6,11 +6,11 @@ from plasmacloud.verify.checks import Check, Verdict
 
 
 class DegradedState(msgspec.Struct, frozen=True, kw_only=True):
-    """What worked while something was away (in words, for people), in all trials of one kind together.
+    """What kept working while a component was unavailable, totalled over all trials of one kind.
 
-    ``answered``: requests that also got what they asked for. ``revoked_ms``: how long somebody was let in after he had
-    been disabled; None: that could not be done. ``back_ms``: until all worked again, once the cause was gone; None: it
-    did not.
+    ``away`` describes the unavailable component. ``answered`` counts the admitted requests that also succeeded.
+    ``revoked_ms`` is how long a disabled user was still admitted, or None if the user could not be disabled.
+    ``back_ms`` is the time from the end of the fault to full recovery, or None if the service did not recover.
     """
 
     name: str
@@ -27,10 +27,10 @@ class DegradedState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PowerCutTotals(msgspec.Struct, frozen=True):
-    """What the power cuts of a scenario did to unsynced data. A cut is counted once for each node that it hit.
+    """The effect of a scenario's power cuts on unsynced data. A cut counts once for each node that it hit.
 
-    ``cuts`` rolled files back, apart from the ``untracked`` ones. In the others only processes were killed, for the
-    reasons in ``problems``.
+    ``cuts`` counts the cuts that rolled back files, except for the ``untracked`` files. Any other cuts only killed
+    processes, for the reasons in ``problems``.
     """
 
     cuts: int
@@ -40,7 +40,7 @@ class PowerCutTotals(msgspec.Struct, frozen=True):
 
 
 class Judgement(msgspec.Struct, frozen=True):
-    """What one scenario on one target came to. Distributions: values in the unit of their name."""
+    """The result of one scenario on one target. Each distribution is in the unit that its name ends with."""
 
     target: str
     target_version: str
@@ -61,11 +61,11 @@ class Judgement(msgspec.Struct, frozen=True):
     checks: list[Check]
     distributions: dict[str, list[float]]
     faults: int = 0
-    """That were injected in complete trials; older reports do not say it."""
+    """The number of faults injected in completed trials. Older reports lack this field."""
     degraded: list[DegradedState] = []
     power_cuts: PowerCutTotals | None = None
 
     @property
     def injected(self) -> int:
-        """How many faults there were; one for each trial where nobody counted them."""
+        """The number of injected faults, assuming one per trial if the report has no count."""
         return self.faults or self.trials

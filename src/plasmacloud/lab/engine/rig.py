@@ -1,7 +1,7 @@
-"""The rig: one cluster under load and under observation. Scenarios are written in its vocabulary.
+"""The rig: one cluster under load and observation, with the steps from which scenarios are built.
 
-Every step waits for a condition with a deadline and records what happened. A step that the system does not manage
-raises `WaitedTooLong`; the runner records it and the judge turns it into a verdict.
+Every step waits for a condition with a deadline and records what happened. If the target misses the deadline, the step
+raises `WaitedTooLong`; the runner records the error and the checks turn it into a verdict.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ _READ_TIMEOUT_S = 20.0
 
 
 class Leadership(msgspec.Struct, frozen=True):
-    """Who leads, as all running nodes see it."""
+    """The leader that all running nodes agree on."""
 
     node: str
     member: int
@@ -46,14 +46,14 @@ class Leadership(msgspec.Struct, frozen=True):
 
 
 class Undoable(Protocol):
-    """A fault, as far as the rig needs to know it."""
+    """The part of a fault's interface that the rig uses."""
 
     async def undo(self, rig: "Rig") -> None:
-        """Take the fault away again."""
+        """Remove the fault."""
 
 
 class Rig(ObservedLoad):
-    """Cluster, workload and watcher of one scenario run."""
+    """The cluster, workload and status poller of one scenario run."""
 
     def __init__(self, plan: ScenarioPlan, cluster: Cluster, recorder: Recorder) -> None:
         super().__init__(plan, recorder)
@@ -61,7 +61,7 @@ class Rig(ObservedLoad):
         self.rng = random.Random(f"{plan.seed}/{plan.target}/{plan.scenario}")
         self.workload: Workload = Workload(cluster, recorder, plan)
         self.watcher = Watcher(cluster, recorder)
-        self.ended_pids: set[int] = set()  # processes that a fault has ended
+        self.ended_pids: set[int] = set()  # processes that a fault has terminated
         self._barriers = 0
         self._barrier_revision = 0
         self._stall_watch: asyncio.Task[None] | None = None
@@ -76,12 +76,12 @@ class Rig(ObservedLoad):
         return pid
 
     def node_api(self, name: str) -> NodeApi:
-        """A new connection to one node by etcd's protocol; close it."""
+        """Open a new etcd connection to one node. The caller must close it."""
         address = self.cluster[name].spec.client
         return NodeApi(address.host, address.port)
 
     async def start(self) -> None:
-        """Start all members and the observers; no load yet."""
+        """Start all members and the observers, but not the workload."""
         self._stall_watch = asyncio.create_task(self.watch_stalls())
         self.doing("starting")
         self.watcher.start()
@@ -89,7 +89,7 @@ class Rig(ObservedLoad):
             self.start_node(name)
 
     async def stop(self) -> None:
-        """Stop observers, load and processes, whatever state they are in; keeps what was recorded."""
+        """Stop the observers, the workload and all processes, in any state, and flush the evidence."""
         if self._stall_watch is not None:
             self._stall_watch.cancel()
         try:
@@ -101,7 +101,7 @@ class Rig(ObservedLoad):
             self.recorder.flush()
 
     def record_unexpected_exits(self) -> None:
-        """Record each server that ended though nobody had ended it, once."""
+        """Record each server that exited unexpectedly, once per process."""
         for name, node in self.cluster.nodes.items():
             status = node.process.returncode
             if node.incarnation and status is not None and node.process.pid not in self.ended_pids:
@@ -115,7 +115,7 @@ class Rig(ObservedLoad):
     # -- conditions --------------------------------------------------------------------------------------------
 
     def agreed_leader(self) -> Leadership | None:
-        """The leader, when every running node has answered lately and all name the same one, in the same term."""
+        """Return the leader if every running node currently reports the same leader and term, otherwise None."""
         running = self.cluster.running()
         samples = [self.watcher.latest.get(name) for name in running]
         claims = {(s.leader, s.term) for s in samples if s is not None}
@@ -149,7 +149,7 @@ class Rig(ObservedLoad):
         return first
 
     async def caught_up(self) -> bool:
-        """Write a barrier and wait until every running node has applied it; records it either way."""
+        """Write a barrier key, wait until every running node has applied it, and record the result even on timeout."""
         self.doing("waiting until every node has caught up")
         began_ns = time.monotonic_ns()
         deadline = time.monotonic() + self.plan.recovery_deadline_s
@@ -160,7 +160,7 @@ class Rig(ObservedLoad):
 
         try:
             await self.watcher.until(
-                applied, timeout=max(0.1, deadline - time.monotonic()), what="every node caught up"
+                applied, timeout=max(0.1, deadline - time.monotonic()), what="every node has caught up"
             )
         except WaitedTooLong:
             pass
@@ -179,9 +179,9 @@ class Rig(ObservedLoad):
         return [n for n in self.cluster.running() if n not in latest or latest[n].revision < revision]
 
     async def _barrier(self, deadline: float, key: str = _BARRIER_KEY) -> int:
-        """A write of the lab's own, outside of the history; repeated until one node acknowledges it."""
+        """Write a key that is not part of the history, retrying until a node acknowledges it. Return its revision."""
         self._barriers += 1
-        problem = "no node runs"
+        problem = "no node is running"
         while time.monotonic() < deadline:
             if not self.cluster.running():
                 raise WaitedTooLong("; ".join(self.cluster.ended()) or problem)
@@ -199,7 +199,7 @@ class Rig(ObservedLoad):
     # -- trials ------------------------------------------------------------------------------------------------
 
     async def begin_trial(self, trial: int, nodes: Callable[[Leadership], Sequence[str]] | None = None) -> Leadership:
-        """A stable leader, clients spread over ``nodes`` (default: all), and the minimum of traffic."""
+        """Wait for a stable leader, route the clients to ``nodes`` (default: all) and wait for the minimum traffic."""
         self.workload.resume()
         leadership = await self.stable()
         self.workload.route(nodes(leadership) if nodes else self.cluster.names)
@@ -208,22 +208,21 @@ class Rig(ObservedLoad):
         self.record(TrialBegan, leader=leadership.node, leader_member=leadership.member, term=leadership.term)
         self.doing("writing")
         await self.traffic(self.plan.min_traffic + 10)
-        # The phase of the fault against heartbeats and batches is drawn, so that trials differ.
+        # Randomize the timing of the fault relative to heartbeats and batches, so that trials differ.
         await asyncio.sleep(self.rng.uniform(0.0, 0.1))
         return leadership
 
     async def aftermath(self) -> None:
-        """Let the service show that it goes on, then close the fault's window."""
+        """Wait for more traffic to show that service continues, then close the fault window."""
         await self.traffic(AFTERMATH_OPS, timeout=2.0)
         self.record(WindowClosed)
         self.watcher.fast(False)
         self.recorder.flush()
 
     async def end_trial(self, fault: "Undoable | None" = None) -> None:
-        """Take the fault away, if it is still there, wait until every node has everything, and read this trial's writes
-        from all of them.
+        """Undo the fault if it is still active, wait for all nodes to catch up, and read back this trial's writes.
 
-        Clients go on writing meanwhile, for no trial.
+        Clients keep writing in the meantime; those writes belong to no trial.
         """
         await self.workload.begin_trial(0)
         if fault is not None:
@@ -234,13 +233,13 @@ class Rig(ObservedLoad):
         await self.read_everywhere(f"trial-{self.trial:04d}", trial_prefix(self.trial))
 
     def read_from(self) -> list[str]:
-        """The nodes that are read back: all."""
+        """Return the nodes to read back, by default all members."""
         return self.cluster.names
 
     async def read_everywhere(self, label: str, prefix: str) -> None:
-        """Read what each node itself holds under ``prefix``, at the revision of the last barrier.
+        """Read each node's local records under ``prefix`` at the revision of the last barrier.
 
-        The barrier pins the moment: a write with an unknown outcome that lands between two reads disturbs nothing.
+        The fixed revision keeps the reads comparable even if a write with an unknown outcome commits between them.
         """
         self.doing("reading back")
         revision = self._barrier_revision
@@ -258,7 +257,7 @@ class Rig(ObservedLoad):
         self.recorder.reading(Reading(label, prefix, revision, began_ns, nodes, missing))
 
     async def finish(self, prefix: str) -> None:
-        """End the load, wait until every node has everything, read it all back."""
+        """Stop the workload, wait for all nodes to catch up, and read back everything under ``prefix``."""
         await self.workload.stop()
         self.trial = 0
         await self.caught_up()

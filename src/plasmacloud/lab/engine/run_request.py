@@ -1,4 +1,4 @@
-"""What the user asked the lab for, before it is known what can run here."""
+"""The options of a lab run, before they are resolved against what this machine can run."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,7 +9,7 @@ from plasmacloud.lab.engine.plan import Preset
 
 
 class RunRequest(msgspec.Struct, frozen=True):
-    """A run as asked for. Empty ``scenarios`` or ``targets`` and None mean: the default."""
+    """A run as the user requested it. None, or empty ``scenarios`` or ``targets``, selects the default."""
 
     scenarios: tuple[str, ...]
     targets: tuple[str, ...]
@@ -19,22 +19,20 @@ class RunRequest(msgspec.Struct, frozen=True):
     nodes: int
     clients: int | None
     rate_per_s: int | None
-    """None: the target's own."""
     op_timeout_ms: int | None
-    """None: the target's own."""
     thresholds: Mapping[str, float]
-    """By ``SCENARIO.NAME``."""
+    """Threshold overrides, keyed by ``SCENARIO.NAME``."""
     port_base: int | None = None
-    """For suites, whose ports are fixed otherwise."""
+    """The first port for suites that otherwise use fixed ports."""
     postgres: Path | None = None
-    """Directory of PostgreSQL's programs."""
+    """The PostgreSQL bin directory."""
     network: str | None = None
-    """For suites that cut networks: by which mechanism; None means the best that there is."""
+    """The network partition mechanism. None selects the best available one."""
     only: tuple[str, ...] = ()
-    """For suites that consist of scenarios: run these and no others."""
+    """For suites that consist of scenarios, the subset to run."""
     released: Path | None = None
-    """The program to upgrade from: a command, or a folder with its source."""
+    """The release to upgrade from, as an executable or a source directory."""
     minutes: float | None = None
-    """For a storm: about how long it lasts; None means as many rounds as there are trials."""
+    """The approximate duration of a storm. None runs one round per trial."""
     store: str = "chainfire"
-    """The target that is the store under hosts of VMs."""
+    """The target to use as the cluster store in VM suites."""

@@ -1,6 +1,6 @@
-"""The output of servers while they run.
+"""Helpers for the log files of running servers.
 
-One that prints without end must not fill the disk: its log keeps the beginning, and the newest that fits.
+A server that logs endlessly must not fill the disk, so its log keeps only the beginning and the most recent output.
 """
 
 import os
@@ -12,22 +12,24 @@ LIMIT_BYTES: Final = 16 << 20
 
 
 def shorten(log: Path, *, kept: int = KEPT_BYTES, limit: int = LIMIT_BYTES) -> int:
-    """Cut a log that has grown beyond ``limit`` back to its first ``kept`` bytes, and say so in it; returns how many
-    bytes went. The server writes on behind them, since it appends."""
+    """Truncate a log larger than ``limit`` to its first ``kept`` bytes, and return the number of bytes removed.
+
+    A note in the log marks the cut. The server keeps writing after the note, because it appends.
+    """
     try:
         size = log.stat().st_size
         if size <= limit:
             return 0
         os.truncate(log, kept)
         with log.open("ab") as file:
-            file.write(f"\n[the lab has cut {size - kept} bytes out of this log]\n".encode())
+            file.write(f"\n[the lab removed {size - kept} bytes from this log]\n".encode())
     except OSError:
-        return 0  # the server's own business: a full disk, or a log that has been moved away
+        return 0  # A full disk or a moved log file is not an error of the lab.
     return size - kept
 
 
 def last_words(log: Path, *, limit: int = 300) -> str:
-    """The last line that has any text; empty when there is none."""
+    """Return the last non-blank line of the log, or an empty string."""
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - 4096))

@@ -1,7 +1,7 @@
-"""Asks every node for its status, all the time: who leads, in which term, how far has it applied.
+"""Continuous polling of every node's status: its leader, term and applied revision.
 
-Each node is polled by a task of its own, so that a silent node does not delay the others. Polling is slow in quiet
-times and fast around a fault, where it resolves detection and election.
+Each node has its own polling task, so that an unresponsive node does not delay the others. Polling is normally slow,
+and speeds up around a fault to resolve the detection and election times.
 """
 
 import asyncio
@@ -23,11 +23,11 @@ _TIMEOUT_S = 0.5
 
 
 class WaitedTooLong(PlasmaError):
-    """The system did not get into the awaited state within the deadline."""
+    """The system under test did not reach the expected state before the deadline."""
 
 
 class Watcher:
-    """Polls the cluster; ``latest`` holds the newest answer of each running node."""
+    """Polls the status of all nodes. ``latest`` holds the latest response of each running node."""
 
     def __init__(self, cluster: Cluster, recorder: Recorder) -> None:
         self._cluster = cluster
@@ -40,43 +40,41 @@ class Watcher:
         self._problems: dict[str, str] = {}
 
     def start(self) -> None:
-        """Begin polling."""
         self._tasks = [asyncio.create_task(self._watch(node)) for node in self._cluster.nodes.values()]
 
     async def stop(self) -> None:
-        """End polling."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def fast(self, on: bool) -> None:
-        """Poll fast (around a fault) or calmly."""
+        """Switch between fast polling, used around a fault, and normal polling."""
         self._interval_s = self._fast_s if on else self._calm_s
 
     def forget(self, *names: str) -> None:
-        """Drop the newest answers of nodes that are about to be hit."""
+        """Discard the latest responses of nodes that are about to be hit by a fault."""
         for name in names:
             self.latest.pop(name, None)
 
     async def until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
-        """Wait until ``condition`` holds; it is evaluated after every answer. Raises `WaitedTooLong`."""
+        """Wait until ``condition`` holds, re-evaluating it after every poll. Raises `WaitedTooLong` on timeout."""
         if not await self._changes.until(condition, timeout=timeout):
-            raise WaitedTooLong(f"not within {timeout:g} s: {what}", hint=self.describe())
+            raise WaitedTooLong(f"timed out after {timeout:g} s waiting until {what}", hint=self.describe())
 
     def describe(self) -> str:
-        """One line about every node, for error messages."""
+        """Describe the state of all nodes in one line, for error messages."""
         parts = []
         for node in self._cluster.nodes.values():
             sample = self.latest.get(node.name)
             if not node.running:
                 status = node.process.returncode
                 why = f": status {status}, {last_words(node.process.log_path)}" if status and status > 0 else ""
-                parts.append(f"{node.name} does not run{why}")
+                parts.append(f"{node.name} is not running{why}")
             elif sample is None:
                 problem = self._problems.get(node.name, "")
-                parts.append(f"{node.name} does not answer" + (f" ({problem})" if problem else ""))
+                parts.append(f"{node.name} is not responding" + (f" ({problem})" if problem else ""))
             elif not sample.term:
-                parts.append(f"{node.name} {'leads' if sample.claims_leadership else 'answers'}")
+                parts.append(f"{node.name} {'is the leader' if sample.claims_leadership else 'is responding'}")
             else:
                 parts.append(
                     f"{node.name} follows {sample.leader:x} in term {sample.term} at revision {sample.revision}"
@@ -90,7 +88,7 @@ class Watcher:
         try:
             while True:
                 if node.incarnation != incarnation:
-                    # A new process gets a new connection, without the old one's waiting time between attempts.
+                    # Reconnect to a restarted process, to avoid the old connection's backoff.
                     incarnation = node.incarnation
                     await api.close()
                     api = self._cluster.connect(node.name)

@@ -1,7 +1,7 @@
-"""What a suite is: a course with a rig, evidence files and a verdict rule of its own.
+"""The base class of suites: tests with their own rig, evidence files and verdict rule.
 
-A scenario is one experiment on any store; a suite is a whole validation of one target. It uses the same recorder,
-events and history, so that reports and rechecks treat both alike.
+A scenario is one experiment that runs on any store, whereas a suite validates one specific target. Suites use the same
+recorder, events and history as scenarios, so that reports and re-evaluation treat both alike.
 """
 
 from abc import ABC, abstractmethod
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
 
 class Writing(Protocol):
-    """A load, as far as it is shown while it runs."""
+    """The part of a workload that the live display shows."""
 
     acknowledged: int
 
 
 class AnyRig(Protocol):
-    """What the runner needs of a rig: to show it, to end it, and to write down why it ended."""
+    """The interface through which the runner displays a rig, stops it and records why it stopped."""
 
     plan: ScenarioPlan
     progress: Progress
@@ -44,7 +44,7 @@ class AnyRig(Protocol):
 
 
 class WriteCounts(msgspec.Struct, frozen=True):
-    """What became of the writes, for the reports."""
+    """The number of writes with each outcome, for the reports."""
 
     acknowledged: int
     refused: int
@@ -54,32 +54,34 @@ class WriteCounts(msgspec.Struct, frozen=True):
 
 
 class Suite(ABC):
-    """One validation. Its evidence is in a directory of its own name.
+    """A validation of one target. Its evidence is stored in a directory named after the suite.
 
-    ``thresholds``: defaults by name, in the unit of the name; the plan may override them.
+    ``thresholds`` holds the default thresholds, each in the unit that its name ends with. The plan may override them.
     """
 
     name: str
     target: str
     target_is: str
-    """In a few words."""
+    """A short description of the target."""
     must_hold: str
     default_trials: int
     of_vms = False
-    """Its outages are those of virtual machines. They take seconds where a store takes milliseconds, so they are not
-    summed up with others."""
+    """Whether the outages are VM outages.
+
+    They last seconds rather than milliseconds, so reports total them separately.
+    """
     outage_ends = "the VM ticked on another host"
-    """For suites of VMs: the event with which an outage ends, as reports name it."""
+    """For VM suites, the event that ends an outage, as worded in reports."""
     goes_first = False
-    """Run and shown before everything else: what most people want to know."""
+    """Whether to run and report this suite first, because its result matters most to users."""
     thresholds: ClassVar[Mapping[str, float]]
 
     @abstractmethod
     def missing(self) -> str | None:
-        """Why the suite cannot run here; None when it can."""
+        """Return why the suite cannot run on this machine, or None if it can."""
 
     def missing_for(self, request: "RunRequest") -> str | None:
-        """The same for this run, which may bring what is missing."""
+        """Like `missing`, but take into account the prerequisites that ``request`` supplies."""
         return self.missing()
 
     def remarks(self) -> list[str]:
@@ -88,46 +90,46 @@ class Suite(ABC):
 
     @abstractmethod
     def plan(self, request: "RunRequest") -> ScenarioPlan:
-        """The plan. Raises `ConfigError` for what cannot be run, such as ports that are taken."""
+        """Return the plan. Raises `ConfigError` if the suite cannot run, for example because a port is in use."""
 
     @abstractmethod
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        """The rig; nothing that is under test runs yet. ``data`` is removed after the run."""
+        """Create the rig without starting the system under test. The ``data`` directory is removed after the run."""
 
     @abstractmethod
     async def drive(self, rig: AnyRig) -> None:
-        """Do it: effects only. Raises `WaitedTooLong` when the target does not reach a state that it must reach."""
+        """Execute the suite's steps. Raises `WaitedTooLong` if the target does not reach a required state."""
 
     @abstractmethod
     def judge(self, case: Case, directory: Path) -> list[Check]:
-        """Checks of the evidence, in the order of the specification. Reads nothing but ``case`` and ``directory``."""
+        """Return the checks in the order of the specification, using only ``case`` and ``directory``."""
 
     @abstractmethod
     def verdict(self, checks: Sequence[Check]) -> Verdict:
-        """What the checks come to, by the suite's own rule. Pure."""
+        """Combine the checks into a verdict by the suite's own rule, without side effects."""
 
     @abstractmethod
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
-        """What was measured more than once, by name with unit."""
+        """Return the repeated measurements, keyed by a name that includes the unit."""
 
     @abstractmethod
     def reports(self, judgement: "Judgement") -> dict[str, bytes]:
-        """The reports that the specification asks for, by file name. Pure."""
+        """Return the reports that the specification requires, keyed by file name, without side effects."""
 
     def counts(self, case: Case, directory: Path) -> WriteCounts:
-        """What became of the writes."""
+        """Count the writes by outcome."""
         return count_from(case)
 
     def degraded(self, case: Case, directory: Path) -> list["DegradedState"]:
-        """What worked while something was away, for suites that are about that."""
+        """Return what kept working while a component was unavailable, for suites that measure this."""
         return []
 
     def headline(self, judgement: "Judgement") -> str:
-        """What came out, in one sentence that stands above all others; empty: nothing to say there. Pure."""
+        """Return a one-sentence result for the top of the report, or an empty string for none."""
         return ""
 
     def changed_thresholds(self, request: "RunRequest") -> dict[str, float]:
-        """The thresholds, with those that the user changed."""
+        """Return the thresholds with the user's overrides applied."""
         prefix = f"{self.name}."
         changed = {
             name.removeprefix(prefix): value for name, value in request.thresholds.items() if name.startswith(prefix)
@@ -136,7 +138,7 @@ class Suite(ABC):
 
 
 def count_from(case: Case) -> WriteCounts:
-    """By the history and what the nodes held."""
+    """Count the writes by outcome, from the history and the data read back from the nodes."""
     return WriteCounts(
         acknowledged=case.outcomes.ok,
         refused=case.outcomes.fail,

@@ -1,7 +1,7 @@
-"""What the lab must know to run a system: how to start a node, and a few traits. Nothing else.
+"""The base class of targets, the systems that the lab tests.
 
-A target says how its nodes are started. Everything after that goes through etcd's public protocol, the same for every
-target but those that the user describes (`plasmacloud.lab.targets.service`).
+A target defines how to start its nodes, and a few traits. All further interaction uses the public etcd protocol, except
+with user-defined targets (`plasmacloud.lab.targets.service`).
 """
 
 from abc import ABC, abstractmethod
@@ -20,7 +20,7 @@ from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem
 
 
 class NodeSpec(msgspec.Struct, frozen=True):
-    """One node before it exists: a name, two addresses, a directory of its own."""
+    """The name, addresses and data directory of one node."""
 
     name: str
     client: Address
@@ -36,53 +36,53 @@ class Target(ABC):
 
     @abstractmethod
     def missing(self) -> str | None:
-        """Why the target cannot run here; None when it can."""
+        """Return why the target cannot run on this machine, or None if it can."""
 
     @abstractmethod
     def version(self) -> str:
-        """What exactly is under test, for the evidence."""
+        """Return the exact version under test, for the evidence."""
 
     @abstractmethod
     def traits(self) -> Traits:
-        """What a judge must know."""
+        """Return the properties that determine which checks apply."""
 
     def thresholds(self, scenario: str) -> Mapping[str, float]:
-        """Thresholds of a scenario that are other for this target because it is made otherwise; most have none."""
+        """Return this target's overrides for the thresholds of a scenario. Most targets have none."""
         return {}
 
     has_watches = True
-    """Watches and leases."""
+    """Whether the target supports watches and leases."""
     names_leader = True
-    """Somebody can say which node leads."""
+    """Whether the lab can find out which node is the leader."""
     joins_by_itself = False
-    """A node that is started to join asks the cluster to add it, and becomes a voter, without anybody's help."""
+    """Whether a joining node adds itself to the cluster and becomes a voter without operator action."""
     promotes_by_itself = False
-    """A member that was added becomes a voter when it has caught up."""
+    """Whether an added member is promoted to a voter automatically once it has caught up."""
 
     behind_proxies = False
-    """Each node may find the others at addresses that only it has for them, so that a proxy can stand on every way."""
+    """Whether each node can be given its own addresses for its peers, so that every link can have a proxy."""
 
     io_uring = False
-    """Supervised nodes may use io_uring. Otherwise they find it unavailable, so that their writes can be tracked."""
+    """Whether supervised nodes may use io_uring. If not, it appears unavailable, so that writes can be tracked."""
 
     rate_per_s = 800
-    """Writes per second unless the user says otherwise."""
+    """The default number of writes per second."""
     op_timeout_ms = 250
-    """How long a client waits for one write unless the user says otherwise."""
+    """The default client timeout for one write."""
     polls_s: tuple[float, float] | None = None
-    """Time between two status polls of a node, in quiet times and around a fault; None: the lab's own."""
+    """The status poll intervals in normal operation and around a fault. None selects the lab's defaults."""
 
     def lacks(self, scenario: str) -> str | None:
-        """What the target would need for a scenario; None: nothing."""
+        """Return what the target lacks to run a scenario, or None if it can run it."""
         return None
 
     def uncuttable(self) -> str | None:
-        """Why the network between the nodes cannot be cut here; None when it can."""
+        """Return why the nodes cannot be partitioned on this machine, or None if they can."""
         problem = namespaces_problem()
         return f"no network namespaces: {problem}" if problem else None
 
     def adjusted(self, plan: ScenarioPlan) -> ScenarioPlan:
-        """The plan with what the target itself decides."""
+        """Return the plan with target-specific settings applied."""
         return plan
 
     def tracked_directories(self, node: NodeSpec) -> list[Path]:
@@ -90,50 +90,55 @@ class Target(ABC):
         return [node.data_dir]
 
     def client_ports(self, count: int) -> list[int]:
-        """The ports at which the nodes serve clients."""
+        """Return the client port of each of ``count`` nodes."""
         return free_ports(count)
 
     def process(self, node: NodeSpec, argv: Sequence[str], log_path: Path) -> ManagedProcess:
-        """The process of a node; it is not started yet."""
+        """Create the process of a node without starting it."""
         return ManagedProcess(node.name, argv, log_path=log_path)
 
     def connect(self, node: NodeSpec) -> Connection:
-        """A new connection to a node."""
+        """Open a new connection to a node."""
         return NodeApi(node.client.host, node.client.port)
 
     def with_learner_deadline(self, deadline_s: float) -> "Target":
-        """The target, told to remove a learner that never came after so long; itself if it has no such policy."""
+        """Return the target configured to remove an absent learner after ``deadline_s``, if it supports that."""
         return self
 
     def released_as(self, program: Sequence[str]) -> "Target | None":
-        """The target with its last release, which ``program`` runs; None: the lab knows of no release of it."""
+        """Return a target that runs the previous release using ``program``, or None if there is no such release."""
         return None
 
     def bootstrap_argv(self, node: NodeSpec) -> list[str]:
-        """The command line of a node that founds a cluster alone."""
+        """Return the command line of a node that bootstraps a single-node cluster."""
         return self.argv(node, [node])
 
     def join_argv(self, node: NodeSpec, members: Mapping[str, str], seeds: Sequence[NodeSpec]) -> list[str]:
-        """The command line of an empty node that joins. ``members``: peer URLs by name of all members, the new one
-        included; ``seeds``: members that run. Raises `ConfigError` for a target whose membership cannot change."""
-        raise ConfigError(f"the members of {self.name} cannot change")
+        """Return the command line of an empty node that joins the cluster.
+
+        ``members`` maps the names of all members, including the new one, to peer URLs. ``seeds`` are running members.
+        Raises `ConfigError` if the target does not support membership changes.
+        """
+        raise ConfigError(f"target {self.name} does not support membership changes")
 
     def recovery_command(self, node: NodeSpec) -> list[str] | None:
-        """What an operator runs on the stopped survivor before it is started again; None: nothing."""
+        """Return the command that an operator runs on the stopped survivor before restarting it, if any."""
         return None
 
     def recovered_argv(self, node: NodeSpec, told: str) -> list[str]:
-        """The command line that makes a survivor of the loss of the majority serve alone. ``told``: the output of
-        `recovery_command`. Raises `ConfigError` for a target that cannot."""
+        """Return the command line that makes a survivor serve alone after the loss of quorum.
+
+        ``told`` is the output of `recovery_command`. Raises `ConfigError` if the target does not support this.
+        """
         raise ConfigError(f"{self.name} cannot be recovered from one survivor")
 
     def restart_argv(self, recovered: list[str]) -> list[str]:
-        """The command line for later restarts of a node that was started with `recovered_argv`."""
+        """Return the command line for later restarts of a node that was started with `recovered_argv`."""
         return recovered
 
     @abstractmethod
     def argv(self, node: NodeSpec, cluster: Sequence[NodeSpec]) -> list[str]:
-        """The command line of one node of a cluster. The same for the first start and for every restart.
+        """Return the command line of one cluster node, used for the first start and for every restart.
 
-        The first word is the server's own program, never a wrapper: signals and PIDs must be the server's.
+        The first argument must be the server executable, not a wrapper, because the lab signals that PID.
         """

@@ -1,4 +1,4 @@
-"""Trials, put together from the events: what was done to whom, when, and how the system got over it. Pure."""
+"""Reconstruction of trials from the recorded events: the faults, their timing and the recovery. No I/O."""
 
 from collections.abc import Iterable
 
@@ -20,10 +20,10 @@ from plasmacloud.verify.events import (
 
 
 class Trial(msgspec.Struct):
-    """One repetition. Fields are None, or empty, where the trial did not get that far.
+    """One repetition of a scenario. Fields are None or empty if the trial did not get that far.
 
-    Most trials have one fault; where there are several, they are injected and proven one after the other, and the
-    trial's window begins with the first.
+    Most trials have one fault. Multiple faults are injected and proven in sequence, and the trial's window begins with
+    the first.
     """
 
     number: int
@@ -53,7 +53,7 @@ class Trial(msgspec.Struct):
 
     @property
     def proven(self) -> int:
-        """How many of the faults left proof that they landed."""
+        """The number of faults with proof that they took effect."""
         return sum(proof.landed for proof in self.proofs[: len(self.faults)])
 
     @property
@@ -63,14 +63,14 @@ class Trial(msgspec.Struct):
 
     @property
     def rejoin_ms(self) -> float | None:
-        """From the first restart until every node had applied a barrier written after it."""
+        """The time from the first restart until every node had applied a barrier written after it."""
         if not self.restarts or self.caught_up is None or not self.caught_up.ok:
             return None
         return (self.caught_up.at_ns - self.restarts[0].at_ns) / 1e6
 
 
 def assemble(events: Iterable[AnyEvent]) -> list[Trial]:
-    """All trials that began, in order."""
+    """Return all trials that were started, in order."""
     trials: dict[int, Trial] = {}
     for event in events:
         if isinstance(event, TrialBegan):

@@ -1,22 +1,21 @@
-"""The workload: concurrent clients that write, and write down what they know about every write.
+"""The workload: concurrent clients that write keys and record the outcome of every write.
 
-Each client is sequential and steady: one unique key after the other at a fixed cadence. It stays with one node until
-an attempt fails, then goes on with the next; a failed write is never repeated (its key would not be unique), the next
-one is a new write. Only where a scenario asks for it (`Workload.retry_for_s`), writes are made in a form that is safe
-to repeat, and are repeated. The load is bounded in rate, in time (the caller stops it) and in number.
+Each client writes unique keys sequentially at a fixed rate. It uses one node until an attempt fails, and then moves to
+the next. A failed write is not retried, because its key would no longer be unique. Only if a scenario sets
+`Workload.retry_for_s` are writes made idempotent and retried. The load is bounded in rate, in time (the caller stops
+it) and in number of operations.
 
-Where only the leader takes writes, and others do not say who that is, a write that was certainly not executed goes on
-to the next node at once. There each client begins every write at a node of its own: if all stayed with the leader, all
-would wait for one that is frozen, and nobody would find its successor.
+If only the leader accepts writes and the other nodes do not report the leader, a write that was definitely not executed
+is sent to the next node immediately. In that mode each client starts every write at its own home node: if all clients
+stayed with the leader, they would all block on a frozen leader and none would find its successor.
 
-There are many clients, and their turns are spread evenly over a period no shorter than the time limit of one write.
-So a client that waits in vain still takes its next turn on time, and there is a fresh attempt every period / clients
-whatever state the system is in: that is the resolution of every outage measured. A few fast clients would all wait
-for the same time limit at once, and the lab would measure its own time limit.
+There are many clients, and their turns are spread evenly over a period that is at least the write timeout. A client
+that times out therefore still takes its next turn on time, and a new attempt starts every period / clients regardless
+of the system's state. This interval is the resolution of every measured outage. A few fast clients would all block on
+the same timeout, and the lab would only measure that timeout.
 
-Beside them a few contenders use a few keys in common (`plasmacloud.lab.engine.contention`); they start, rest and stop
-with
-the rest of the load and are not counted in it.
+A few contenders (`plasmacloud.lab.engine.contention`) also operate on shared keys. They start, pause and stop with the
+workload but are not included in its counters.
 """
 
 import asyncio
@@ -41,7 +40,7 @@ RETRY_PAUSE_S = 0.01
 
 
 def trial_prefix(trial: int) -> str:
-    """Where the keys of one trial are."""
+    """Return the key prefix of one trial."""
     return f"{KEY_PREFIX}{trial:04d}/"
 
 
@@ -146,7 +145,7 @@ class Client:
 
 
 class Workload:
-    """All clients together, and the counters that scenarios wait for."""
+    """All clients of a scenario, and the counters that scenarios wait on."""
 
     def __init__(self, cluster: Cluster, recorder: Recorder, plan: ScenarioPlan) -> None:
         self.cluster = cluster
@@ -162,8 +161,8 @@ class Workload:
         self.unknown = 0
         self.refused = 0
         self.newest_invoke_acknowledged_ns = 0
-        self.newest_key, self.newest_revision = "", 0  # of all acknowledged writes, that with the highest revision
-        self.retry_for_s = 0.0  # > 0: make writes in a way that is safe to repeat, and repeat them for so long
+        self.newest_key, self.newest_revision = "", 0  # the acknowledged write with the highest revision
+        self.retry_for_s = 0.0  # if positive, writes are idempotent and are retried for this long
         self._recorder = recorder
         self._changes = Changes()
         self._clients = [
@@ -176,17 +175,17 @@ class Workload:
         self.route(cluster.names)
 
     def finishing(self) -> bool:
-        """Whether clients shall end: told to, or the bound on the number of operations is reached."""
+        """Return whether the clients should stop, because they were asked to or reached `MAX_OPS`."""
         return self.stopping or self.acknowledged + self.unknown + self.refused >= MAX_OPS
 
     def route(self, nodes: Sequence[str]) -> None:
-        """Spread the clients evenly over these nodes, and let them write to no other."""
+        """Distribute the clients evenly over these nodes only."""
         for client in self._clients:
             client.route(nodes, client.number)
         self._contenders.route(nodes)
 
     def start(self) -> None:
-        """Begin to write."""
+        """Start the clients."""
         self.gate.set()
         self._tasks = [asyncio.create_task(client.run()) for client in self._clients]
         self._tasks += self._contenders.start()
@@ -194,21 +193,21 @@ class Workload:
             task.add_done_callback(self._client_ended)
 
     def pause(self) -> None:
-        """Write nothing more for now; operations under way finish."""
+        """Stop issuing writes. Operations in flight still finish."""
         self.gate.clear()
 
     def resume(self) -> None:
-        """Go on writing."""
+        """Resume writing."""
         self.gate.set()
 
     async def begin_trial(self, trial: int) -> None:
-        """Count from here on for ``trial``; returns when no operation of an earlier trial is under way."""
+        """Attribute new operations to ``trial``, and wait until those of earlier trials have finished."""
         self.trial = self._contenders.trial = trial
         if not await self.wait(lambda: self.under_way.total() == self.under_way[trial], timeout=30.0):
-            raise PlasmaError(f"operations from before trial {trial} did not end within 30 s")
+            raise PlasmaError(f"operations from before trial {trial} did not finish within 30 s")
 
     async def stop(self) -> None:
-        """Let the operations under way finish, then end."""
+        """Let the operations in flight finish, then stop the clients."""
         self.stopping = self._contenders.stopping = True
         self.gate.set()
         if self._tasks:
@@ -220,30 +219,30 @@ class Workload:
             raise self._broken
 
     async def abort(self) -> None:
-        """End now; operations under way are recorded with an unknown outcome."""
+        """Stop immediately. Operations in flight are recorded with an unknown outcome."""
         self.stopping = self._contenders.stopping = True
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
-        """Wait until ``condition`` holds; it is evaluated after every operation. False: not within the deadline."""
+        """Wait until ``condition`` holds, re-evaluating it after every operation. Return False on timeout."""
         return await self._changes.until(lambda: condition() or not self._sound(), timeout=timeout)
 
     def _sound(self) -> bool:
-        """Raises what broke a client of the lab, if one is broken."""
+        """Return True, or re-raise the exception of a client that has crashed."""
         if self._broken is not None:
             raise self._broken
         return True
 
     def _client_ended(self, task: asyncio.Task[None]) -> None:
-        # A client that breaks is a fault of the lab, not of the target: it must not look like an outage.
+        # A crashed client is a failure of the lab, not of the target, and must not look like an outage.
         if not task.cancelled() and task.exception() is not None:
             self._broken = task.exception()
             self._changes.tell()
 
     def finished(self, op: Op) -> None:
-        """A client's operation ended."""
+        """Record a finished operation and update the counters."""
         self.under_way[op.trial] -= 1
         self._recorder.op(op)
         match op.outcome:

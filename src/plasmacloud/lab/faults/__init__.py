@@ -1,1 +1,1 @@
-"""Faults: each does one thing to a cluster and records proof that it happened."""
+"""Faults: each applies one failure to a cluster and records proof that it took effect."""

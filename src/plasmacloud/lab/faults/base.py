@@ -1,6 +1,6 @@
-"""What a fault is: a name, an injection that records proof, and a way back.
+"""The base class of faults: a name, an injection that records proof, and an undo step.
 
-Without proof that a fault landed, a good result means nothing: the judge then says INCONCLUSIVE, never PASS.
+A good result means nothing without proof that the fault took effect. The verdict is then INCONCLUSIVE, never PASS.
 """
 
 from abc import ABC, abstractmethod
@@ -9,7 +9,7 @@ from plasmacloud.lab.engine.rig import Rig
 
 
 class Fault(ABC):
-    """One fault on one cluster."""
+    """A fault that can be injected into a cluster and undone."""
 
     name: str
 
@@ -19,4 +19,4 @@ class Fault(ABC):
 
     @abstractmethod
     async def undo(self, rig: Rig) -> None:
-        """Take the fault away again; nothing happens when it has gone by itself."""
+        """Remove the fault. Do nothing if it has already ended by itself."""
