@@ -1,6 +1,6 @@
-"""What a run shows while it runs: a small table that stays in place on a terminal, one line per step elsewhere.
+"""Progress output of a run: a live table on a terminal, and one line per step otherwise.
 
-Drawing takes time from the process that measures, so it is done a few times a second and never by a thread.
+Drawing takes time from the measuring process, so it happens only a few times per second and never in a thread.
 """
 
 import time
@@ -24,7 +24,7 @@ SIGN_OF_LIFE_S = 60.0
 
 
 def outcome_line(result: Judgement) -> str:
-    """What came out of a scenario, in a few words."""
+    """Summarize the result of a scenario in one line."""
     parts = []
     times = result.distributions.get("rto_ms")
     if times:
@@ -42,7 +42,7 @@ def outcome_line(result: Judgement) -> str:
 
 
 def short_line(result: Judgement) -> str:
-    """The same for a narrow column."""
+    """Summarize the result of a scenario for a narrow column."""
     lost = f"{result.lost:,} of {result.acknowledged:,} lost"
     times = result.distributions.get("rto_ms")
     if not times:
@@ -52,14 +52,14 @@ def short_line(result: Judgement) -> str:
 
 
 def under_way(rig: AnyRig) -> str:
-    """How far a scenario is."""
+    """Describe the progress of the running scenario."""
     trial = f"trial {rig.progress.trial}/{rig.plan.trials}  " if rig.plan.trials > 1 and rig.progress.trial else ""
     writes = f"{rig.workload.acknowledged:,} writes"
     return f"{trial}{rig.progress.doing}  {writes}"
 
 
 class PlainDisplay:
-    """For files and pipes: a line when a scenario begins, one when it ends, and one a minute in between."""
+    """Progress output for files and pipes: a line when a scenario starts or ends, and one per minute in between."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -67,37 +67,37 @@ class PlainDisplay:
         self._told = 0.0
 
     def open(self, plans: Sequence[ScenarioPlan]) -> None:
-        """The run begins."""
+        """Report the start of the run."""
         self._total, self._number = len(plans), 0
 
     def begin(self, plan: ScenarioPlan) -> None:
-        """A scenario begins."""
+        """Report the start of a scenario."""
         self._number += 1
         self._began = self._told = time.monotonic()
         trials = f", {plan.trials} trials" if plan.trials > 1 else ""
         self._print(f"[{self._number}/{self._total}] {plan.target} {plan.scenario}{trials} ...")
 
     def tick(self, rig: AnyRig) -> None:
-        """Called a few times a second while a scenario runs."""
+        """Report progress. The runner calls this a few times per second."""
         now = time.monotonic()
         if now >= self._told + SIGN_OF_LIFE_S:
             self._told = now
             self._print(f"      {now - self._began:.0f} s  {under_way(rig)}")
 
     def end(self, result: Judgement) -> None:
-        """A scenario has been judged."""
+        """Report the result of a scenario."""
         took = time.monotonic() - self._began
         self._print(f"      {result.verdict.value}  {outcome_line(result)}  ({took:.1f} s)")
 
     def close(self) -> None:
-        """The run has ended."""
+        """Report the end of the run."""
 
     def _print(self, text: str) -> None:
         self._console.print(Text(text), soft_wrap=True)
 
 
 class QuietDisplay(PlainDisplay):
-    """Only the line a minute: somebody else tells what came of each run."""
+    """Prints only the once-a-minute progress line, for callers that report results themselves."""
 
     def begin(self, plan: ScenarioPlan) -> None:
         self._began = self._told = time.monotonic()
@@ -107,7 +107,7 @@ class QuietDisplay(PlainDisplay):
 
 
 class LiveDisplay(PlainDisplay):
-    """For a terminal: all scenarios in one table, the one under way with a spinner."""
+    """Progress output for a terminal: a table of all scenarios, with a spinner on the running one."""
 
     def open(self, plans: Sequence[ScenarioPlan]) -> None:
         self._plans = list(plans)
@@ -157,5 +157,5 @@ class LiveDisplay(PlainDisplay):
 
 
 def display_for(console: Console) -> PlainDisplay:
-    """The live table on a terminal, plain lines otherwise."""
+    """Return the live table for a terminal, and the plain display otherwise."""
     return LiveDisplay(console) if console.is_terminal else PlainDisplay(console)

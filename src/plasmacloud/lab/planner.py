@@ -1,4 +1,4 @@
-"""From what the user asked for to the list of plans: which scenarios, on which targets, how thoroughly."""
+"""Conversion of a run request into plans: which scenarios run on which targets, with how many trials."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -23,13 +23,13 @@ DEFAULT_TARGET = "chainfire"
 COMPARISON_TARGETS = ("etcd", "etcd-tuned")
 COMPARISON_SCENARIO = "leader-kill"
 COMPARISON_TRIALS = 10
-"""What the demo adds: a result means more beside another system's on the same machine, at the same time."""
+"""The demo adds this comparison: a result means more next to another system's on the same machine."""
 
 
 def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], list[str]]:
-    """The plans in order, and remarks for the user. Raises `ConfigError` for anything that cannot be run."""
+    """Return the plans in order, and remarks for the user. Raises `ConfigError` if the request cannot be run."""
     if request.nodes < 3 or request.nodes % 2 == 0:
-        raise ConfigError(f"{request.nodes} nodes", hint="a cluster under test has 3, 5 or 7 nodes")
+        raise ConfigError(f"cannot test a cluster of {request.nodes} nodes", hint="use 3, 5 or 7 nodes")
     _check_thresholds(request.thresholds)
     own = {suite.target for suite in SUITES.values()}
     general = tuple(name for name in request.targets if name not in own)
@@ -57,7 +57,7 @@ def make_plans(request: RunRequest) -> tuple[list[ScenarioPlan], list[str]]:
 
 
 def _suites(request: RunRequest) -> list[Suite]:
-    """Those that were named; or else those of the preset, or of the targets that were named."""
+    """Return the suites that were named, otherwise those of the named targets, otherwise those of the preset."""
     if request.scenarios:
         return [SUITES[name] for name in dict.fromkeys(request.scenarios) if name in SUITES]
     if request.targets:
@@ -82,7 +82,7 @@ def _scenario_plans(
             raise ConfigError(f"{each.name} runs on {each.only_on} only")
     for target in systems:
         if sum(other.name == target.name for other in systems) > 1:
-            raise ConfigError(f"two targets are called {target.name}", hint="give one of them another name in its file")
+            raise ConfigError(f"two targets are called {target.name}", hint="rename one of them in its target file")
         problem = target.missing()
         if problem:
             raise ConfigError(f"the target {target.name} cannot run here: {problem}")
@@ -98,12 +98,12 @@ def _scenario_plans(
 
 
 def by_default(target: Target, scenario: Scenario) -> bool:
-    """Whether a scenario that can run on a target does so unasked."""
+    """Return whether a scenario that can run on the target also runs when the user does not name it."""
     return not (scenario.when_asked or (scenario.any_node and target.names_leader))
 
 
 def lacking(target: Target, scenarios: Sequence[Scenario]) -> list[str]:
-    """What the target would need for scenarios that cannot run on it, a line for each need."""
+    """Return one line for each requirement that the target lacks, with the scenarios that need it."""
     needed: dict[str, list[str]] = defaultdict(list)
     for scenario in scenarios:
         need = target.lacks(scenario.name)
@@ -113,7 +113,7 @@ def lacking(target: Target, scenarios: Sequence[Scenario]) -> list[str]:
 
 
 def _can_run(request: RunRequest, target: Target, scenario: Scenario, remarks: list[str]) -> bool:
-    """Whether a scenario can run on a target. Raises `ConfigError` when it cannot and was asked for by its name."""
+    """Return whether a scenario can run on a target. Raises `ConfigError` if it cannot but was requested by name."""
     need = target.lacks(scenario.name)
     if need is not None:
         if scenario.name in request.scenarios:
@@ -123,7 +123,7 @@ def _can_run(request: RunRequest, target: Target, scenario: Scenario, remarks: l
         return False
     if scenario.watches and not target.has_watches:
         if scenario.name in request.scenarios:
-            raise ConfigError(f"{scenario.name} cannot run on {target.name}: it has no watches and no leases")
+            raise ConfigError(f"{scenario.name} cannot run on {target.name}: the target has no watches or leases")
         return False
     if problem := why_not_here(scenario, target):
         if scenario.name in request.scenarios:
@@ -131,17 +131,17 @@ def _can_run(request: RunRequest, target: Target, scenario: Scenario, remarks: l
         remarks.append(f"{scenario.name} is not run: {problem}")
         return False
     if isinstance(scenario, Storm) and (problem := target.uncuttable()):
-        remarks.append(f"{scenario.name} cuts no networks: {problem}")
+        remarks.append(f"{scenario.name} runs without network partitions: {problem}")
     if not scenario.upgrades:
         return True
     if target.released_as([]) is None:
         if scenario.name in request.scenarios:
-            raise ConfigError(f"{scenario.name} cannot run on {target.name}: the lab knows of no earlier release of it")
+            raise ConfigError(f"{scenario.name} cannot run on {target.name}: the target has no earlier release")
         return False
     problem = why_missing(request.released)
     if problem is not None:
         if scenario.name in request.scenarios:
-            raise ConfigError(f"{scenario.name} has no program to upgrade from: {problem}", hint=NAME_IT)
+            raise ConfigError(f"{scenario.name} has no release to upgrade from: {problem}", hint=NAME_IT)
         remarks.append(f"{scenario.name} is not run: {problem}")
     return problem is None
 
@@ -201,11 +201,14 @@ def _plan(request: RunRequest, target: Target, scenario: Scenario) -> ScenarioPl
 
 
 def _clients(wished: int | None, rate_per_s: int, op_timeout_ms: int) -> int:
-    """So many that each can wait for its time limit and the rate goes on all the same. Raises `ConfigError`."""
+    """Return the number of clients, which must be enough to sustain the rate when every write times out.
+
+    Raises `ConfigError` if ``wished`` is too low.
+    """
     needed = max(1, -(-op_timeout_ms * rate_per_s // 1000))
     if wished is not None and wished < needed:
         raise ConfigError(
-            f"{wished} clients cannot keep {rate_per_s} writes/s going through an outage when each waits up to "
+            f"{wished} clients cannot sustain {rate_per_s} writes/s during an outage when each waits up to "
             f"{op_timeout_ms} ms",
             hint=f"use --clients {needed} or more, a lower --rate, or a shorter --op-timeout",
         )
@@ -217,4 +220,4 @@ def _check_thresholds(thresholds: Mapping[str, float]) -> None:
     known = [f"{each.name}.{name}" for each in every for name in each.thresholds]
     for name in thresholds:
         if name not in known:
-            raise ConfigError(f"there is no threshold {name!r}", hint=f"thresholds are {', '.join(known)}")
+            raise ConfigError(f"unknown threshold {name!r}", hint=f"thresholds are {', '.join(known)}")

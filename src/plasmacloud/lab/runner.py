@@ -1,7 +1,7 @@
-"""Runs scenarios on targets, one after the other, each on a fresh cluster, and writes the evidence.
+"""The runner: executes scenarios one at a time, each on a fresh cluster, and writes the evidence.
 
-Whatever happens (a target that does not come back, Ctrl-C, a bug in the lab), every process that was started is
-stopped by its PID, and what was observed until then is kept.
+Whatever happens (a target that does not recover, Ctrl-C, a bug in the lab), every started process is stopped by its PID
+and the observations made so far are kept.
 """
 
 import asyncio
@@ -52,13 +52,13 @@ class RunOutcome(msgspec.Struct, frozen=True):
 
 
 def prepare_directory(root: Path) -> None:
-    """Make the evidence directory. Raises `ConfigError` when it cannot be, or holds something already."""
+    """Create the evidence directory. Raises `ConfigError` if that fails or the directory is not empty."""
     try:
         root.mkdir(parents=True, exist_ok=True)
         if contents(os.listdir(root)):
-            raise ConfigError(f"{root} is not empty", hint="evidence is never mixed: name a new directory with --out")
+            raise ConfigError(f"{root} is not empty", hint="choose a new or empty directory with --out")
     except OSError as error:
-        raise ConfigError(f"cannot make the directory {root}: {error.strerror}") from error
+        raise ConfigError(f"cannot create the directory {root}: {error.strerror}") from error
 
 
 def run_plans(plans: Sequence[ScenarioPlan], root: Path, seed: int, display: PlainDisplay) -> RunOutcome:
@@ -79,23 +79,23 @@ def run_plans(plans: Sequence[ScenarioPlan], root: Path, seed: int, display: Pla
         shutil.rmtree(root / DATA, ignore_errors=True)
     report, unreadable = build_report(root, judged)
     if unreadable:
-        raise PlasmaError(f"the lab cannot read what it has just written: {unreadable[0]}")
+        raise PlasmaError(f"the lab cannot read the evidence that it has just written: {unreadable[0]}")
     write_report(root, report)
     return RunOutcome(report, write_manifest(root))
 
 
 def directory_name(plan: ScenarioPlan) -> str:
-    """Where the evidence of a plan is, below the root."""
+    """Return the evidence directory of a plan, relative to the root."""
     return plan.scenario if plan.scenario in SUITES else f"{plan.target}/{plan.scenario}"
 
 
 async def _run_all(plans: Sequence[ScenarioPlan], root: Path, display: PlainDisplay) -> dict[Path, Judgement]:
-    """Returns what came of each plan that was run, by its directory."""
+    """Run the plans, and return the result of each one that ran, keyed by its directory."""
     gc.collect()
-    gc.freeze()  # collections in the middle of a measurement then look at young objects only
+    gc.freeze()  # Garbage collections during a measurement then scan only new objects.
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    stop_on_signals(stop.set, again=stop.set)  # what was recorded is kept and judged, however often it is asked
+    stop_on_signals(stop.set, again=stop.set)  # Even after repeated signals, keep and evaluate the evidence.
     loop.set_exception_handler(_log_stray_error)
     judged: dict[Path, Judgement] = {}
     for plan in plans:
@@ -111,12 +111,14 @@ async def _run_all(plans: Sequence[ScenarioPlan], root: Path, display: PlainDisp
 
 
 def _log_stray_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """An error in a task that nobody waits for any more, such as a connection attempt to a node just killed."""
-    log.warning("stray error", what=context.get("message"), error=repr(context.get("exception")))
+    """Log an error from a task that is no longer awaited, such as a connection attempt to a killed node."""
+    log.warning(
+        "unhandled error in a background task", what=context.get("message"), error=repr(context.get("exception"))
+    )
 
 
 async def _run_one(plan: ScenarioPlan, root: Path, display: PlainDisplay, stop: asyncio.Event) -> None:
-    """One scenario on one target, from the first process to the last."""
+    """Run one scenario on one target, and stop all its processes afterwards."""
     directory = root / directory_name(plan)
     data = root / DATA / directory_name(plan)
     data.mkdir(parents=True)
@@ -140,7 +142,7 @@ async def _run_one(plan: ScenarioPlan, root: Path, display: PlainDisplay, stop: 
 
 
 def _prepare(plan: ScenarioPlan, directory: Path, data: Path) -> tuple[AnyRig, Coroutine[None, None, None]]:
-    """The rig of a plan, and what is to be done with it. Nothing runs yet."""
+    """Return the rig for a plan and the coroutine that drives it, without starting either."""
     recorder = Recorder(directory, plan)
     suite = SUITES.get(plan.scenario)
     if suite is not None:
@@ -170,7 +172,7 @@ def _prepare(plan: ScenarioPlan, directory: Path, data: Path) -> tuple[AnyRig, C
 
 
 def _record_failure(rig: AnyRig, error: BaseException | None) -> None:
-    """Turn what ended the scenario into evidence; a bug is not an observation and is raised."""
+    """Record the error that ended the scenario as evidence. Re-raise errors that indicate a bug in the lab."""
     match error:
         case None:
             pass

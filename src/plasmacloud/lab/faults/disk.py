@@ -1,7 +1,7 @@
-"""A disk that is full, slow, fails a sync, or loses its power in the middle of a write.
+"""Disk faults: a full disk, slow syncs, a failed sync, and a power loss in the middle of a write.
 
-The proof of a full disk is a page that it refuses. That of the others comes from the supervisor that answers the syncs
-of the node: how many, and what became of them.
+A full disk is proven by a rejected write of one page. The other faults are proven by the counters of the supervisor
+that intercepts the node's syncs.
 """
 
 import asyncio
@@ -24,17 +24,17 @@ _PROOF_S: Final = 10.0
 _LOOK_S: Final = 0.02
 _END_S: Final = 10.0
 _DELAYED: Final = 3
-"""So many syncs must have been late before a disk counts as slow."""
+"""The number of delayed syncs that proves a slow disk."""
 
 
 class DiskFull(NodeTrouble):
-    """No page is free. The cluster must have small disks."""
+    """Fills the node's disk. The cluster must have been created with ``small_disks``."""
 
     name = "disk-full"
 
     async def begin(self, rig: Rig) -> tuple[bool, str]:
         space = await rig.cluster.disks[self.node].fill()
-        said = os.strerror(space.refused) if space.refused else "it took another page"
+        said = os.strerror(space.refused) if space.refused else "a further write succeeded"
         return space.refused == errno.ENOSPC, f"its disk has {space.free_bytes} bytes free: {said}"
 
     async def end(self, rig: Rig) -> None:
@@ -42,25 +42,25 @@ class DiskFull(NodeTrouble):
 
 
 class SyncFault(NodeTrouble):
-    """Something becomes of the node's syncs, which must be supervised."""
+    """Base class of faults that affect the node's syncs. The node must be supervised."""
 
     do: Do
     delay_ms = 0.0
 
     @abstractmethod
     def landed(self, syncs: Syncs) -> bool:
-        """Whether it has happened."""
+        """Return whether the counters show that the fault took effect."""
 
     @abstractmethod
     def evidence(self, syncs: Syncs) -> str:
-        """What has happened."""
+        """Describe the effect of the fault, for its proof."""
 
     async def begin(self, rig: Rig) -> tuple[bool, str]:
         syncs = await supervisor(rig).tell(self.node, self.do, delay_ms=self.delay_ms)
         deadline = time.monotonic() + _PROOF_S
         while not self.landed(syncs):
             if time.monotonic() > deadline:
-                return False, syncs.error or f"{syncs.seen} syncs, and none to do this to"
+                return False, syncs.error or f"{syncs.seen} syncs seen, but the fault applied to none"
             await asyncio.sleep(_LOOK_S)
             syncs = await supervisor(rig).tell(self.node, Do.LOOK)
         return True, self.evidence(syncs)
@@ -69,11 +69,11 @@ class SyncFault(NodeTrouble):
         await supervisor(rig).tell(self.node, Do.PASS)
 
     async def power_off(self, rig: Rig) -> Syncs:
-        """End the node, unless it has ended, and take from its files what never got to the disk."""
+        """Kill the node if it is still running, and drop the writes that never reached its disk."""
         process = rig.cluster[self.node].process
         rig.ended_pids.add(process.pid)
         rig.watcher.forget(self.node)
-        with contextlib.suppress(ProcessError):  # it has ended by itself, which is right
+        with contextlib.suppress(ProcessError):  # The node may already have exited, which is a valid reaction.
             process.signal(signal.SIGKILL)
         status = await process.wait_async(_END_S)
         rig.record(ProcessEnded, node=self.node, pid=process.pid, status=status)
@@ -83,7 +83,7 @@ class SyncFault(NodeTrouble):
 
 
 class SlowDisk(SyncFault):
-    """Every sync takes longer."""
+    """Delays every sync."""
 
     name = "slow-disk"
     do = Do.DELAY
@@ -97,8 +97,7 @@ class SlowDisk(SyncFault):
 
 
 class FailedSync(SyncFault):
-    """A sync fails, and what it was for is lost. The node may stop, or not; then its power goes, and the truth comes
-    out."""
+    """Fails one sync and loses its data. The node may exit or continue; a later power cut exposes the loss."""
 
     name = "fsync-error"
     do = Do.FAIL
@@ -114,7 +113,7 @@ class FailedSync(SyncFault):
 
 
 class TornWrite(SyncFault):
-    """The power goes while a write is on its way to the disk: the first half of its sectors gets there."""
+    """Cuts the power in the middle of a write, so that only the first half of its sectors reaches the disk."""
 
     name = "torn-write"
     do = Do.TEAR
@@ -123,8 +122,8 @@ class TornWrite(SyncFault):
         return syncs.caught
 
     def evidence(self, syncs: Syncs) -> str:
-        sectors = f"{syncs.arrived} sectors got to the disk, {syncs.lost} did not"
-        return f"its power went while it synced {syncs.file}: {sectors}"
+        sectors = f"{syncs.arrived} sectors reached the disk, {syncs.lost} did not"
+        return f"power was cut during a sync of {syncs.file}: {sectors}"
 
     async def begin(self, rig: Rig) -> tuple[bool, str]:
         landed, said = await super().begin(rig)
@@ -132,7 +131,7 @@ class TornWrite(SyncFault):
 
 
 def supervisor(rig: Rig) -> SupervisedSyncs:
-    """Of the cluster's syncs."""
+    """Return the cluster's sync supervisor."""
     found = rig.cluster.power_cuts.supervisor
-    assert found is not None, "the scenario asked for no supervised syncs"
+    assert found is not None, "the scenario did not request supervised syncs"
     return found

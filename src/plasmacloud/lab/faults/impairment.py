@@ -1,6 +1,6 @@
-"""Bad lines between nodes: late, lossy or narrow ones, and a cable that comes and goes.
+"""Network impairments between nodes: delay, packet loss, limited bandwidth and a flapping link.
 
-The proof of a bad line is in the counters of what it has carried, that of a flapping one in those of its cuts.
+An impairment is proven by the counters of the traffic that it affected, and flapping by those of the blocked traffic.
 """
 
 import asyncio
@@ -18,13 +18,13 @@ from plasmacloud.verify.events import CutEnded, FaultInjected, FaultProof
 _PROOF_S: Final = 5.0
 _LOOK_S: Final = 0.05
 _PACKETS: Final = 20
-"""So many must have passed before a line counts as impaired."""
+"""The number of packets that must cross impaired links to prove the fault."""
 _DOWN_S: Final = (0.1, 0.6)
 _UP_S: Final = (0.1, 0.6)
 
 
 class BadLines(Fault):
-    """All ways between ``node`` and the others, or without a node all that there are."""
+    """Impairs all links between ``node`` and the other nodes, or all links if no node is given."""
 
     def __init__(self, name: str, impairment: Impairment, node: str = "") -> None:
         self.name = name
@@ -35,7 +35,7 @@ class BadLines(Fault):
 
     async def inject(self, rig: Rig) -> int:
         network = rig.cluster.network
-        assert network is not None, "the scenario asked for no network that can be impaired"
+        assert network is not None, "the scenario did not request a network that can be impaired"
         names = rig.cluster.names
         self._ways = frozenset(way for name in names for way in isolate(name, names) if self.node in ("", name))
         rig.doing(f"{self.name}: {self._impairment}")
@@ -52,7 +52,7 @@ class BadLines(Fault):
                 sum(counts) for counts in zip(*((c.packets, c.lost) for c in carried.values()), strict=True)
             )
             landed = packets >= _PACKETS and (lost > 0 or not self._impairment.loss)
-        said = f"{packets} {network.unit} on {len(carried)} ways ({self._impairment}), {lost} lost"
+        said = f"{packets} {network.unit} on {len(carried)} links ({self._impairment}), {lost} lost"
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{network.kind}: {said}")
         return at_ns
 
@@ -65,7 +65,7 @@ class BadLines(Fault):
 
 
 class Flapping(Fault):
-    """The cable of one node has a loose contact: it is cut off, and back, and cut off, until `undo`."""
+    """Repeatedly disconnects and reconnects one node until `undo`."""
 
     name = "flapping"
 
@@ -77,7 +77,7 @@ class Flapping(Fault):
         self._times = self._stopped = self._since_ns = 0
 
     async def inject(self, rig: Rig) -> int:
-        rig.doing(f"{self.node} has a loose contact")
+        rig.doing(f"flapping the link of {self.node}")
         rig.watcher.fast(True)
         at_ns = self._since_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
@@ -104,7 +104,7 @@ class Flapping(Fault):
 
     async def _come_and_go(self, rig: Rig) -> None:
         network = rig.cluster.network
-        assert network is not None, "the scenario asked for no network that can be cut"
+        assert network is not None, "the scenario did not request a network that can be partitioned"
         ways = isolate(self.node, rig.cluster.names)
         try:
             while True:

@@ -1,7 +1,7 @@
-"""Members that must not be: one that never comes, one with another cluster's disk, one whose disk was set back.
+"""Invalid members: a learner that never starts, a node with another cluster's data, and one with rolled-back data.
 
-What is wanted of the target: to clear away the first by itself, and to let neither of the others in. The proof is the
-member list, and the exit status with which a process that was refused ended by itself.
+The target must remove the first automatically and reject the other two. The proof is the member list, and the exit
+status of the rejected process.
 """
 
 import shutil
@@ -26,7 +26,7 @@ REFUSED_ENDS_S = 15.0
 
 
 class LeftAlone(Fault):
-    """A learner is added that never starts, and nobody removes it: the target has to, by its own policy."""
+    """Adds a learner that never starts, and waits for the target to remove it by its own policy."""
 
     name = "left-alone"
 
@@ -36,7 +36,7 @@ class LeftAlone(Fault):
         self._deadline_s = deadline_s
 
     async def inject(self, rig: Rig) -> int:
-        rig.doing(f"adding {self.node}, which never starts, and leaving it to the policy")
+        rig.doing(f"adding {self.node}, which never starts, and waiting for its automatic removal")
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
         member = await self._roster.add(self.node, learner=False)
@@ -45,16 +45,16 @@ class LeftAlone(Fault):
         await self._roster.until(
             lambda: self._roster.find(self.node) is None,
             timeout=self._deadline_s,
-            what=f"{self.node}, which never started, is no member any more",
+            what=f"{self.node}, which never started, is removed",
         )
         return time.monotonic_ns()
 
     async def undo(self, rig: Rig) -> None:
-        """Nothing: it is gone."""
+        """Do nothing: the learner has already been removed."""
 
 
 class WrongDirectory(Fault):
-    """A node that has founded a cluster of its own is started so as to join this one. `undo` wipes it."""
+    """Starts a node in join mode with the data directory of another cluster. `undo` wipes the node."""
 
     name = "wrong-directory"
 
@@ -65,9 +65,9 @@ class WrongDirectory(Fault):
     async def inject(self, rig: Rig) -> int:
         cluster, target = rig.cluster, rig.cluster.target
         spec = cluster[self.node].spec
-        rig.doing(f"{self.node} founds a cluster of its own")
+        rig.doing(f"bootstrapping a separate cluster on {self.node}")
         await _found_elsewhere(rig, spec)
-        rig.doing(f"{self.node} joins with the disk of that cluster")
+        rig.doing(f"joining {self.node} with another cluster's data")
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
         seeds = [cluster[other].spec for other in cluster.running()]
@@ -82,7 +82,7 @@ class WrongDirectory(Fault):
 
 
 class RolledBack(Fault):
-    """A member's disk is replaced by a copy from before its last writes. `undo` removes it and lets it join anew."""
+    """Replaces a member's data with an outdated copy. `undo` removes the member and joins it again."""
 
     name = "rolled-back"
 
@@ -119,7 +119,7 @@ class RolledBack(Fault):
 
 
 async def _found_elsewhere(rig: Rig, spec: NodeSpec) -> None:
-    """Let the node found a cluster and write to it, at other addresses: nobody observes that cluster."""
+    """Bootstrap a separate cluster in the node's directory and write to it, on ports that the lab does not poll."""
     client, peer = free_ports(2, HOST)
     elsewhere = msgspec.structs.replace(spec, client=Address(HOST, client), peer=Address(HOST, peer))
     argv = rig.cluster.target.bootstrap_argv(elsewhere)
@@ -133,7 +133,7 @@ async def _found_elsewhere(rig: Rig, spec: NodeSpec) -> None:
 
 
 async def _until_it_serves(spec: NodeSpec) -> None:
-    """Wait until the node takes a write."""
+    """Wait until the node accepts a write."""
     node, api = spec.name, NodeApi(spec.client.host, spec.client.port)
     deadline = time.monotonic() + START_DEADLINE_S
     try:
@@ -143,19 +143,19 @@ async def _until_it_serves(spec: NodeSpec) -> None:
                 return
             except AttemptFailed as error:
                 if time.monotonic() >= deadline:
-                    raise WaitedTooLong(f"{node} does not serve alone: {error}") from error
+                    raise WaitedTooLong(f"{node} did not accept writes as a single-node cluster: {error}") from error
     finally:
         await api.close()
 
 
 async def _await_refusal(rig: Rig, node: str) -> str:
-    """A server that may not take part has to notice and to stop; that it went on is for the judge to say."""
+    """Wait for a rejected server to exit, and describe what happened. The checks decide if that is a failure."""
     process = rig.cluster[node].process
     rig.ended_pids.add(process.pid)
     try:
         status = await process.wait_async(REFUSED_ENDS_S)
     except ProcessError:
         process.kill()
-        return f"{node} (process {process.pid}) still ran after {REFUSED_ENDS_S:g} s"
+        return f"{node} (process {process.pid}) was still running after {REFUSED_ENDS_S:g} s"
     rig.record(ProcessEnded, node=node, pid=process.pid, status=status)
     return f"waitpid: {node} (process {process.pid}) ended with status {status}"

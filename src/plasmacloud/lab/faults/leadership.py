@@ -1,4 +1,4 @@
-"""A change of leader on request, without a crash. The proof is the new leader's name in every node's status."""
+"""A requested leadership transfer, without a crash. It is proven when every node reports the new leader."""
 
 import time
 
@@ -12,7 +12,7 @@ _DEADLINE_S = 5.0
 
 
 class MoveLeader(Fault):
-    """Ask the leader to hand over to the member behind node ``to``."""
+    """Asks the leader to transfer leadership to node ``to``."""
 
     name = "move-leader"
 
@@ -29,16 +29,16 @@ class MoveLeader(Fault):
         api = NodeApi(address.host, address.port)
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.leadership.node,))
-        evidence = f"{self.to} did not answer before the move"
+        evidence = f"{self.to} did not respond before the leadership transfer"
         landed = False
         try:
             if sample is not None:
                 await api.move_leader(sample.member, timeout=_DEADLINE_S)
                 await rig.watcher.until(
-                    lambda: self._moved(rig, sample.member), timeout=_DEADLINE_S, what=f"{self.to} leads"
+                    lambda: self._moved(rig, sample.member), timeout=_DEADLINE_S, what=f"{self.to} is the leader"
                 )
                 landed = True
-                evidence = f"all nodes name {self.to}, in a higher term than {self.leadership.term}"
+                evidence = f"all nodes report {self.to} as leader, in a term above {self.leadership.term}"
         except (AttemptFailed, WaitedTooLong) as error:
             evidence = str(error)
         finally:
@@ -47,7 +47,7 @@ class MoveLeader(Fault):
         return at_ns
 
     async def undo(self, rig: Rig) -> None:
-        """Nothing: any leader is as good as another."""
+        """Do nothing: any node may remain the leader."""
 
     def _moved(self, rig: Rig, member: int) -> bool:
         leadership = rig.agreed_leader()

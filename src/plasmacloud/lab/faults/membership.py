@@ -1,6 +1,6 @@
-"""Members that come, never come, or die on the way: each is a disturbance that service must not notice.
+"""Membership changes that must not interrupt service: nodes that join, never start, or die while joining.
 
-The proof is the linearizable member list, and for a death what waitpid says.
+The proof is the linearizable member list and, for a killed node, the status from waitpid.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ _KILL_AFTER_S = (0.0, 0.15)
 
 
 class Join(Fault):
-    """Empty nodes join, one after the other, and become voters."""
+    """Joins empty nodes one at a time and waits until they are voters."""
 
     name = "join"
 
@@ -29,7 +29,7 @@ class Join(Fault):
         self.nodes = tuple(nodes)
 
     async def inject(self, rig: Rig) -> int:
-        rig.doing(f"{', '.join(self.nodes)} join")
+        rig.doing(f"joining {', '.join(self.nodes)}")
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=self.nodes)
         await self._roster.join(self.nodes, timeout=JOIN_DEADLINE_S)
@@ -38,11 +38,11 @@ class Join(Fault):
         return at_ns
 
     async def undo(self, rig: Rig) -> None:
-        """Nothing: they stay."""
+        """Do nothing: the new members stay."""
 
 
 class NeverStarts(Fault):
-    """A learner is added at an address where nobody listens; `undo` removes it."""
+    """Adds a learner at an address where nothing listens. `undo` removes it."""
 
     name = "never-starts"
 
@@ -67,7 +67,7 @@ class NeverStarts(Fault):
 
 
 class DiesHalfWay(Fault):
-    """A node begins to join and is killed before it votes; `undo` removes it."""
+    """Kills a joining node before it becomes a voter. `undo` removes it."""
 
     name = "dies-half-way"
 
@@ -76,7 +76,7 @@ class DiesHalfWay(Fault):
         self.node = node
 
     async def inject(self, rig: Rig) -> int:
-        rig.doing(f"{self.node} joins and dies half-way")
+        rig.doing(f"killing {self.node} while it joins")
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
         await self._roster.begin_join(self.node)
@@ -87,7 +87,7 @@ class DiesHalfWay(Fault):
         )
         await asyncio.sleep(rig.rng.uniform(*_KILL_AFTER_S))
         end = kill(self.node)
-        await end.inject(rig)  # leaves a fault and its proof of its own
+        await end.inject(rig)  # records a separate fault and proof
         member = await self._roster.fresh(self.node)
         landed = member is not None and member.learner
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=self._roster.describe())
@@ -98,7 +98,7 @@ class DiesHalfWay(Fault):
 
 
 async def listens(rig: Rig, node: str) -> bool:
-    """Whether anybody accepts connections at the node's peer address."""
+    """Return whether the node's peer address accepts connections."""
     address = rig.cluster[node].spec.peer
     try:
         async with asyncio.timeout(1.0):

@@ -1,4 +1,4 @@
-"""What faults of one node have in common: they come, leave proof, and go; a node that has ended of it starts again."""
+"""The base class of faults that affect a single node."""
 
 import time
 from abc import abstractmethod
@@ -10,19 +10,19 @@ from plasmacloud.verify.events import FaultInjected, FaultProof
 
 
 class NodeTrouble(Fault):
-    """Subclasses say how it begins and ends."""
+    """A fault on one node. Subclasses implement `begin` and `end`; `undo` restarts the node if it has exited."""
 
     def __init__(self, node: str) -> None:
         self.node = node
-        self._pid: int | None = None  # of the node, while the fault is there
+        self._pid: int | None = None  # the node's PID while the fault is active
 
     @abstractmethod
     async def begin(self, rig: Rig) -> tuple[bool, str]:
-        """Apply the fault; whether it landed, and the proof."""
+        """Apply the fault, and return whether it took effect together with the proof."""
 
     @abstractmethod
     async def end(self, rig: Rig) -> None:
-        """Take it away; the node may have ended."""
+        """Remove the fault. The node may have exited in the meantime."""
 
     async def inject(self, rig: Rig) -> int:
         rig.doing(f"{self.name}: {self.node}")

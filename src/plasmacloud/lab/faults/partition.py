@@ -1,6 +1,6 @@
-"""A node that is cut off from others, in both directions or in one. Its clients still reach it.
+"""Network partitions between nodes, in one or both directions. Clients can still reach every node.
 
-The proof is in the counters of the network: packets were stopped.
+The proof is the network's count of blocked packets.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ _LOOK_S = 0.05
 
 
 class CutOff(Fault):
-    """Cut one node off; `undo` heals the network. The cluster must have one that can be cut."""
+    """Isolates one node; `undo` heals the network. The cluster must have been created with ``cuttable``."""
 
     name = "cut-off"
 
@@ -26,8 +26,8 @@ class CutOff(Fault):
 
     async def inject(self, rig: Rig) -> int:
         network = rig.cluster.network
-        assert network is not None, "the scenario asked for no network that can be cut"
-        rig.doing(f"cutting off {self.node}")
+        assert network is not None, "the scenario did not request a network that can be partitioned"
+        rig.doing(f"isolating {self.node}")
         rig.watcher.fast(True)
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
@@ -47,10 +47,10 @@ class CutOff(Fault):
 
 
 class CutWays(Fault):
-    """Stop what passes on some ways to or from ``node``, while other cuts come and go. ``present``: those that there
-    are, for all faults that may overlap.
+    """Blocks some links to or from ``node``, possibly overlapping with other partitions.
 
-    A quiet way is no proof, so traffic is waited for until the cut has lasted ``lasts_s``.
+    ``present`` lists the active cuts and is shared by all faults that may overlap. An idle link proves nothing, so
+    `inject` waits up to ``lasts_s`` for blocked traffic.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class CutWays(Fault):
 
     async def inject(self, rig: Rig) -> int:
         network = rig.cluster.network
-        assert network is not None, "the scenario asked for no network that can be cut"
+        assert network is not None, "the scenario did not request a network that can be partitioned"
         rig.doing(f"{self.name}: {self.node}")
         rig.watcher.fast(True)
         at_ns = self._since_ns = time.monotonic_ns()
@@ -82,7 +82,7 @@ class CutWays(Fault):
         return at_ns
 
     async def proof(self, rig: Rig) -> tuple[bool, str]:
-        """Whether it has landed by now, and the counters that say so."""
+        """Return whether the cut has blocked any traffic yet, and a description of the counters."""
         network = rig.cluster.network
         assert network is not None
         found = {way: each for way, each in (await network.stopped()).items() if way in self._ways}

@@ -1,7 +1,6 @@
-"""A frozen process: SIGSTOP and, later, SIGCONT. It keeps its connections and its beliefs, and says nothing.
+"""A frozen process: SIGSTOP, later followed by SIGCONT. It keeps its connections and state but does not respond.
 
-The proof is the state of every one of its threads in /proc: ``T``, stopped, a moment after the signal and still so
-just before the process is told to go on.
+The proof is that /proc shows every thread in state ``T`` (stopped), both just after SIGSTOP and just before SIGCONT.
 """
 
 import asyncio
@@ -18,7 +17,7 @@ _STATE_DEADLINE_S = 1.0
 
 
 class Freeze(Fault):
-    """SIGSTOP of one node; `undo` sends SIGCONT."""
+    """Sends SIGSTOP to one node; `undo` sends SIGCONT."""
 
     name = "freeze"
 
@@ -51,7 +50,7 @@ class Freeze(Fault):
     async def undo(self, rig: Rig) -> None:
         if self._frozen_ns is None:
             return
-        rig.doing(f"{self.node} goes on")
+        rig.doing(f"resuming {self.node}")
         process = rig.cluster[self.node].process
         before = thread_states(process.pid)
         at_ns = time.monotonic_ns()
@@ -70,7 +69,7 @@ class Freeze(Fault):
 
 
 async def _wait_for_states(pid: int, *, stopped: bool) -> str:
-    """The states once all threads are stopped, or none is; what they are after the deadline otherwise."""
+    """Wait until all threads are stopped, or none is, and return their states even on timeout."""
     deadline = time.monotonic() + _STATE_DEADLINE_S
     while True:
         states = thread_states(pid)

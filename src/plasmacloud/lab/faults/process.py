@@ -1,7 +1,6 @@
-"""Faults that end processes: SIGKILL and SIGTERM, of one node or of all at the same instant.
+"""Faults that terminate processes with SIGKILL or SIGTERM, on one node or on all nodes at once.
 
-The proof is the exit status that waitpid reports, which no other process can forge; after the restart, that the PID
-is another one.
+The proof is the exit status from waitpid, which no other process can forge, and a new PID after the restart.
 """
 
 import asyncio
@@ -83,17 +82,17 @@ class EndProcess(Fault):
 
 
 def kill(*nodes: str) -> EndProcess:
-    """A crash: SIGKILL of one node."""
+    """Return a fault that crashes the nodes with SIGKILL."""
     return EndProcess("kill", signal.SIGKILL, nodes)
 
 
 def terminate(*nodes: str) -> EndProcess:
-    """A clean stop: SIGTERM."""
+    """Return a fault that stops the nodes cleanly with SIGTERM."""
     return EndProcess("terminate", signal.SIGTERM, nodes)
 
 
 def start_again(rig: Rig, node: str, old_pid: int) -> None:
-    """Start a node that a fault has made to end, in whatever way; nothing happens if it has not."""
+    """Restart a node that exited because of a fault. Do nothing if it is still running."""
     if not rig.cluster[node].running:
         rig.ended_pids.add(old_pid)
         pid = rig.start_node(node)

@@ -1,6 +1,6 @@
-"""A node whose wall clock jumps, that gets little time of the processor, or no more memory. None of it needs root.
+"""Resource faults on one node: a wall clock jump, CPU starvation and a memory limit. None requires root.
 
-The proof is in /proc: the code that tells the time, how often all threads stood still, and the limit that was reached.
+The proof comes from /proc: the patched clock code, the number of times all threads were stopped, or the memory limit.
 """
 
 import asyncio
@@ -28,15 +28,15 @@ _PROVEN_PAUSES: Final = 5
 
 
 class ShiftedClock:
-    """The wall clock is ahead by ``seconds``, or behind, from one moment to the next. Monotonic clocks go on."""
+    """Shifts the wall clock of a process abruptly by ``seconds``. Monotonic clocks are not affected."""
 
     def __init__(self, seconds: int) -> None:
         self._seconds = seconds
         self._before: dict[int, dict[int, bytes]] = {}
 
     async def begin(self, process: ManagedProcess) -> tuple[bool, str]:
-        """Whether it landed, and the proof."""
-        problem = "it did not stand still"
+        """Shift the clock, and return whether that took effect together with the proof."""
+        problem = "the process could not be paused"
         deadline = time.monotonic() + _STOP_S
         while not self._before and time.monotonic() < deadline:
             async with standing_still(process) as pids:
@@ -49,17 +49,17 @@ class ShiftedClock:
             await asyncio.sleep(_LOOK_S)
         if not self._before:
             return False, problem
-        return True, f"the clock of {len(self._before)} processes is {self._seconds:+d} s off since then"
+        return True, f"the clock of {len(self._before)} processes was shifted by {self._seconds:+d} s"
 
     async def end(self, process: ManagedProcess) -> None:
-        """The clock is right again."""
+        """Restore the correct time."""
         while self._before and process.running:
             async with standing_still(process):
                 self._restore()
             await asyncio.sleep(_LOOK_S)
 
     def _restore(self) -> None:
-        """As far as no thread is reading the clock; what has ended needs nothing."""
+        """Restore the clock code of each process in which no thread is reading the clock. Skip exited processes."""
         for pid, code in [*self._before.items()]:
             try:
                 done = wall_clock.write(pid, code)
@@ -70,7 +70,7 @@ class ShiftedClock:
 
 
 class ClockJump(NodeTrouble):
-    """A node has a `ShiftedClock`."""
+    """Applies a `ShiftedClock` to one node."""
 
     name = "clock-jump"
 
@@ -86,7 +86,7 @@ class ClockJump(NodeTrouble):
 
 
 class CpuStarved(NodeTrouble):
-    """Others take the processor: the node runs for a tenth of the time, in short turns."""
+    """Simulates CPU contention by letting the node run only a tenth of the time, in short slices."""
 
     name = "cpu-starved"
 
@@ -101,7 +101,7 @@ class CpuStarved(NodeTrouble):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._proven.wait(), _PROVEN_PAUSES * (_RUNS_S + _STANDS_S) + _STOP_S)
         share = f"{_STANDS_S * 1e3:g} ms of {(_RUNS_S + _STANDS_S) * 1e3:g}"
-        return self._proven.is_set(), f"all threads stood still {self._pauses} times, for {share}"
+        return self._proven.is_set(), f"all threads were paused {self._pauses} times, for {share}"
 
     async def end(self, rig: Rig) -> None:
         if self._task is not None:
@@ -110,7 +110,7 @@ class CpuStarved(NodeTrouble):
             self._task = None
 
     async def _starve(self, process: ManagedProcess) -> None:
-        with contextlib.suppress(ProcessError):  # it has ended
+        with contextlib.suppress(ProcessError):  # the process has exited
             while True:
                 async with standing_still(process):
                     await asyncio.sleep(_STANDS_S)
@@ -121,8 +121,10 @@ class CpuStarved(NodeTrouble):
 
 
 class MemoryPressure(NodeTrouble):
-    """The node gets not one page more than it has. What that costs it is seen in what it does: nobody counts what the
-    kernel refuses."""
+    """Limits the node's data segment to its current size.
+
+    The kernel does not count rejected allocations, so the effect shows only in the node's behavior.
+    """
 
     name = "memory-pressure"
 
@@ -138,8 +140,8 @@ class MemoryPressure(NodeTrouble):
                 resource.prlimit(pid, resource.RLIMIT_DATA, (data_bytes(pid), hard))
                 self._before[pid] = soft, hard
                 limit, _ = resource.prlimit(pid, resource.RLIMIT_DATA)
-                said.append(f"process {pid} gets {limit} bytes of data at most, and has {data_bytes(pid)}")
-        return bool(said), "; ".join(said) or "it has ended"
+                said.append(f"process {pid} is limited to {limit} bytes of data and uses {data_bytes(pid)}")
+        return bool(said), "; ".join(said) or "the process has exited"
 
     async def end(self, rig: Rig) -> None:
         for pid, limits in self._before.items():
@@ -149,16 +151,19 @@ class MemoryPressure(NodeTrouble):
 
 
 def data_bytes(pid: int) -> int:
-    """What counts for RLIMIT_DATA. Raises `OSError`."""
+    """Return the memory size that counts towards RLIMIT_DATA. Raises `OSError` if the process has exited."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmData:"):
             return int(line.split()[1]) * 1024
-    raise ProcessLookupError(f"process {pid} has ended")
+    raise ProcessLookupError(f"process {pid} has exited")
 
 
 @contextlib.asynccontextmanager
 async def standing_still(process: ManagedProcess) -> AsyncGenerator[list[int], None]:
-    """All of a node, within the block: its PIDs. Raises `ProcessError` when it has ended, or does not stand still."""
+    """Keep all processes of a node stopped inside the block, and yield their PIDs.
+
+    Raises `ProcessError` if the node has exited or does not stop.
+    """
     process.signal(signal.SIGSTOP)
     try:
         pids = family(process.pid, relations())
@@ -167,7 +172,7 @@ async def standing_still(process: ManagedProcess) -> AsyncGenerator[list[int], N
                 yield pids
                 return
             await asyncio.sleep(_LOOK_S)
-        raise ProcessError(f"{process.name} did not stand still")
+        raise ProcessError(f"{process.name} did not stop after SIGSTOP")
     finally:
         with contextlib.suppress(ProcessError):
             process.signal(signal.SIGCONT)

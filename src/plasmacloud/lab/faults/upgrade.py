@@ -1,4 +1,4 @@
-"""One node is stopped as an operator stops it, and started again with another program on the same data."""
+"""An upgrade of one node: a clean stop, then a restart with a different program on the same data."""
 
 import signal
 from collections.abc import Sequence
@@ -8,7 +8,7 @@ from plasmacloud.lab.faults.process import EndProcess
 
 
 class ReplaceProgram(EndProcess):
-    """SIGTERM; `undo` starts ``argv`` in its place."""
+    """Stops a node with SIGTERM; `undo` restarts it with ``argv``."""
 
     def __init__(self, name: str, node: str, argv: Sequence[str]) -> None:
         super().__init__(name, signal.SIGTERM, [node])

@@ -1,1 +1,1 @@
-"""The lists of all targets, scenarios and suites, by name."""
+"""Registries of all targets, scenarios and suites, keyed by name."""

@@ -1,4 +1,4 @@
-"""The scenarios, in the order in which they are run. A new one is one small file and one line here."""
+"""The registry of scenarios, in run order. To add a scenario, write its module and list it here."""
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine.plan import UNCUT, ScenarioPlan
@@ -82,13 +82,13 @@ SCENARIOS: dict[str, Scenario] = {scenario.name: scenario for scenario in _ALL}
 
 
 def find_scenario(name: str) -> Scenario:
-    """The scenario with that name. Raises `ConfigError` naming those that exist."""
+    """Return the named scenario, or raise `ConfigError` with the valid names."""
     try:
         return SCENARIOS[name]
     except KeyError:
-        raise ConfigError(f"there is no scenario {name!r}", hint=f"scenarios are {', '.join(SCENARIOS)}") from None
+        raise ConfigError(f"unknown scenario {name!r}", hint=f"scenarios are {', '.join(SCENARIOS)}") from None
 
 
 def cuts_network(plan: ScenarioPlan) -> bool:
-    """Whether the nodes of a plan are on hosts of a network that can be cut."""
+    """Return whether the plan runs its nodes in a network that can be partitioned."""
     return find_scenario(plan.scenario).cuts and UNCUT not in plan.options

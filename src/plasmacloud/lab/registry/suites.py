@@ -1,4 +1,4 @@
-"""The suites that the lab can run, and their own reports beside the lab's. A new one is a package and a line here."""
+"""The registry of suites, and their suite-specific reports. To add a suite, write its package and list it here."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -82,32 +82,32 @@ SUITES: dict[str, Suite] = {suite.name: suite for suite in _ALL}
 
 
 def write_suite_reports(directory: Path, judgement: "Judgement") -> None:
-    """Write what the suite's specification asks for; nothing for a scenario that is no suite."""
+    """Write the reports that the suite's specification requires. Do nothing for a plain scenario."""
     for name, content in _reports(judgement).items():
         (directory / name).write_bytes(content)
 
 
 def suite_reports_differ(directory: Path, judgement: "Judgement") -> str | None:
-    """In which fact a stored report of a suite is not what the evidence says; None when there is none such."""
+    """Return the first difference between a suite's stored reports and the evidence, or None."""
     for name, content in _reports(judgement).items():
         if not name.endswith(".json"):
-            continue  # the same in words
+            continue  # The text reports contain the same facts.
         try:
             found = difference(msgspec.json.decode((directory / name).read_bytes()), msgspec.json.decode(content))
         except (OSError, ValueError) as error:
             found = str(error)
         if found is not None:
-            return f"{directory.name}/{name} does not follow from the evidence: {found}"
+            return f"{directory.name}/{name} does not match the evidence: {found}"
     return None
 
 
 def is_of_vms(result: "Judgement") -> bool:
-    """Whether its outages are those of virtual machines."""
+    """Return whether the outages in the result are VM outages."""
     return result.scenario in SUITES and SUITES[result.scenario].of_vms
 
 
 def headlines(results: Iterable["Judgement"]) -> list[tuple[str, "Judgement"]]:
-    """The sentences that stand above everything else, with what they are about."""
+    """Return the headline sentences for the top of the report, each with its result."""
     said = ((SUITES[result.scenario].headline(result), result) for result in results if result.scenario in SUITES)
     return [(text, result) for text, result in said if text]
 

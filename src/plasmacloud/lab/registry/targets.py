@@ -1,4 +1,4 @@
-"""The systems the lab can put under test. A new one is one small file and one line here."""
+"""The registry of built-in targets. To add a target, write its module and list it here."""
 
 from pathlib import Path
 
@@ -11,19 +11,19 @@ from plasmacloud.lab.targets.etcd.target import Etcd, EtcdTuned
 _ALL: tuple[Target, ...] = (ChainFire(), Etcd(), EtcdTuned(), Canary(), StaleCanary(), UnsyncedCanary())
 TARGETS: dict[str, Target] = {target.name: target for target in _ALL}
 DATA_SERVICES = ("lightningstor", "flaredb")
-"""Made anew for each scenario, whose nodes and keys they hold."""
+"""These targets hold the nodes and keys of a scenario, so each scenario gets a new instance."""
 TARGET_NAMES = (*TARGETS, *DATA_SERVICES)
 
 
 def find_target(name: str) -> Target:
-    """The target with that name, or the one that a file describes. Raises `ConfigError` naming those that exist."""
+    """Return the named target or load a target file. Raises `ConfigError` with the valid names if it is unknown."""
     if name.endswith(".toml"):
         from plasmacloud.lab.targets.service.target_file import open_target
 
         target = open_target(Path(name))
         if target.name in TARGET_NAMES:
             raise ConfigError(
-                f"{name}: the lab has a target {target.name!r} of its own", hint="give yours another name"
+                f"{name}: {target.name!r} is the name of a built-in target", hint="choose another name for your target"
             )
         return target
     if name in DATA_SERVICES:
@@ -34,5 +34,5 @@ def find_target(name: str) -> Target:
         return TARGETS[name]
     except KeyError:
         raise ConfigError(
-            f"there is no target {name!r}", hint=f"targets are {', '.join(TARGET_NAMES)}, and files that end with .toml"
+            f"unknown target {name!r}", hint=f"targets are {', '.join(TARGET_NAMES)}, or a .toml target file"
         ) from None

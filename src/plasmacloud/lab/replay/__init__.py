@@ -1,1 +1,1 @@
-"""Runs the fault schedule of a storm again, and shrinks one that fails."""
+"""Replaying the fault schedule of a storm, and shrinking a failing schedule."""

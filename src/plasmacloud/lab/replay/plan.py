@@ -1,4 +1,4 @@
-"""A storm that is run again: the plan for a schedule from a file, or from the evidence of an earlier run."""
+"""The plan for replaying a storm, from a schedule file or from the evidence of an earlier run."""
 
 from pathlib import Path
 
@@ -17,8 +17,10 @@ from plasmacloud.lab.targets.service.target_file import described_target
 
 
 def plan_again(source: Path, target: str | None = None) -> ScenarioPlan:
-    """The plan of a storm that is in an evidence directory, or whose schedule is a file. ``target``: another one than
-    that of the schedule. Raises `ConfigError`."""
+    """Return the plan that replays ``source``, which is an evidence directory or a schedule file.
+
+    ``target`` overrides the target named in the schedule. Raises `ConfigError` if the replay cannot run.
+    """
     if not source.is_dir():
         return _plan_for(open_schedule(source), target)
     plan = load_plan(find_storm(source) / PLAN)
@@ -29,19 +31,19 @@ def plan_again(source: Path, target: str | None = None) -> ScenarioPlan:
     if problem := system.missing():
         raise ConfigError(f"the target {system.name} cannot run here: {problem}")
     options = {name: value for name, value in plan.options.items() if name != UNCUT}
-    if problem := system.uncuttable():  # another machine may have made the evidence
+    if problem := system.uncuttable():  # The evidence may come from another machine.
         options[UNCUT] = problem
     return with_schedule(msgspec.structs.replace(plan, target_version=system.version(), options=options), schedule)
 
 
 def find_storm(evidence: Path) -> Path:
-    """The directory of the only storm in a run's evidence. Raises `ConfigError` when there is none, or a choice."""
+    """Return the directory of the storm in a run's evidence. Raises `ConfigError` unless there is exactly one."""
     found = [evidence] if (evidence / FILE).exists() else sorted(path.parent for path in evidence.glob(f"*/*/{FILE}"))
     if not found:
-        raise ConfigError(f"there is no storm in {evidence}", hint="plasma lab run storm makes one")
+        raise ConfigError(f"there is no storm in {evidence}", hint="record one with: plasma lab run storm")
     if len(found) > 1:
         raise ConfigError(
-            f"there are {len(found)} storms in {evidence}", hint=f"name one: {', '.join(map(str, found))}"
+            f"there are {len(found)} storms in {evidence}", hint=f"choose one: {', '.join(map(str, found))}"
         )
     return found[0]
 
@@ -50,15 +52,15 @@ def _plan_for(schedule: Schedule, target: str | None) -> ScenarioPlan:
     header = schedule.header
     name = target or header.target
     if target is None and not name.endswith(".toml") and name not in TARGET_NAMES:
-        hint = f"one of {', '.join(TARGET_NAMES)}, or the file that describes your service"
-        raise ConfigError(f"the lab has no target {name!r} of its own: name the system with --target", hint=hint)
+        hint = f"use one of {', '.join(TARGET_NAMES)}, or the target file of your service"
+        raise ConfigError(f"{name!r} is not a built-in target; specify the target with --target", hint=hint)
     request = RunRequest(
         scenarios=(Storm.name,),
         targets=(name,),
         preset=FULL,
         trials=None,
         seed=header.seed,
-        nodes=3 if name.endswith(".toml") else header.nodes,  # such a file says itself how many nodes there are
+        nodes=3 if name.endswith(".toml") else header.nodes,  # A target file sets its own node count.
         clients=None,
         rate_per_s=None,
         op_timeout_ms=None,

@@ -1,4 +1,4 @@
-"""Runs schedules on real processes for somebody who makes them shorter, and keeps the evidence of the last failure."""
+"""Execution of candidate schedules on real processes for the shrinker, keeping the evidence of the last failure."""
 
 import shutil
 from pathlib import Path
@@ -16,18 +16,19 @@ _RUNS: Final = "run-"
 
 
 class Interrupted(Exception):
-    """The user has ended a run, and wants no other."""
+    """The user interrupted a run, so no further runs should start."""
 
 
 def failed_checks(result: Judgement) -> frozenset[str]:
-    """In what a storm failed."""
+    """Return the names of the checks that failed."""
     return frozenset(check.name for check in result.checks if check.verdict is Verdict.FAIL)
 
 
 class RealRuns:
-    """One plan with ever other schedules. A run fails when it fails in a check in which the first failure did.
+    """Runs one plan with different schedules. A run counts as failed if it fails a check that the first failure did.
 
-    ``wanted``: those checks, if that is known already. ``evidence``: of the last failure; older evidence is removed.
+    ``wanted`` holds those checks, if they are already known. ``evidence`` is the directory of the last failure; older
+    evidence is deleted.
     """
 
     def __init__(self, plan: ScenarioPlan, root: Path, display: PlainDisplay, wanted: frozenset[str]) -> None:
@@ -39,7 +40,7 @@ class RealRuns:
         self._display = display
 
     def run(self, schedule: Schedule) -> bool:
-        """Run it once; whether it failed. Raises `Interrupted`."""
+        """Run the schedule once and return whether it failed. Raises `Interrupted` if the user stopped it."""
         self.count += 1
         directory = self._root / f"{_RUNS}{self.count:03d}"
         prepare_directory(directory)

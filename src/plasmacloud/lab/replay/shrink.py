@@ -1,7 +1,7 @@
-"""Making a schedule shorter that fails on real processes. Pure, but for the function that runs one.
+"""Minimization of a fault schedule that fails on real processes. All I/O is in the callbacks.
 
-Real processes are not deterministic: a schedule that fails may pass the next time. So each is run several times before
-it counts as good, and what is said about it is how often it failed.
+Real processes are not deterministic, so a failing schedule may pass the next time. Each candidate is therefore run
+several times before it counts as passing, and results report how often it failed.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -12,11 +12,11 @@ from plasmacloud.lab.scenarios.storm.schedule import PlannedFault, Schedule
 from plasmacloud.verify.delta_debugging import fewest
 
 RunOnce = Callable[[Schedule], bool]
-"""Runs a schedule; whether it failed in the same way."""
+"""A callback that runs a schedule and returns whether it reproduced the failure."""
 
 
 class Tried(msgspec.Struct, frozen=True):
-    """What came of one schedule."""
+    """The result of running one candidate schedule."""
 
     schedule: Schedule
     runs: int
@@ -31,10 +31,10 @@ class Tried(msgspec.Struct, frozen=True):
 
 
 def shrink(schedule: Schedule, run: RunOnce, attempts: int, tell: Callable[[Tried], None]) -> Tried | None:
-    """The shortest schedule that was found to fail still, and how often it did; None when the whole one never failed.
+    """Return the shortest failing schedule found and its failure count, or None if the full schedule never failed.
 
-    A candidate is taken as soon as it fails once, and given up after ``attempts`` runs without a failure. The one that
-    is left is run ``attempts`` times more. ``tell`` hears of every candidate, and last of the result.
+    A candidate is accepted as soon as it fails once, and rejected after ``attempts`` runs without a failure. The final
+    schedule is run ``attempts`` more times. ``tell`` is called for every candidate and for the final result.
     """
     assert attempts > 0
 

@@ -1,6 +1,6 @@
-"""The earlier run that a run is compared with: its report, kept beside the evidence of the later one.
+"""The baseline of a run: the report of an earlier run, stored with the evidence of the later one.
 
-It is copied, so that the page of the later run is still a function of its own directory when the earlier one is gone.
+It is copied so that the later run's HTML report depends only on its own directory, even if the earlier run is deleted.
 """
 
 from pathlib import Path
@@ -14,7 +14,7 @@ from plasmacloud.verify.files import UnreadableEvidence
 
 
 class Baseline(msgspec.Struct, frozen=True):
-    """What is kept of the earlier run. ``manifest_sha256`` says which evidence it was."""
+    """The stored part of an earlier run. ``manifest_sha256`` identifies its evidence."""
 
     manifest_sha256: str
     run: RunInfo
@@ -23,13 +23,13 @@ class Baseline(msgspec.Struct, frozen=True):
 
     @property
     def described(self) -> str:
-        """Which run it was."""
+        """A phrase that identifies the baseline run."""
         when = self.run.started[:19].replace("T", " ")
         return f"the run of {when} UTC ({self.verdict.value}, manifest {self.manifest_sha256[:16]}…)"
 
 
 class _Earlier(msgspec.Struct, frozen=True):
-    """What is read of an earlier report."""
+    """The fields that are read from an earlier report."""
 
     run: RunInfo
     verdict: Verdict
@@ -37,11 +37,11 @@ class _Earlier(msgspec.Struct, frozen=True):
 
 
 def read_baseline(root: Path) -> Baseline:
-    """The report of an earlier run. Raises `UnreadableEvidence` when there is none, or its files were altered."""
+    """Read an earlier run's report. Raises `UnreadableEvidence` if it is missing or its files were modified."""
     altered = verify_manifest(root)
     if altered:
         raise UnreadableEvidence(
-            f"{root} is no baseline: {altered[0]}", hint="compare with evidence that is as it was recorded"
+            f"cannot use {root} as a baseline: {altered[0]}", hint="use an unmodified evidence directory"
         )
     try:
         earlier = msgspec.json.decode((root / REPORT_JSON).read_bytes(), type=_Earlier)
@@ -51,12 +51,12 @@ def read_baseline(root: Path) -> Baseline:
 
 
 def keep_baseline(root: Path, baseline: Baseline) -> None:
-    """Put it beside the evidence of the later run."""
+    """Store the baseline in the evidence directory of the later run."""
     (root / BASELINE).write_bytes(msgspec.json.format(msgspec.json.encode(baseline), indent=1) + b"\n")
 
 
 def kept_baseline(root: Path) -> Baseline | None:
-    """The one that was named when the run was made, if any. Raises `UnreadableEvidence`."""
+    """Return the baseline stored with the run, if any. Raises `UnreadableEvidence` if it cannot be read."""
     path = root / BASELINE
     if not path.exists():
         return None

@@ -1,7 +1,7 @@
-"""What each component survives, as a page for operators, made of the report of a run.
+"""Generation of the operator page that lists which faults each component survives, from the report of a run.
 
-The page says what was measured, and nothing more: a scenario that was not run is not there, and one that did not pass
-says so. What a component does not survive, and what to do then, no run can tell; that is written here.
+The tables show only what was measured: a scenario that was not run is omitted, and one that did not pass is marked. No
+run can show what a component does not survive or what to do then, so that text is written here.
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from plasmacloud.verify.statistics import summarize
 
 
 class RunFacts(msgspec.Struct, frozen=True):
-    """Which run it was."""
+    """The start time and commit that identify a run."""
 
     started: str
     commit: str | None = None
@@ -27,7 +27,7 @@ class RunFacts(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one scenario."""
+    """The result of one scenario."""
 
     target: str
     target_version: str = ""
@@ -42,7 +42,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunReport(msgspec.Struct, frozen=True, kw_only=True):
-    """As much of a `report.json` as the page needs. ``repeated``: scenarios whose result is of a later run."""
+    """The part of a `report.json` that the page needs. ``repeated`` lists scenarios taken from a later run."""
 
     run: RunFacts
     results: list[Result]
@@ -50,7 +50,10 @@ class RunReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Component(NamedTuple):
-    """``prefixes``: of the names of its scenarios, or that of its target; none: all that belong to nobody else."""
+    """One section of the page.
+
+    ``prefixes`` match scenario names or a target name. The component without prefixes gets the remaining scenarios.
+    """
 
     title: str
     prefixes: tuple[str, ...]
@@ -61,72 +64,74 @@ COMPONENTS: Final = (
     Component(
         "Virtual machines",
         ("vm-", "service-restart"),
-        "**Not survived**: a VM whose disk has one copy only stands still until the server of that disk is back "
-        "(`plasma vm show` says so beforehand). Two machines lost at once: VMs run elsewhere as far as there is room, "
-        "and wait where not.\n\n"
-        "**To do**: nothing. When the machine is repaired, start it; VMs do not go back by themselves "
-        "(`plasma host undrain --bring-back`, `plasma host balance`). When it never comes back: `plasma host remove`. "
-        "[More](vm.md#when-a-host-dies)",
+        "**Not survived**: a VM whose disk has a single replica stalls until its storage server is back "
+        "(`plasma vm show` warns about this). If two hosts fail at once, their VMs restart on other hosts as far as "
+        "capacity allows, and the rest wait.\n\n"
+        "**What to do**: nothing. Start the host when it is repaired; VMs do not move back automatically "
+        "(`plasma host undrain --bring-back`, `plasma host balance`). If the host is permanently lost, run "
+        "`plasma host remove`. [More](vm.md#when-a-host-dies)",
     ),
     Component(
-        "ChainFire, the store",
+        "ChainFire (cluster store)",
         (),
-        "**Not survived**: the loss of a majority. Nobody can write until it is back; what was acknowledged is there "
-        "then.\n\n"
-        "**To do**: nothing as long as a majority is there. Start members that ended. Lost for good: `plasma chainfire "
-        "member remove` and join a new one; the majority lost for good: `plasma chainfire recover` on the survivor, or "
-        "[a backup](backup.md#back-from-nothing). [More](chainfire.md#members)",
+        "**Not survived**: loss of quorum. Writes fail until quorum is restored; no acknowledged write is lost.\n\n"
+        "**What to do**: while quorum holds, only restart the members that exited. If a member is permanently lost, "
+        "run `plasma chainfire member remove` and join a new one. If quorum is permanently lost, run "
+        "`plasma chainfire recover` on the survivor, or restore [a backup](backup.md#back-from-nothing). "
+        "[More](chainfire.md#members)",
     ),
     Component(
-        "LightningStor, the objects",
+        "LightningStor (object storage)",
         ("lightningstor",),
-        "**Not survived**: with two of three machines away, or without the store, nothing is served. Two disks lost "
-        "for good before healing has finished may take objects with them.\n\n"
-        "**To do**: start the machine again, with an empty directory in place of a dead disk. [More](s3.md#bad-days)",
+        "**Not survived**: no requests are served while two of three hosts or the cluster store are down. Objects may "
+        "be lost if two disks fail permanently before healing has finished.\n\n"
+        "**What to do**: restart the host, with an empty directory in place of a failed disk. [More](s3.md#bad-days)",
     ),
     Component(
-        "FlareDB, the metrics",
+        "FlareDB (metrics)",
         ("flaredb",),
-        "**Not survived**: a region without two of its three stores takes no samples and answers no queries; if both "
-        "are lost for good, its tenant has to be restored from a backup.\n\n"
-        "**To do**: start the machine again, with an empty directory in place of a dead disk. "
+        "**Not survived**: a region with two of its three stores down accepts no samples and answers no queries. If "
+        "both stores are permanently lost, the region's tenant must be restored from a backup.\n\n"
+        "**What to do**: restart the host, with an empty directory in place of a failed disk. "
         "[More](flaredb.md#bad-days)",
     ),
     Component(
-        "PrismNet, the networks",
+        "PrismNet (virtual networks)",
         ("prismnet",),
-        "**Not survived**: without a majority of the store or of OVN's databases, traffic goes on but nothing changes, "
-        "so a VM that starts or moves has no network. Connections through NAT may break with their gateway.\n\n"
-        "**To do**: start the machine again. Gone for good: `plasma network remove-host`; two of them: `plasma network "
-        "rebuild`. [Each fault by itself](network.md#what-survives-what)",
+        "**Not survived**: if the cluster store or the OVN databases lose quorum, traffic keeps flowing but changes "
+        "are not applied, so a VM that starts or migrates has no network. NAT connections may break when their gateway "
+        "fails.\n\n"
+        "**What to do**: restart the host. If it is permanently lost, run `plasma network remove-host`; if two hosts "
+        "are, run `plasma network rebuild`. [Results by fault](network.md#what-survives-what)",
     ),
     Component(
-        "Identities",
+        "IAM",
         ("iam-",),
-        "**Not survived**: a service that starts while the store is away lets nobody in, and so does one that has not "
-        "heard of the store for 24 hours.\n\n"
-        "**To do**: start an identity server anywhere; they keep nothing. [More](iam.md#when-something-is-away)",
+        "**Not survived**: a service rejects all requests if it starts while the cluster store is down, or has not "
+        "reached the store for 24 hours.\n\n"
+        "**What to do**: start an IAM server on any host; the servers are stateless. "
+        "[More](iam.md#when-something-is-away)",
     ),
     Component(
         "Leader election on PostgreSQL",
         ("val13",),
-        "**Not survived**: the loss of the only PostgreSQL. Nobody leads until a standby is promoted.\n\n"
-        "**To do**: bring PostgreSQL back, or promote a standby; elections go on by themselves, with higher epochs. "
+        "**Not survived**: loss of the only PostgreSQL server. There is no leader until a standby is promoted.\n\n"
+        "**What to do**: restart PostgreSQL or promote a standby. Elections resume automatically, with higher epochs. "
         "[More](election.md#failover-of-postgresql-itself)",
     ),
 )
 
 
 def read_report(path: Path) -> RunReport:
-    """A `report.json`, or what `encode_facts` made of one. Raises `UnreadableEvidence`."""
+    """Read a `report.json` or the output of `encode_facts`, or raise `UnreadableEvidence`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=RunReport)
     except (OSError, msgspec.MsgspecError) as error:
-        raise UnreadableEvidence(f"{path} is no report of a run: {error}") from error
+        raise UnreadableEvidence(f"{path} is not a lab report: {error}") from error
 
 
 def with_later(report: RunReport, later: RunReport) -> RunReport:
-    """The results of a later run take the place of the same scenarios'; the page says which."""
+    """Merge in the results of a later run, which replace those of the same scenarios, and record which they are."""
     results = {(result.target, result.scenario): result for result in (*report.results, *later.results)}
     known = {result.target for result in report.results}
     repeated = report.repeated | {
@@ -136,7 +141,7 @@ def with_later(report: RunReport, later: RunReport) -> RunReport:
 
 
 def encode_facts(report: RunReport) -> bytes:
-    """The report without what the page does not need, small enough to be kept with the sources."""
+    """Encode only the data that the page needs, which is small enough to keep in the repository."""
     results = []
     for result in report.results:
         if not result.reference:
@@ -147,15 +152,15 @@ def encode_facts(report: RunReport) -> bytes:
 
 
 def render_page(report: RunReport) -> str:
-    """In Markdown."""
+    """Render the page as Markdown."""
     results = [result for result in report.results if not result.reference]
     run = str(report.run)
     text = (
-        "# What survives what\n\n"
-        f"Measured by [the lab](lab.md), in {run}: `plasma lab docs` makes this page of its report. Times are medians "
-        "and the longest of all trials, with their number.\n"
+        "# High-availability behavior\n\n"
+        f"Measured by [the lab](lab.md) in {run}, and generated from its report by `plasma lab docs`. Each time is the "
+        "median, followed by the maximum and the number of trials.\n"
     )
-    text += "".join(f"`{scenario}` is of {later}.\n" for scenario, later in report.repeated.items())
+    text += "".join(f"`{scenario}` comes from {later}.\n" for scenario, later in report.repeated.items())
     for component in COMPONENTS:
         own = [result for result in results if _component(result) is component]
         if own:
@@ -164,7 +169,7 @@ def render_page(report: RunReport) -> str:
 
 
 def render_faults(report: RunReport) -> str:
-    """In Markdown: a row for each fault that has times of its own, with their median and the longest."""
+    """Render a Markdown table with the median and maximum times of each fault that was measured separately."""
     faults: dict[str, dict[str, list[float]]] = {}
     for result in report.results:
         for name, values in result.distributions.items():
@@ -208,7 +213,7 @@ def _times(result: Result) -> str:
 
 
 def _main(result: Result) -> list[str]:
-    """The distribution that the scenario is about: the first that is no part of another."""
+    """Return the scenario's main distribution, as a list: the first that is not an outage phase or write latency."""
     names = [name for name in in_order(result.distributions) if result.distributions[name]]
     return [name for name in names if name not in (*PARTS, "write_ms")][:1]
 
@@ -218,5 +223,5 @@ def _seconds(value_ms: float) -> str:
 
 
 def _plain(text: str) -> str:
-    """For a cell of a table."""
+    """Escape text for a Markdown table cell."""
     return text.replace("|", "\\|").replace("\n", " ")

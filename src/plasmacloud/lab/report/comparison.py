@@ -1,9 +1,9 @@
-"""Two runs side by side: which verdicts changed, and which times are really different.
+"""Comparison of two runs: which verdicts changed, and which times differ significantly.
 
-Few trials say little. A difference is called slower or faster only when the rank-sum test (Mann and Whitney 1947; the
-normal approximation, corrected for ties and continuity) finds it at the 1 % level and the medians are at least 10 %
-apart; below eight values on either side nothing is said but the numbers. One comparison among many looks different by
-chance now and then, and two runs on a busy machine differ for reasons that are not the code's.
+A time counts as slower or faster only if the rank-sum test (Mann and Whitney 1947; normal approximation with tie and
+continuity corrections) is significant at the 1 % level and the medians differ by at least 10 %. With fewer than eight
+values on either side, only the numbers are reported. Among many comparisons some differ by chance, and runs on a busy
+machine differ for reasons unrelated to the code.
 """
 
 import math
@@ -22,11 +22,11 @@ LEAST_VALUES = 8
 LEVEL = 0.01
 LEAST_CHANGE = 0.10
 OUTAGES = ("rto_", "gap_", "resume_")
-"""How the names of those distributions begin that are times without service."""
+"""Name prefixes of the distributions that measure outages."""
 
 
 class Change(Enum):
-    """What two samples say about each other."""
+    """The result of comparing two samples."""
 
     SLOWER = "slower"
     FASTER = "faster"
@@ -37,7 +37,7 @@ class Change(Enum):
 
 
 class TimeChange(msgspec.Struct, frozen=True):
-    """One distribution in both runs. ``chance``: probability of a difference like this if there were none."""
+    """One distribution in both runs. ``chance`` is the p-value of the difference."""
 
     name: str
     metric: str
@@ -48,7 +48,7 @@ class TimeChange(msgspec.Struct, frozen=True):
 
 
 class VerdictChange(msgspec.Struct, frozen=True):
-    """A scenario (``check`` is empty), or one of its checks, whose verdict is not what it was. None: there was none."""
+    """A changed verdict of a check, or of a scenario if ``check`` is empty. None means absent from that run."""
 
     name: str
     check: str
@@ -57,8 +57,7 @@ class VerdictChange(msgspec.Struct, frozen=True):
 
 
 class Comparison(msgspec.Struct, frozen=True):
-    """All differences of the scenarios that are in both. ``circumstances``: facts of the two runs that differ and
-    could be the reason."""
+    """The differences between two runs. ``circumstances`` lists environment differences that may explain them."""
 
     verdicts: list[VerdictChange]
     times: list[TimeChange]
@@ -68,7 +67,7 @@ class Comparison(msgspec.Struct, frozen=True):
 
 
 def slower_failovers(comparison: Comparison, results: Sequence[Judgement]) -> list[str]:
-    """The scenarios whose outages have become longer; not those that are run for comparison only."""
+    """Return the scenarios whose outages have become longer, excluding reference runs."""
     counting = {f"{result.target}/{result.scenario}" for result in results if not result.reference}
     slower = (each for each in comparison.times if each.change is Change.SLOWER and each.metric.startswith(OUTAGES))
     return [*dict.fromkeys(each.name for each in slower if each.name in counting)]
@@ -77,7 +76,7 @@ def slower_failovers(comparison: Comparison, results: Sequence[Judgement]) -> li
 def compare(
     before: Sequence[Judgement], after: Sequence[Judgement], run_before: RunInfo, run_after: RunInfo
 ) -> Comparison:
-    """The differences of two runs, in the order of the later one."""
+    """Return the differences between two runs, in the order of the later run."""
     old = {f"{result.target}/{result.scenario}": result for result in before}
     new = {f"{result.target}/{result.scenario}": result for result in after}
     both = [name for name in new if name in old]
@@ -114,7 +113,7 @@ def _time_changes(name: str, before: Judgement, after: Judgement) -> list[TimeCh
 
 
 def compare_samples(name: str, metric: str, before: Sequence[float], after: Sequence[float]) -> TimeChange:
-    """Two samples of one metric; larger is slower."""
+    """Compare two samples of one metric, where larger values are slower."""
     one, two = summarize(before) if before else None, summarize(after) if after else None
     if one is None or two is None:
         return TimeChange(name, metric, one, two, Change.NEW if one is None else Change.GONE)
@@ -127,7 +126,7 @@ def compare_samples(name: str, metric: str, before: Sequence[float], after: Sequ
 
 
 def rank_sum_chance(one: Sequence[float], two: Sequence[float]) -> float:
-    """Two-sided p-value of the rank-sum test, normal approximation; 1.0 when all values are the same."""
+    """Return the two-sided p-value of the rank-sum test (normal approximation), or 1.0 if all values are equal."""
     n, m = len(one), len(two)
     assert n > 0
     assert m > 0

@@ -1,7 +1,7 @@
-"""What a stored report and one that is made anew must agree on: verdicts, counts and outages, not words.
+"""The facts on which a stored report and a recomputed one must agree: verdicts, counts and outages, not wording.
 
-Reports outlive the version that wrote them. A later one finds better words, checks more, and lays out the page
-differently; none of that makes an old run untrue.
+Reports outlive the version that wrote them. A later version may change wording, add checks and change the page layout;
+none of that invalidates an old run.
 """
 
 from typing import Any
@@ -10,13 +10,15 @@ from plasmacloud.verify.checks import Verdict
 
 _VERDICTS = frozenset(verdict.value for verdict in Verdict)
 _OUTAGES = "rto_ms"
-"""Of the times, the one whose meaning never changes."""
+"""The only distribution that is compared, because its meaning never changes."""
 _LEFT_OUT = ("run", "summaries")
 
 
 def difference(stored: Any, again: Any) -> str | None:
-    """The first fact in which two reports differ, both as plain values from JSON; None when there is none. A check that
-    only one of them knows is no difference."""
+    """Describe the first difference between two reports decoded from JSON, or return None.
+
+    A check that appears in only one of the reports does not count as a difference.
+    """
     before, after = facts(stored), facts(again)
     for name, value in before.items():
         if name in after and after[name] != value:
@@ -28,7 +30,7 @@ def difference(stored: Any, again: Any) -> str | None:
 
 
 def facts(report: Any) -> dict[str, Any]:
-    """By their place in the report."""
+    """Return the comparable facts of a report, keyed by their path in it."""
     found: dict[str, Any] = {}
     _collect(report, "", found)
     return found

@@ -1,6 +1,6 @@
-"""The report as JUnit XML, which every CI system understands: a suite per scenario, a case per check.
+"""The report as JUnit XML for CI systems, with one test suite per scenario and one test case per check.
 
-A check that failed is a failure; one that proved nothing, or not everything, is an error: neither may look green.
+A failed check is a failure. Any other verdict except PASS is an error, so that it never appears green.
 """
 
 import xml.etree.ElementTree as ET
@@ -12,7 +12,7 @@ from plasmacloud.verify.checks import Check, Verdict
 
 
 def junit_xml(results: Sequence[Judgement], started: str) -> str:
-    """The whole document."""
+    """Render the results as a JUnit XML document."""
     root = ET.Element("testsuites", name="plasma lab")
     totals = {"tests": 0, "failures": 0, "errors": 0}
     for result in results:
@@ -31,7 +31,7 @@ def junit_xml(results: Sequence[Judgement], started: str) -> str:
     for key, value in totals.items():
         root.set(key, str(value))
     ET.indent(root)
-    for element in root.iter():  # findings quote what servers print, colours and all
+    for element in root.iter():  # Findings quote server output, which may contain escape sequences.
         element.text = element.text and without_commands(element.text)
         element.attrib = {name: without_commands(value) for name, value in element.attrib.items()}
     return '<?xml version="1.0" encoding="utf-8"?>\n' + ET.tostring(root, encoding="unicode") + "\n"

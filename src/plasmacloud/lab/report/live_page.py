@@ -1,6 +1,6 @@
-"""Serves the page of a run that is under way. Run as a program: ``python -m … ROOT PORT``.
+"""An HTTP server for the report of a run in progress. Usage: ``python -m … ROOT PORT``.
 
-A process of its own, and one that waits for all others: the lab measures meanwhile.
+It runs as a separate process at the lowest priority, because the lab is measuring at the same time.
 """
 
 import atexit
@@ -19,11 +19,11 @@ HOST: Final = "127.0.0.1"
 AGAIN_S: Final = 10
 _SOON_S: Final = 2
 _REST: Final = 5
-"""After a page, none is made for so many times as long as it took."""
+"""After rendering the page, wait this multiple of the rendering time before rendering it again."""
 
 
 class Page:
-    """The newest page that could be made."""
+    """A cache of the most recently rendered page."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -31,7 +31,7 @@ class Page:
         self._next = 0.0
 
     def newest(self) -> str:
-        """The page; empty when there is nothing to show yet."""
+        """Return the current page, or an empty string if there is nothing to show yet."""
         began = time.monotonic()
         if began >= self._next:
             try:
@@ -44,7 +44,7 @@ class Page:
 
 
 def make_server(root: Path, port: int) -> HTTPServer:
-    """Listens already; serve it."""
+    """Return a server that is already listening. The caller runs its serve loop."""
     page = Page(root)
 
     class Handler(BaseHTTPRequestHandler):
@@ -53,7 +53,7 @@ def make_server(root: Path, port: int) -> HTTPServer:
                 self.send_error(404)
                 return
             text = page.newest()
-            body = (text or "The run begins.").encode()
+            body = (text or "The run is starting.").encode()
             self.send_response(200)
             self.send_header("Content-Type", "text/html; charset=utf-8")
             self.send_header("Content-Length", str(len(body)))
@@ -63,13 +63,13 @@ def make_server(root: Path, port: int) -> HTTPServer:
             self.wfile.write(body)
 
         def log_message(self, format: str, *args: object) -> None:
-            """Nobody reads it."""
+            """Suppress the access log."""
 
     return HTTPServer((HOST, port), Handler)
 
 
 def start_live_page(root: Path) -> str:
-    """Serve the page of the run in ``root`` until this process ends; returns where."""
+    """Serve the report of the run in ``root`` until this process exits, and return its URL."""
     (port,) = free_ports(1, HOST)
     argv = [sys.executable, "-m", "plasmacloud.lab.report.live_page", str(root), str(port)]
     server = ManagedProcess("the live page", argv, log_path=Path(os.devnull))

@@ -1,11 +1,11 @@
-"""What the distributions of a report are called, and in which order they are shown."""
+"""The display names and display order of the distributions in a report."""
 
 from collections.abc import Iterable
 
 _WORDS = {
     "rto_ms": "outage (RTO)",
     "running_ms": "VM running again",
-    "detect_ms": "noticed",
+    "detect_ms": "detected",
     "fence_ms": "fenced",
     "place_ms": "started",
     "boot_ms": "booted",
@@ -27,7 +27,7 @@ _WORDS = {
     "own_host_ms": "VMs of that host",
     "return_ms": "gateway's return",
     "storm_gap_ms": "longest gap",
-    "back_ms": "all works again",
+    "back_ms": "full recovery",
     "gap_ms": "longest time without a tick",
     "agent_ms": "new agent",
     "resume_ms": "resumption",
@@ -36,7 +36,7 @@ _WORDS = {
     "resume_standby_ms": "resumption, standby back",
     "resume_promoted_ms": "resumption, promoted",
     "refusal_ms": "refusal",
-    "old_copy_ms": "old copy ended",
+    "old_copy_ms": "old instance stopped",
     "step_down_ms": "stepping down",
     "converge_ms": "convergence",
     "voters_ms": "three voters",
@@ -44,25 +44,25 @@ _WORDS = {
     "rejoin_ms": "rejoin",
     "formation_ms": "formation",
     "switchover_ms": "switchover",
-    "news_ms": "longest time without news",
+    "news_ms": "longest time without a watch event",
     "event_ms": "from write to event",
-    "overtime_ms": "keys there after their TTL",
-    "late_ms": "keys there too long",
-    "renewal_ms": "renewal of a lease",
+    "overtime_ms": "key lifetime beyond TTL",
+    "late_ms": "late key expiry",
+    "renewal_ms": "lease renewal",
     "write_ms": "write latency",
 }
 PARTS = ("detect_ms", "fence_ms", "place_ms", "boot_ms", "elect_ms", "serve_ms")
-"""Of an outage."""
+"""The phases of an outage."""
 OF_FAULT = ":_"
-"""Between the name of a fault and that of a distribution which is of that fault alone."""
+"""The separator between a fault name and a metric name, for distributions that cover only that fault."""
 
 
 def metric_words(metric: str) -> str:
-    """What a distribution is called; an unknown one by its own name."""
+    """Return the display name of a distribution, derived from its key if it is unknown."""
     return _WORDS.get(metric, metric.removesuffix("_ms").replace("_", " "))
 
 
 def in_order(metrics: Iterable[str]) -> list[str]:
-    """The known ones as they belong together, then the others as they came."""
+    """Return the known metrics in display order, followed by the others in their original order."""
     found = list(dict.fromkeys(metrics))
     return [metric for metric in _WORDS if metric in found] + [metric for metric in found if metric not in _WORDS]

@@ -1,4 +1,4 @@
-"""What a run that is under way has come to so far: everything up to the last trial whose writes have been read back."""
+"""The partial report of a run in progress, up to the last trial whose writes have been read back."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from plasmacloud.verify.checks import combine
 
 
 def up_to_last_trial(record: Record) -> Record | None:
-    """The record as if no more trials had been planned than are over; None before the first is. Pure."""
+    """Return the record truncated to the finished trials, or None if no trial has finished."""
     if not record.readings:
         return None
     last = record.readings[-1]
@@ -29,8 +29,10 @@ def up_to_last_trial(record: Record) -> Record | None:
 
 
 def page_so_far(root: Path) -> str:
-    """The page of the run in ``root``. Raises `UnreadableEvidence` while there is nothing to show, and when a file was
-    being written."""
+    """Render the report of the run in progress in ``root``.
+
+    Raises `UnreadableEvidence` if there is nothing to show yet, or if a file was only partly written.
+    """
     run = load_run(root)
     begun = scenario_directories(root, run)
     results: list[Judgement] = [judge_directory(directory) for directory in begun[:-1]]
@@ -45,5 +47,5 @@ def page_so_far(root: Path) -> str:
                 doing += f", {known.plan.trials} of {record.plan.trials} trials"
     to_come = [name for name in run.scenarios if root / name not in begun]
     verdict = combine(result.verdict for result in results)
-    under_way = f"Under way: {doing or 'the start'}." + (f" To come: {', '.join(to_come)}." if to_come else "")
+    under_way = f"In progress: {doing or 'startup'}." + (f" Remaining: {', '.join(to_come)}." if to_come else "")
     return render_page(root, Facts(run, verdict, False, (), results, under_way=under_way))

@@ -1,4 +1,4 @@
-"""What the power cuts of a scenario did to unsynced data, added up from the events and put into words. Pure."""
+"""Totals and summaries of the unsynced data that a scenario's power cuts dropped. No I/O."""
 
 from collections.abc import Sequence
 from typing import Final

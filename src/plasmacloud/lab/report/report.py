@@ -1,7 +1,7 @@
-"""The report: all judgements of a run and the one verdict, as JSON, JUnit, text and a page.
+"""The report of a run: all scenario results and the overall verdict, as JSON, JUnit, text and HTML.
 
-A report is a function of the evidence directory. `plasma lab report` computes it again and compares the facts, whatever
-version wrote it.
+A report depends only on the evidence directory. `plasma lab report` recomputes it and compares the facts with the
+stored report, regardless of which version wrote that.
 """
 
 import io
@@ -39,7 +39,7 @@ _TITLE = re.compile(r"<title>([A-Z]+):")
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What a run came to. ``not_run``: planned, but never begun."""
+    """The result of a run. ``not_run`` lists the scenarios that were planned but never started."""
 
     run: RunInfo
     verdict: Verdict
@@ -49,7 +49,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def build_report(root: Path, judged: Mapping[Path, Judgement] | None = None) -> tuple[Report, list[str]]:
-    """Judge everything in the directory but what was ``judged`` already. Also returns what could not be read."""
+    """Evaluate each scenario that is not already in ``judged``. Return the report and any read errors."""
     judged = judged or {}
     run = load_run(root)
     results: list[Judgement] = []
@@ -70,7 +70,7 @@ def build_report(root: Path, judged: Mapping[Path, Judgement] | None = None) -> 
 
 
 def write_report(root: Path, report: Report) -> None:
-    """Write all forms of the report."""
+    """Write the report in all formats."""
     (root / REPORT_JSON).write_bytes(encode_report(report))
     (root / JUNIT).write_text(
         junit_xml([r for r in report.results if not r.reference], report.run.started), encoding="utf-8"
@@ -80,12 +80,12 @@ def write_report(root: Path, report: Report) -> None:
 
 
 def encode_report(report: Report) -> bytes:
-    """The report as JSON."""
+    """Encode the report as JSON."""
     return msgspec.json.format(msgspec.json.encode(report), indent=1) + b"\n"
 
 
 def report_text(report: Report) -> str:
-    """The report as plain text."""
+    """Render the report as plain text."""
     buffer = io.StringIO()
     console = Console(file=buffer, width=TEXT_WIDTH, color_system=None, force_terminal=False, legacy_windows=False)
     console.print(render_full(report.run, report.verdict, report.interrupted, report.not_run, report.results))
@@ -93,8 +93,10 @@ def report_text(report: Report) -> str:
 
 
 def report_page(root: Path, report: Report, baseline: Baseline | None = None) -> str:
-    """The report as one HTML file, compared with ``baseline`` or with the run named when this one was made. Raises
-    `UnreadableEvidence` when that one cannot be read."""
+    """Render the report as one HTML file, compared with ``baseline`` or else with the run's stored baseline.
+
+    Raises `UnreadableEvidence` if the stored baseline cannot be read.
+    """
     earlier = baseline or kept_baseline(root)
     return render_page(
         root,
@@ -111,13 +113,16 @@ def report_page(root: Path, report: Report, baseline: Baseline | None = None) ->
 
 
 def report_figure(root: Path, report: Report) -> str:
-    """All outages as one SVG file, for other documents: of scenarios that ran on several targets, if there are any."""
+    """Render the outages as one SVG file. If some scenarios ran on several targets, only those are shown."""
     return render_figure(root, report.run, report.results)
 
 
 class Recheck(msgspec.Struct, frozen=True):
-    """An old run judged again. ``altered``: files that are not as they were recorded; ``contradiction``: how the
-    stored report differs from what the evidence says now (it was changed, or the judge was)."""
+    """The result of re-evaluating a recorded run.
+
+    ``altered`` lists the files that were modified. ``contradiction`` describes how the stored report differs from the
+    recomputed one, which means that either the report or the evaluation code has changed.
+    """
 
     report: Report
     altered: list[str]
@@ -129,7 +134,7 @@ class Recheck(msgspec.Struct, frozen=True):
 
 
 def recheck(root: Path) -> Recheck:
-    """Judge an old run again, from its files alone. Raises `UnreadableEvidence` when it is no evidence directory."""
+    """Re-evaluate a recorded run from its files. Raises `UnreadableEvidence` if ``root`` holds no evidence."""
     altered = verify_manifest(root)
     report, unreadable = build_report(root)
     altered += unreadable
@@ -143,7 +148,7 @@ def recheck(root: Path) -> Recheck:
 
 
 def _page_difference(root: Path, report: Report) -> str | None:
-    """Whether the page, which may be laid out by any version, begins with another verdict. Old evidence has none."""
+    """Describe a mismatch between the verdict in the HTML title and the report. Old evidence has no HTML file."""
     try:
         said = _TITLE.search((root / REPORT_HTML).read_text(encoding="utf-8", errors="replace"))
     except OSError:

@@ -1,4 +1,4 @@
-"""What people see of a report: banner, tables and footnotes, on a terminal and in report.txt alike."""
+"""The text form of a report, for the terminal and report.txt: banner, tables and footnotes."""
 
 from collections.abc import Sequence
 
@@ -31,19 +31,19 @@ _ANY_WIDTH = 500
 
 
 def milliseconds(value: float) -> str:
-    """``0.84``, ``12.3``, ``1363``: three digits are all that a measurement deserves."""
+    """Format milliseconds with about three significant digits: ``0.84``, ``12.3``, ``1363``."""
     if value >= 100:
         return f"{value:.0f}"
     return f"{value:.1f}" if value >= 1 else f"{value:.2f}"
 
 
 def verdict_text(verdict: Verdict) -> Text:
-    """The word in its colour."""
+    """Return the verdict as coloured text."""
     return Text(verdict.value, style=f"bold {STYLES[verdict]}")
 
 
 def banner(verdict: Verdict, interrupted: bool, results: Sequence[Judgement]) -> RenderableType:
-    """The answer, in one box. References are not part of the answer."""
+    """Render the overall result in a box, excluding reference results."""
     results = [result for result in results if not result.reference]
     acknowledged = sum(result.acknowledged for result in results)
     lost = sum(result.lost for result in results)
@@ -60,11 +60,11 @@ def banner(verdict: Verdict, interrupted: bool, results: Sequence[Judgement]) ->
 
 _COLUMNS = ("trials", "acked", "lost", "outage p50", "p99", "max (ms)")
 _LEFT_OUT = ((), ("trials", "p99"), ("trials", "p99", "acked", "outage p50"))
-"""For narrower and narrower terminals: a number that is cut says something else."""
+"""The columns to drop on increasingly narrow terminals, because a truncated number would be misleading."""
 
 
 class SummaryTable:
-    """One row for each scenario, grouped by target; whole on a terminal of 80 columns, with fewer columns below."""
+    """A table with one row per scenario, grouped by target. Below 80 terminal columns it drops some columns."""
 
     def __init__(self, results: Sequence[Judgement]) -> None:
         self._results = results
@@ -106,7 +106,7 @@ def _cells(result: Judgement) -> dict[str, RenderableType]:
 
 
 def comparison_table(results: Sequence[Judgement]) -> Table | None:
-    """Targets side by side, for the scenarios that ran on more than one."""
+    """Render the targets side by side, for the scenarios that ran on more than one."""
     by_scenario: dict[str, dict[str, Judgement]] = {}
     for result in results:
         by_scenario.setdefault(result.scenario, {})[result.target] = result
@@ -148,10 +148,10 @@ def _p50_and_maximum(result: Judgement, key: str) -> str:
 
 
 def render_comparison(comparison: Comparison, earlier: str) -> RenderableType:
-    """What changed since an earlier run, in a few lines; the whole of it is in report.html."""
+    """Summarize the changes since the baseline run. The full comparison is in report.html."""
     lines: list[RenderableType] = [Text(f"Compared with {earlier}", style="bold")]
     for change in comparison.verdicts:
-        before, after = (v.value if v else "not there" for v in (change.before, change.after))
+        before, after = (v.value if v else "absent" for v in (change.before, change.after))
         lines.append(Text(f"  {change.name}{' ' if change.check else ''}{change.check}: {before} -> {after}"))
     if not comparison.verdicts:
         lines.append(Text("  no verdict changed"))
@@ -173,14 +173,14 @@ def render_comparison(comparison: Comparison, earlier: str) -> RenderableType:
 
 
 def findings(results: Sequence[Judgement], limit: int = _SHOWN_FINDINGS) -> list[RenderableType]:
-    """Every check that is not PASS, with what was found."""
+    """List every check that did not pass, with its findings."""
     lines: list[RenderableType] = []
     for result in results:
         severity = [*Verdict].index
         worst_first = sorted(result.checks, key=lambda check: severity(check.verdict), reverse=True)
         bad = [check for check in worst_first if check.verdict is not Verdict.PASS]
         if not result.acknowledged and result.verdict is Verdict.FAIL:
-            bad = [check for check in bad if check.verdict is Verdict.FAIL]  # nothing worked: the others only say so
+            bad = [check for check in bad if check.verdict is Verdict.FAIL]  # The other checks only repeat that.
         for check in bad:
             measured = without_commands(check.measured)
             head = Text.assemble(
@@ -194,19 +194,19 @@ def findings(results: Sequence[Judgement], limit: int = _SHOWN_FINDINGS) -> list
 
 
 def footnotes(results: Sequence[Judgement], not_run: Sequence[str]) -> list[RenderableType]:
-    """What a reader must know to believe the numbers no more than they deserve."""
+    """Return the notes that explain the limits of the measurements."""
     notes: list[str] = []
     sizes = {len(result.distributions["rto_ms"]) for result in results if result.distributions.get("rto_ms")}
     if sizes and min(sizes) < 100:
         bounds = ", ".join(f"of {n}: {max_coverage(n):.0%}" for n in sorted(sizes, reverse=True))
         notes.append(
-            "* below 100 trials the nearest-rank p99 is the maximum; with 95 % confidence, share of such faults "
-            f"that the maximum of n trials bounds: {bounds}"
+            "* below 100 trials the nearest-rank p99 is the maximum; with 95 % confidence, the maximum of n trials "
+            f"bounds this share of such faults: {bounds}"
         )
     resolution = max((result.resolution_ms for result in results if result.resolution_ms is not None), default=None)
     if resolution is not None:
         stall = max(result.stall_ms for result in results)
-        late = f"; the lab itself was late by up to {stall:.0f} ms" if stall else ""
+        late = f"; the lab's own event loop stalled for up to {stall:.0f} ms" if stall else ""
         notes.append(
             f"outage: longest time without an acknowledged write around the fault; "
             f"undisturbed traffic paused for up to {resolution:.1f} ms{late}"
@@ -224,7 +224,7 @@ def footnotes(results: Sequence[Judgement], not_run: Sequence[str]) -> list[Rend
 
 
 def environment(run: RunInfo) -> list[RenderableType]:
-    """Where and how, in a few lines."""
+    """Describe the environment of the run in a few lines."""
     return [
         Text(f"started   {run.started}   seed {run.seed}"),
         Text(f"command   {' '.join(run.command)}"),
@@ -237,7 +237,7 @@ def environment(run: RunInfo) -> list[RenderableType]:
 def render_summary(
     verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[Judgement]
 ) -> RenderableType:
-    """What is printed at the end of a run."""
+    """Render the summary that is printed at the end of a run."""
     parts: list[RenderableType] = [banner(verdict, interrupted, results), SummaryTable(results)]
     comparison = comparison_table(results)
     if comparison is not None:
@@ -251,7 +251,7 @@ def render_summary(
 def render_full(
     run: RunInfo, verdict: Verdict, interrupted: bool, not_run: Sequence[str], results: Sequence[Judgement]
 ) -> RenderableType:
-    """report.txt: the summary, where it comes from, and every check of every scenario."""
+    """Render report.txt: the summary, the environment, and every check of every scenario."""
     parts: list[RenderableType] = [
         Text("PlasmaCloud HA validation lab"),
         *environment(run),

@@ -1,1 +1,1 @@
-"""`report.html`: the whole run on one page that needs no network, no server and no JavaScript."""
+"""`report.html`: the whole run on one page that works without a network, a server or JavaScript."""

@@ -1,7 +1,7 @@
-"""The panels of one stretch of time, as one SVG: latency of every operation, write rate, leader, and each process.
+"""The SVG chart of one time range, with panels for operation latency, write rate, leader and processes.
 
-All panels share one time axis, and everything that was done to the system is shaded across all of them. Shape tells
-outcomes apart as well as colour: a dot was acknowledged, a cross certainly not executed, a triangle nobody knows.
+All panels share one time axis, and fault windows are shaded across all of them. Outcomes differ in shape as well as
+colour: a dot is acknowledged, a cross not executed, and a triangle unknown.
 """
 
 from bisect import bisect_left, bisect_right
@@ -32,7 +32,7 @@ _SHAPES = {
 
 
 class Chart(msgspec.Struct, frozen=True):
-    """The drawing and what its caption must say."""
+    """A rendered chart and the counts for its caption."""
 
     svg: Markup
     drawn: Thinned
@@ -49,7 +49,7 @@ def draw(
     links: Mapping[int, str],
     width: float = WIDTH,
 ) -> Chart:
-    """The chart of one stretch. ``links``: where a trial, or a moment (by its time), is told in full."""
+    """Draw the chart of one time range. ``links`` maps trial numbers and event times to their detail anchors."""
     nodes = list(scene.lives)
     top = _TOP + (_BRACKET if stretch.gap_of else 0)
     rate_top = top + _LATENCY + _SPACE
@@ -139,7 +139,7 @@ def _window_labels(windows: list[Window], frame: Frame, links: Mapping[int, str]
 
 
 def _outage(frame: Frame, shown: Round) -> Iterable[Markup]:
-    """The fault's name and, below it, the time without an acknowledged write as a bracket."""
+    """Draw the fault's name and, below it, a bracket over the time without an acknowledged write."""
     row = frame.top - _BRACKET - 8
     yield el("text", shown.label, class_="wl", x=frame.at(shown.fault_ns), y=row)
     if shown.gap is None or shown.gap.length_ms <= 0:
@@ -176,7 +176,7 @@ def _latency_axis(y: Log, frame: Frame) -> Iterable[Markup]:
 
 
 def _rate(attempts: list[Attempt], frame: Frame, top: float, per_s: float) -> Iterable[Markup]:
-    """Acknowledged writes per second, in columns of a few pixels that expect a few writes each."""
+    """Draw the acknowledged writes per second, in columns wide enough to hold a few writes each."""
     counts, bin_ms = _counts(attempts, frame, per_s)
     bin_px = (frame.right - frame.left) / len(counts)
     bottom = top + _RATE
@@ -199,7 +199,7 @@ def _rate(attempts: list[Attempt], frame: Frame, top: float, per_s: float) -> It
 
 
 def _counts(attempts: list[Attempt], frame: Frame, per_s: float) -> tuple[list[int], float]:
-    """Acknowledged writes in each column, and how long a column is in milliseconds."""
+    """Return the number of acknowledged writes in each column, and the column width in milliseconds."""
     x = frame.x
     most = int((frame.right - frame.left) / _BIN_PX)
     wanted = int((x.high - x.low) * per_s / 1000 / _WRITES_PER_BIN) if per_s else most

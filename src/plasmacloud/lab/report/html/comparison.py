@@ -1,4 +1,4 @@
-"""This run beside an earlier one, and its targets beside each other."""
+"""Report sections that compare a run with its baseline, and its targets with each other."""
 
 from collections.abc import Sequence
 
@@ -16,7 +16,7 @@ _SIGNS = {Change.SLOWER: "▲ ", Change.FASTER: "▼ "}
 
 
 def baseline(comparison: Comparison, earlier: str) -> Markup:
-    """The whole section about an earlier run; ``earlier`` says which."""
+    """Render the baseline comparison. ``earlier`` is the phrase that identifies the baseline run."""
     return join(
         [
             el("p", f"Compared with {earlier}.", class_="soft"),
@@ -39,12 +39,12 @@ def _only(comparison: Comparison) -> Markup | None:
 
 def _circumstances(comparison: Comparison) -> Markup | None:
     if not comparison.circumstances:
-        return el("p", "Both runs are of the same commit, on the same machine and system.", class_="note")
+        return el("p", "Both runs used the same commit, machine and system.", class_="note")
     rows = [
         el("tr", el("th", fact, scope="row"), el("td", before), el("td", after))
         for fact, before, after in comparison.circumstances
     ]
-    caption = "What else is different, and may be the reason for a difference below"
+    caption = "Environment differences that may explain the results below"
     return scroll(table(("fact", "earlier", "now"), rows, caption=caption), caption)
 
 
@@ -67,7 +67,7 @@ def _verdicts(changes: Sequence[VerdictChange]) -> Markup:
 
 
 def _verdict(verdict: Verdict | None) -> Child:
-    return badge(verdict) if verdict is not None else el("span", "not there", class_="soft")
+    return badge(verdict) if verdict is not None else el("span", "absent", class_="soft")
 
 
 def _times(changes: Sequence[TimeChange]) -> Markup:
@@ -80,11 +80,11 @@ def _times(changes: Sequence[TimeChange]) -> Markup:
             group = change.name
             rows.append(el("tr", el("th", group, scope="rowgroup", colspan="6"), class_="group"))
         rows.append(_time(change))
-    head = ("time", "earlier: median · longest (n)", "now: median · longest (n)", "median", "chance", "says")
+    head = ("time", "earlier: median · longest (n)", "now: median · longest (n)", "median", "p-value", "result")
     note = (
-        "Slower and faster are said only where a rank-sum test finds the difference at the 1 % level and the medians "
-        f"are at least 10 % apart. With fewer than {LEAST_VALUES} values on either side nothing is said. Chance: how "
-        "often such a difference would appear if there were none; among many rows, one in a hundred does."
+        "A time counts as slower or faster only if a rank-sum test is significant at the 1 % level and the medians "
+        f"differ by at least 10 %. The test needs at least {LEAST_VALUES} values on each side. About one row in a "
+        "hundred will look significant by chance."
     )
     return join(
         [
@@ -129,7 +129,7 @@ def _chance(chance: float | None) -> str:
 
 
 def side_by_side(results: Sequence[Judgement]) -> Markup | None:
-    """Scenarios that ran on more than one target, time by time."""
+    """Render a table of the times of scenarios that ran on more than one target."""
     targets = list(dict.fromkeys(result.target for result in results))
     by_scenario: dict[str, dict[str, Judgement]] = {}
     for result in results:

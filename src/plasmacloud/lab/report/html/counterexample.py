@@ -1,4 +1,4 @@
-"""The counterexample of a history that no order explains, drawn by the checker itself."""
+"""The counterexample for a non-linearizable history, as drawn by the linearizability checker."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ CHECK = "linearizable"
 
 
 def counterexample(directory: Path, result: Judgement) -> Markup | None:
-    """The picture, where the check failed; the search is made again, which it bounds in steps."""
+    """Render the counterexample if the check failed. This repeats the search, which has a step limit."""
     if not any(check.name == CHECK and check.verdict is Verdict.FAIL for check in result.checks):
         return None
     try:
@@ -24,5 +24,5 @@ def counterexample(directory: Path, result: Judgement) -> Markup | None:
         return None
     if not found.violations():
         return None
-    # The checker escapes what was observed, and its pictures need nothing but the style of this page.
+    # The checker escapes the observed values, and its output needs only this page's stylesheet.
     return trusted(fragment(found, f"Counterexample: {name_of(result)}"))

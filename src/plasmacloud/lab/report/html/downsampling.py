@@ -1,8 +1,8 @@
-"""Fewer dots that look the same, so that a report of a million operations is still a page.
+"""Downsampling of chart dots, so that a report of a million operations stays small and looks the same.
 
-First, dots that fall on one another at the resolution of the drawing are drawn once. If acknowledged ones are still too
-many, the slowest and the fastest of every column stay and the rest are thinned evenly. What failed, and what nobody
-knows, stays in full until it alone is too much; then it is thinned the same way, and the caption says so.
+Dots that coincide at the drawing's resolution are merged first. If too many acknowledged operations remain, the slowest
+and fastest of each column are kept and the rest are thinned evenly. Failed and unknown operations are thinned in the
+same way only if they exceed their own limit, and the caption then says so.
 """
 
 from collections.abc import Sequence
@@ -10,14 +10,14 @@ from collections.abc import Sequence
 import msgspec
 
 RESOLUTION = 2.0
-"""Distinct positions for each pixel."""
+"""The number of distinct positions per pixel."""
 
 COLUMN_PX = 4.0
 OTHERS_LIMIT = 4000
 
 
 class Dot(msgspec.Struct, frozen=True, order=True):
-    """One operation in a drawing. ``outcome``: ok, fail or info."""
+    """One operation in a chart. ``outcome`` is ok, fail or info."""
 
     x: float
     y: float
@@ -25,7 +25,7 @@ class Dot(msgspec.Struct, frozen=True, order=True):
 
 
 class Thinned(msgspec.Struct, frozen=True):
-    """What is drawn. ``ok_total`` and ``others_total``: before thinning, after dots on one another were merged."""
+    """The dots to draw. ``ok_total`` and ``others_total`` are the counts after merging but before thinning."""
 
     dots: list[Dot]
     ok_total: int
@@ -41,7 +41,7 @@ class Thinned(msgspec.Struct, frozen=True):
 
 
 def thin(dots: Sequence[Dot], limit: int, others_limit: int = OTHERS_LIMIT) -> Thinned:
-    """At most about ``limit`` acknowledged dots and ``others_limit`` others. Pure, and the same for any order."""
+    """Reduce to about ``limit`` acknowledged dots and ``others_limit`` others. The input order does not matter."""
     merged = sorted({Dot(_snap(dot.x), _snap(dot.y), dot.outcome) for dot in dots})
     ok = [dot for dot in merged if dot.outcome == "ok"]
     others = [dot for dot in merged if dot.outcome != "ok"]

@@ -1,4 +1,4 @@
-"""What went wrong, in the words of the checks, with the operations behind it."""
+"""The report section that lists the checks that did not pass, with their findings and related operations."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,12 +19,12 @@ _WORD = re.compile(r"[^\s,;()'\"]+")
 
 
 def trials_named(check: Check) -> list[int]:
-    """The trials that a check's findings name."""
+    """Return the trial numbers that a check's findings mention."""
     return [int(match) for finding in check.findings for match in _TRIAL.findall(finding)]
 
 
 def finding_list(check: Check, name: str, detailed: set[int], limit: int | None = None) -> Markup | None:
-    """All findings of a check, or the first few; a trial that is told in full is linked."""
+    """Render up to ``limit`` findings of a check, with links to the trials that have a detail view."""
     shown = check.findings if limit is None else check.findings[:limit]
     if not shown:
         return None
@@ -52,7 +52,7 @@ def wrong(
     detailed: Mapping[str, set[int]],
     counterexamples: Mapping[str, Markup],
 ) -> Markup | None:
-    """Every check that did not pass, with the counterexample if there is one; None when all passed."""
+    """Render every check that did not pass, with its counterexample if any. Return None if all passed."""
     parts: list[Markup | None] = []
     for result in results:
         name = name_of(result)
@@ -78,7 +78,7 @@ def _problem(result: Judgement, check: Check, scene: Scene | None, detailed: set
 
 
 def _behind(check: Check, scene: Scene | None) -> Markup | None:
-    """The operations whose keys the findings name."""
+    """Render the operations on the keys that the findings mention."""
     attempts = operations_named(check, scene.view.attempts) if scene is not None else []
     if scene is None or not attempts:
         return None
@@ -88,11 +88,11 @@ def _behind(check: Check, scene: Scene | None) -> Markup | None:
         f"Times relative to the fault of trial {attempts[0].trial}" if attempts[0].trial in faults else "Relative times"
     )
     rows = operations(attempts[:_MAX_BEHIND], origin_ns, caption)
-    return el("details", el("summary", "the operations behind it"), el("div", rows, class_="excerpt"), class_="more")
+    return el("details", el("summary", "related operations"), el("div", rows, class_="excerpt"), class_="more")
 
 
 def operations_named(check: Check, attempts: Sequence[Attempt]) -> list[Attempt]:
-    """Operations on the keys that a check's findings mention, in the order of the findings."""
+    """Return the operations on the keys that a check's findings mention, in the order of the findings."""
     words = dict.fromkeys(word.rstrip(":.") for finding in check.findings for word in _WORD.findall(finding))
     by_key: dict[str, list[Attempt]] = {}
     for attempt in attempts:

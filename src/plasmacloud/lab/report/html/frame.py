@@ -1,4 +1,4 @@
-"""What the panels of a chart have in common: the scenario, the stretch of time, and where things are."""
+"""Data shared by the panels of a chart: the scenario, the time range and the layout."""
 
 from collections.abc import Sequence
 from typing import TypeVar
@@ -11,16 +11,16 @@ from plasmacloud.lab.report.html.timeline import Reign, Round, Span, Window
 
 WIDTH = 960.0
 NARROW = 388.0
-"""For a telephone of 420 pixels, where the broad drawing would be too small to read."""
+"""The chart width for a 420-pixel phone screen, on which the wide chart would be unreadable."""
 LANE = 19.0
 CHARACTER_PX = 6.6
-"""Of the charts' type, on average and generously."""
+"""A generous estimate of the average character width in the chart font."""
 
 Shown = TypeVar("Shown", Reign, Span, Window)
 
 
 class Scene(msgspec.Struct, frozen=True):
-    """A scenario with all that was put together about it."""
+    """The loaded data of a scenario and the timeline derived from it."""
 
     view: View
     windows: list[Window]
@@ -30,7 +30,7 @@ class Scene(msgspec.Struct, frozen=True):
 
 
 class Stretch(msgspec.Struct, frozen=True):
-    """A part of the time axis; ``origin_ns`` is its zero. ``gap_of``: the trial whose outage is marked."""
+    """A range of the time axis with its zero at ``origin_ns``. ``gap_of`` is the trial whose outage is marked."""
 
     begin_ns: int
     end_ns: int
@@ -38,12 +38,12 @@ class Stretch(msgspec.Struct, frozen=True):
     gap_of: Round | None = None
 
     def ms(self, at_ns: int) -> float:
-        """Milliseconds since the origin."""
+        """Return the milliseconds since the origin."""
         return (at_ns - self.origin_ns) / 1e6
 
 
 class Frame(msgspec.Struct, frozen=True):
-    """Where the panels are: the common time axis, and the edges."""
+    """The shared time axis and the edges of a chart's panels."""
 
     stretch: Stretch
     x: Linear
@@ -59,9 +59,9 @@ class Frame(msgspec.Struct, frozen=True):
         return self.x.end
 
     def at(self, at_ns: int) -> float:
-        """The pixel of a moment."""
+        """Return the x coordinate of a timestamp."""
         return self.x(self.stretch.ms(at_ns))
 
     def visible(self, spans: Sequence[Shown]) -> list[Shown]:
-        """Those that are not wholly outside."""
+        """Return the spans that overlap the time range."""
         return [s for s in spans if s.end_ns >= self.stretch.begin_ns and s.begin_ns <= self.stretch.end_ns]

@@ -1,4 +1,4 @@
-"""The lanes below the measurements: who led, and what became of every process."""
+"""The chart lanes that show the leader and the state of every process over time."""
 
 from collections.abc import Iterable, Mapping
 
@@ -21,11 +21,11 @@ _MARKED = {
 
 
 def leader_lane(reigns: list[Reign], frame: Frame, top: float) -> Iterable[Markup]:
-    """Whom the nodes named, and in which term."""
+    """Draw the leader and term that the nodes reported."""
     yield el("text", "leader", class_="p", x="0", y=top + 13)
     shown = frame.visible(reigns)
     if not shown:
-        yield el("text", "no node named one", class_="t", x=frame.left + 4, y=top + 13)
+        yield el("text", "no leader reported", class_="t", x=frame.left + 4, y=top + 13)
     for index, reign in enumerate(shown):
         left, right = frame.at(reign.begin_ns), frame.at(reign.end_ns)
         full = f"{reign.leader}, term {reign.term}" if reign.term else reign.leader
@@ -44,7 +44,7 @@ def leader_lane(reigns: list[Reign], frame: Frame, top: float) -> Iterable[Marku
 
 
 def _fitting(full: str, name: str, room: int) -> str:
-    """As much as there is room for; of a long name the end, which tells nodes apart."""
+    """Return the longest label that fits. A long name keeps its end, which distinguishes the nodes."""
     for text in (full, name):
         if len(text) <= room:
             return text
@@ -52,7 +52,7 @@ def _fitting(full: str, name: str, room: int) -> str:
 
 
 def node_lane(node: str, scene: Scene, frame: Frame, top: float, links: Mapping[int, str]) -> Iterable[Markup]:
-    """When a process ran or was frozen, and below that when it was cut off, with marks for what happened to it."""
+    """Draw when a process was running, frozen or partitioned, with a mark for each event that affected it."""
     middle = top + LANE / 2
     room = int((frame.left - 4) / CHARACTER_PX)
     name = node if len(node) <= room else f"{node[: room - 1]}…"
@@ -88,6 +88,6 @@ def _mark(moment: Moment, left: float, middle: float, links: Mapping[int, str]) 
 
 
 def linked(content: Markup, target: str | None) -> Markup:
-    """A mark that leads to where it is told."""
-    # The list of what happened has the same links for those who cannot point: here they would only be in the way.
+    """Wrap a mark in a link to its details, if there is a target."""
+    # Keyboard users get the same links in the event list, so these are left out of the tab order.
     return el("a", content, href=f"#{target}", tabindex="-1") if target else content

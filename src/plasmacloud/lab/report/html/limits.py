@@ -1,10 +1,10 @@
-"""The limit of a distribution, from the plan: ``NAME_ms`` is held against ``NAME_max_ms``."""
+"""Lookup of a distribution's threshold in the plan: ``NAME_ms`` is limited by ``NAME_max_ms``."""
 
 from plasmacloud.lab.report.html.frame import Scene
 
 
 def limit_ms(scene: Scene | None, metric: str) -> float | None:
-    """The threshold in milliseconds; None where there is none."""
+    """Return the threshold of a metric in milliseconds, or None if it has none."""
     if scene is None:
         return None
     settings = scene.view.settings

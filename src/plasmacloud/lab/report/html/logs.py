@@ -1,7 +1,7 @@
-"""Server logs on the lab's time axis.
+"""Mapping of server logs onto the lab's time axis.
 
-A server writes the time of day, the lab's evidence is in monotonic nanoseconds; `run.json` holds one moment on both
-clocks. A line without a time belongs to the line before it. A time without a zone is taken as UTC.
+Servers log wall-clock time, while the evidence uses monotonic nanoseconds; `run.json` records one instant on both
+clocks. A line without a timestamp belongs to the previous line. A timestamp without a zone is taken as UTC.
 """
 
 import re
@@ -22,21 +22,21 @@ _TIME = re.compile(
 
 
 class LogLine(msgspec.Struct, frozen=True):
-    """One line, cut to a readable length."""
+    """One log line, truncated to a readable length."""
 
     at_ns: int
     text: str
 
 
 class WallClock(msgspec.Struct, frozen=True):
-    """The same moment on both clocks; nanoseconds since 1970 and CLOCK_MONOTONIC."""
+    """One instant on both clocks: Unix time and CLOCK_MONOTONIC, in nanoseconds."""
 
     unix_ns: int
     monotonic_ns: int
 
     @classmethod
     def of(cls, run: RunInfo) -> "WallClock":
-        """The moment at which the run was described; 0 where its time cannot be read."""
+        """Return the start of the run on both clocks, or zeros if its start time cannot be parsed."""
         try:
             started = datetime.fromisoformat(run.started)
         except ValueError:
@@ -44,7 +44,7 @@ class WallClock(msgspec.Struct, frozen=True):
         return cls(_unix_ns(started), run.monotonic_ns)
 
     def monotonic(self, unix_ns: int) -> int:
-        """The same moment on the lab's time axis."""
+        """Convert a Unix time to the lab's monotonic time."""
         return unix_ns - self.unix_ns + self.monotonic_ns
 
 
@@ -54,7 +54,7 @@ def _unix_ns(moment: datetime) -> int:
 
 
 def time_in(line: str) -> int | None:
-    """Nanoseconds since 1970 of the time that a line begins with, or nearly so."""
+    """Return the timestamp near the start of a line as Unix nanoseconds, or None if there is none."""
     match = _TIME.search(line, 0, _SEARCHED)
     if match is None:
         return None
@@ -71,7 +71,7 @@ def time_in(line: str) -> int | None:
 
 
 def read_log(path: Path, clock: WallClock, max_bytes: int) -> list[LogLine]:
-    """All lines in the order of their times; nothing when it cannot be read."""
+    """Return the lines of a log sorted by time, or an empty list if it cannot be read."""
     try:
         data = path.read_bytes()
     except OSError:
@@ -83,7 +83,7 @@ def read_log(path: Path, clock: WallClock, max_bytes: int) -> list[LogLine]:
 
 
 def timed_lines(lines: Iterable[str], clock: WallClock) -> list[LogLine]:
-    """Lines before the first one with a time are left out."""
+    """Assign a time to each line, dropping the lines before the first timestamp."""
     found: list[LogLine] = []
     at_ns: int | None = None
     for line in lines:
@@ -99,8 +99,10 @@ def timed_lines(lines: Iterable[str], clock: WallClock) -> list[LogLine]:
 def around(
     logs: Mapping[str, Sequence[LogLine]], at_ns: int, before_ns: int, after_ns: int, limit: int
 ) -> tuple[list[tuple[str, LogLine]], int]:
-    """The lines of all logs nearest to a moment, by time, and how many more there were within the window. Each log is
-    in the order of time."""
+    """Return up to ``limit`` log lines nearest to ``at_ns``, and the number of other lines in the window.
+
+    Each log must be sorted by time, and so is the result.
+    """
     inside: list[tuple[str, LogLine]] = []
     for log, lines in sorted(logs.items()):
         first = bisect_left(lines, at_ns - before_ns, key=_at)

@@ -1,4 +1,4 @@
-"""Scenarios across, checks down: where the run stands, at one look. Every cell leads to its check."""
+"""The overview matrix, with one column per scenario and one row per check. Every cell links to its check."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,7 @@ from plasmacloud.verify.checks import Check, Verdict
 
 
 def matrix(results: Sequence[Judgement]) -> Markup:
-    """The whole matrix with its key."""
+    """Render the matrix with its legend."""
     names = dict.fromkeys(check.name for result in results for check in result.checks)
     body = el(
         "table",
@@ -26,7 +26,7 @@ def matrix(results: Sequence[Judgement]) -> Markup:
         for verdict in Verdict
         if verdict.value in MEANINGS
     ]
-    intro = el("p", "Every check of every scenario; a cell leads to what was measured.", class_="note")
+    intro = el("p", "Every check of every scenario; each cell links to the measurement.", class_="note")
     return join([intro, el("div", scroll(body, "Scenarios and checks"), class_="matrix"), el("ul", key, class_="key")])
 
 
@@ -48,7 +48,7 @@ def _targets(results: Sequence[Judgement]) -> Markup | None:
 
 def _column(results: Sequence[Judgement], index: int) -> Markup:
     result = results[index]
-    # A narrow group has no room for its name above: the column says it.
+    # A narrow group has no space for a heading, so the column label includes the target.
     alone = sum(other.target == result.target for other in results) <= 2
     text = f"{result.target}: {result.scenario}" if alone and len({r.target for r in results}) > 1 else result.scenario
     link = el("a", text, href=f"#{anchor('s', name_of(result))}")

@@ -1,7 +1,7 @@
-"""The page: banner, numbers, what went wrong, everything at one look, then each scenario, then how to check it all.
+"""The HTML report: banner, key figures, failures, overview, each scenario, and how to verify the evidence.
 
-The page is a function of the evidence directory and of this code: the same evidence gives the same bytes, so judging
-an old run again can include its page (`plasma lab report --html`).
+The page depends only on the evidence directory and this code. The same evidence gives the same bytes, so the page of an
+old run can be regenerated (`plasma lab report --html`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -39,11 +39,11 @@ from plasmacloud.verify.checks import Verdict
 
 TRIAL_BYTES = 1_900_000
 MOST_TRIALS = 24
-"""Of one scenario told in full."""
+"""The maximum number of trials per scenario that get a detail view."""
 
 
 class Facts(msgspec.Struct, frozen=True):
-    """What the page is about, apart from the files."""
+    """The inputs of the page other than the evidence files."""
 
     run: RunInfo
     verdict: Verdict
@@ -53,11 +53,11 @@ class Facts(msgspec.Struct, frozen=True):
     comparison: Comparison | None = None
     earlier: str = ""
     under_way: str = ""
-    """What is done at present, while the run goes on."""
+    """The current activity, if the run is still in progress."""
 
 
 def render_page(root: Path, facts: Facts) -> str:
-    """The whole file."""
+    """Render the complete HTML document."""
     scenes = load_scenes(root, facts.run, facts.results)
     trials = tell_trials(facts.results, scenes)
     pictures = {name_of(r): counterexample(directory_of(root, r), r) for r in facts.results}
@@ -84,18 +84,18 @@ def render_page(root: Path, facts: Facts) -> str:
 
 
 def load_scenes(root: Path, run: RunInfo, results: Sequence[Judgement]) -> dict[str, Scene]:
-    """What can be drawn of every result. A suite has a directory of its own name, a scenario one below its target."""
+    """Load the chart data of every result, keyed by TARGET/SCENARIO."""
     return {name_of(r): scene_of(load_view(directory_of(root, r), name_of(r), run)) for r in results}
 
 
 def directory_of(root: Path, result: Judgement) -> Path:
-    """Where the evidence of a result is."""
+    """Return the evidence directory of a result: TARGET/SCENARIO for a scenario, or the name of a suite."""
     own = root / name_of(result)
     return own if own.is_dir() else root / result.scenario
 
 
 def render_figure(root: Path, run: RunInfo, results: Sequence[Judgement]) -> str:
-    """All outages as a figure of its own."""
+    """Render all outages as a standalone SVG figure."""
     targets: dict[str, set[str]] = {}
     for result in results:
         targets.setdefault(result.scenario, set()).add(result.target)
@@ -110,7 +110,7 @@ def render_figure(root: Path, run: RunInfo, results: Sequence[Judgement]) -> str
 
 
 def tell_trials(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> dict[str, list[Told]]:
-    """As many trials in full as fit, the most telling of every scenario first."""
+    """Render as many trial details as fit the size limit, starting with each scenario's most interesting."""
     waiting = {name_of(r): in_order_of_interest(scenes[name_of(r)], r)[:MOST_TRIALS] for r in results}
     told: dict[str, list[Told]] = {name: [] for name in waiting}
     room = TRIAL_BYTES
@@ -173,23 +173,26 @@ def _main(
     counterexamples: Mapping[str, Markup],
 ) -> list[Child]:
     if not facts.results:
-        nothing = "No trial is over yet." if facts.under_way else "No scenario was begun: there is nothing to show."
+        nothing = "No trial has finished yet." if facts.under_way else "No scenario was started."
         return [el("p", nothing, class_="empty")]
     detailed = detailed_numbers(trials)
-    parts: list[Child] = [el("h2", "In short", class_="vh"), tiles(facts.results, scenes), _remarks(facts)]
+    parts: list[Child] = [el("h2", "Summary", class_="vh"), tiles(facts.results, scenes), _remarks(facts)]
     problems = wrong([r for r in facts.results if not r.reference], scenes, detailed, counterexamples)
     if problems is not None:
         parts += [el("h2", "What did not pass"), problems]
     parts += [el("h2", "Outages"), _outages(facts.results, scenes)]
-    parts += [el("h2", "Checks at one look"), matrix(facts.results)]
+    parts += [el("h2", "Check overview"), matrix(facts.results)]
     beside = side_by_side(facts.results)
     if beside is not None:
         parts += [el("h2", "Targets side by side"), beside]
     others = wrong([r for r in facts.results if r.reference], scenes, detailed, counterexamples)
     if others is not None:
-        parts += [el("h2", "What did not pass in the systems compared with"), others]
+        parts += [el("h2", "What did not pass in the reference systems"), others]
     if facts.comparison is not None:
-        parts += [el("h2", "Against an earlier run", id="baseline"), baseline_section(facts.comparison, facts.earlier)]
+        parts += [
+            el("h2", "Comparison with the baseline", id="baseline"),
+            baseline_section(facts.comparison, facts.earlier),
+        ]
     sections = [section(r, scenes.get(name_of(r)), trials.get(name_of(r), ())) for r in facts.results]
     return [*parts, el("div", sections, id="scenarios")]
 
@@ -199,12 +202,12 @@ def _remarks(facts: Facts) -> Markup | None:
     notes = [f"{text[0].upper()}{text[1:]}." for text in shortened]
     failed = [name_of(r) for r in facts.results if r.reference and r.verdict is not Verdict.PASS]
     if failed:
-        notes.append(f"For comparison only, and no part of the verdict: {', '.join(failed)}, which did not pass.")
+        notes.append(f"For comparison only, and not part of the verdict: {', '.join(failed)}, which did not pass.")
     return el("p", " ".join(notes), class_="note") if notes else None
 
 
 def strips_of(results: Sequence[Judgement], scenes: Mapping[str, Scene], metric: str = OUTAGE) -> list[Strip]:
-    """One strip for every scenario that measured ``metric``."""
+    """Return one strip for every scenario that measured ``metric``."""
     several = len({result.target for result in results}) > 1
     return [
         Strip(
@@ -225,7 +228,7 @@ def _outages(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Marku
         return el("p", "No scenario of this run measured how long writing was interrupted.", class_="empty")
     caption = (
         "Longest time without an acknowledged write around each fault, one dot per fault, on a logarithmic axis. The "
-        "upright line is the median, the red bracket the limit; in figures: median · longest (number of faults)."
+        "vertical line is the median, the red bracket the limit. Numbers: median · longest (number of faults)."
     )
     title = f"{metric_words(OUTAGE)} by scenario"
     both = drawing(draw_strips(strips, title=title), draw_strips(strips, title=title, narrow=True), title)
@@ -235,24 +238,24 @@ def _outages(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Marku
 def _footer(run: RunInfo) -> Markup:
     return el(
         "footer",
-        el("h2", "Check it yourself"),
+        el("h2", "Verify this report"),
         el(
             "p",
             "In the directory that holds this file: ",
             el("code", f"sha256sum -c {MANIFEST}"),
             " verifies every file, this one included. ",
             el("code", "plasma lab report ."),
-            " judges the recorded evidence again and says whether the same verdicts, counts and outages follow. "
-            "The manifest finds damage and careless change; against a forger, compare the manifest's own SHA-256 with "
-            "the one that the run printed.",
+            " re-evaluates the recorded evidence and confirms the verdicts, counts and outages. "
+            "The manifest detects corruption and accidental changes. To detect tampering, compare the manifest's own "
+            "SHA-256 with the one that the run printed.",
         ),
         el(
             "p",
-            "The verdict is the worst of all checks of all scenarios that are not for comparison only. Nothing is PASS "
-            "for want of evidence.",
+            "The overall verdict is the worst verdict of any check, excluding scenarios run for comparison only. "
+            "Missing evidence never results in PASS.",
         ),
         el(
             "p",
-            f"Times are of the machine named above; the lab ran there too. Written by plasmacloud {run.plasmacloud}.",
+            f"The lab and the targets ran on the machine named above. Written by plasmacloud {run.plasmacloud}.",
         ),
     )

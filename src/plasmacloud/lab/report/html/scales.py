@@ -1,4 +1,4 @@
-"""From values to pixels: linear time, logarithmic latency, and ticks at numbers that people would choose."""
+"""Linear and logarithmic chart scales, with ticks at round numbers."""
 
 import math
 
@@ -6,7 +6,7 @@ import msgspec
 
 
 class Linear(msgspec.Struct, frozen=True):
-    """``low``..``high`` in any unit to ``start``..``end`` in pixels."""
+    """A linear mapping from the values ``low``..``high`` to the pixels ``start``..``end``."""
 
     low: float
     high: float
@@ -14,17 +14,17 @@ class Linear(msgspec.Struct, frozen=True):
     end: float
 
     def __call__(self, value: float) -> float:
-        """The pixel of a value; values outside are put on the edge."""
+        """Return the pixel position of a value, clamped to the range."""
         share = (value - self.low) / (self.high - self.low) if self.high > self.low else 0.0
         return self.start + min(1.0, max(0.0, share)) * (self.end - self.start)
 
     def ticks(self, about: int) -> list[float]:
-        """Round values within the range, ``about`` so many."""
+        """Return approximately ``about`` round values within the range."""
         return linear_ticks(self.low, self.high, about)
 
 
 class Log(msgspec.Struct, frozen=True):
-    """As `Linear`, for the logarithm. ``low`` > 0; values below it are put on the edge."""
+    """A logarithmic version of `Linear`. ``low`` must be positive."""
 
     low: float
     high: float
@@ -32,14 +32,14 @@ class Log(msgspec.Struct, frozen=True):
     end: float
 
     def __call__(self, value: float) -> float:
-        """The pixel of a value; values outside, zero included, are put on the edge."""
+        """Return the pixel position of a value, clamped to the range. Zero maps to ``start``."""
         if value <= self.low:
             return self.start
         share = math.log(value / self.low) / math.log(self.high / self.low)
         return self.start + min(1.0, share) * (self.end - self.start)
 
     def ticks(self) -> list[float]:
-        """Powers of ten within the range; with 2 and 5 between them where there are fewer than three."""
+        """Return the powers of ten in the range, adding their multiples by 2 and 5 if there are fewer than three."""
         first, last = math.floor(math.log10(self.low)), math.ceil(math.log10(self.high))
         for factors in ((1,), (1, 2, 5)):
             values = [factor * 10.0**exponent for exponent in range(first, last + 1) for factor in factors]
@@ -50,7 +50,7 @@ class Log(msgspec.Struct, frozen=True):
 
 
 def linear_ticks(low: float, high: float, about: int) -> list[float]:
-    """Multiples of 1, 2 or 5 times a power of ten within [low, high]."""
+    """Return the multiples of a step within [low, high]. The step is 1, 2 or 5 times a power of ten."""
     assert about > 0
     if high <= low:
         return [low]
@@ -62,12 +62,12 @@ def linear_ticks(low: float, high: float, about: int) -> list[float]:
 
 
 def log_around(values: list[float], start: float, end: float, *, least: float, most: float) -> Log:
-    """A logarithmic scale that shows all values, and at least ``least``..``most``."""
+    """Return a logarithmic scale that covers all values and at least ``least``..``most``."""
     return Log(min([least, *values]) / 1.15, max([most, *values]) * 1.15, start, end)
 
 
 def duration(ms: float) -> str:
-    """A duration as people say it: ``0.84 ms``, ``41.3 ms``, ``620 ms``, ``1.36 s``, ``75 s``, ``12 min``."""
+    """Format a duration, such as ``0.84 ms``, ``41.3 ms``, ``620 ms``, ``1.36 s``, ``75 s`` or ``12 min``."""
     size = abs(ms)
     if size >= 600_000:
         return f"{ms / 60_000:.0f} min"
@@ -81,7 +81,7 @@ def duration(ms: float) -> str:
 
 
 def tick_label(ms: float) -> str:
-    """The shortest exact label of a round number of milliseconds."""
+    """Return the shortest exact label for a round number of milliseconds."""
     if ms == 0:
         return "0"
     text = f"{ms / 1000:.6g} s" if abs(ms) >= 1000 else f"{ms:.6g} ms"

@@ -1,4 +1,4 @@
-"""One scenario: what must hold, what was measured, the whole of it over time, and its trials one by one."""
+"""The report section of one scenario: its requirement, measurements, overview chart and trials."""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -25,19 +25,19 @@ TRIAL_DOTS = 900
 
 
 def scene_of(view: View) -> Scene:
-    """Put together what the drawings need."""
+    """Derive the timeline that the charts need."""
     return Scene(view, windows(view), lives(view), reigns(view.samples), rounds(view))
 
 
 class Told(msgspec.Struct, frozen=True):
-    """A trial told in full."""
+    """The rendered detail view of one trial."""
 
     number: int
     html: Markup
 
 
 def in_order_of_interest(scene: Scene, result: Judgement) -> list[Round]:
-    """Trials that findings name, then the longest outage, the median, the shortest, then the others as they came."""
+    """Order the trials: those mentioned in findings, the longest, median and shortest outage, then the rest."""
     named = {trial for check in result.checks if check.verdict is not Verdict.PASS for trial in trials_named(check)}
     by_length = sorted(scene.rounds, key=lambda shown: (shown.gap.length_ms if shown.gap else 0.0, shown.number))
     first = [shown for shown in scene.rounds if shown.number in named]
@@ -47,7 +47,7 @@ def in_order_of_interest(scene: Scene, result: Judgement) -> list[Round]:
 
 
 def tell_trial(scene: Scene, shown: Round) -> Told:
-    """The chart of a trial and what happened in it."""
+    """Render the chart and the event list of one trial."""
     name = scene.view.name
     links = {m.at_ns: moment_anchor(scene, m) for m in telling(shown.moments) if expandable(m)}
     outage = _outage(shown)
@@ -62,7 +62,7 @@ def tell_trial(scene: Scene, shown: Round) -> Told:
     summary = el("summary", _line(shown))
     caption = "Zero is the moment of the fault. " + _caption(chart)
     figure = el("figure", drawing(chart.svg, narrow.svg, f"Chart of trial {shown.number}"), el("figcaption", caption))
-    # The id is inside, so that browsers open the section when a link leads here, also without JavaScript.
+    # The ID is on the inner element, so that following a link opens the section even without JavaScript.
     body = el("div", figure, told(scene, shown), id=anchor("t", name, shown.number))
     return Told(shown.number, el("details", summary, body))
 
@@ -82,12 +82,12 @@ def _line(shown: Round) -> list[Markup]:
 
 
 def _untold(shown: Round) -> Markup:
-    """A trial for which there was no room."""
+    """Render the summary line of a trial that has no detail view."""
     return el("div", _line(shown), class_="untold")
 
 
 def section(result: Judgement, scene: Scene | None, trials: Sequence[Told]) -> Markup:
-    """The whole section."""
+    """Render the section of one scenario."""
     name = name_of(result)
     detailed = {trial.number for trial in trials}
     return el(
@@ -119,7 +119,9 @@ def _counts(result: Judgement) -> str:
     )
     if result.resolution_ms is not None:
         text += f" Undisturbed traffic paused for up to {duration(result.resolution_ms)}"
-        text += f", the lab itself was late by up to {duration(result.stall_ms)}." if result.stall_ms else "."
+        text += (
+            f", and the lab's own event loop stalled for up to {duration(result.stall_ms)}." if result.stall_ms else "."
+        )
     return text
 
 
@@ -200,7 +202,7 @@ def _overview(scene: Scene, detailed: set[int]) -> Markup:
 def _both_widths(
     scene: Scene, stretch: Stretch, *, name: str, summary: str, ok_limit: int, links: Mapping[int, str]
 ) -> tuple[Chart, Chart]:
-    """For a wide window, and for a telephone: there fewer dots can be told apart."""
+    """Draw a chart for wide screens, and one with fewer dots for phones."""
     fewer = round(ok_limit * NARROW / WIDTH)
     return (
         draw(scene, stretch, name=name, summary=summary, ok_limit=ok_limit, links=links),
@@ -213,16 +215,16 @@ def _caption(chart: Chart) -> str:
     total = drawn.ok_total + drawn.others_total
     text = f"{chart.operations:,} operations"
     if total < chart.operations:
-        text += f", {total:,} dots that can be told apart"
+        text += f", {total:,} distinct dots"
     if drawn.ok_drawn < drawn.ok_total:
         text += (
-            f"; of the acknowledged ones {drawn.ok_drawn:,} of {drawn.ok_total:,} are drawn, the fastest and slowest "
-            "of every moment among them"
+            f"; {drawn.ok_drawn:,} of {drawn.ok_total:,} acknowledged operations are drawn, including the fastest and "
+            "slowest of each interval"
         )
     if drawn.others_drawn < drawn.others_total:
-        text += f"; of the others {drawn.others_drawn:,} of {drawn.others_total:,} marks, thinned the same way"
+        text += f"; {drawn.others_drawn:,} of {drawn.others_total:,} other operations are drawn, thinned the same way"
     elif drawn.others_total:
-        text += "; every one that failed or is unknown is there"
+        text += "; all failed and unknown operations are drawn"
     return text + "."
 
 
@@ -233,8 +235,8 @@ def _trials(scene: Scene, trials: Sequence[Told]) -> Markup | None:
     note = None
     if missing:
         note = (
-            f"{missing} of {len(scene.rounds)} cannot be opened, to keep this file small; those that a finding names, "
-            "the longest, the median and the shortest can. All are in the evidence."
+            f"{missing} of {len(scene.rounds)} trials cannot be opened, to keep this file small. Trials mentioned in a "
+            "finding and those with the longest, median and shortest outage have priority. All are in the evidence."
         )
     told_in_full = {trial.number: trial.html for trial in trials}
     every = [told_in_full.get(shown.number) or _untold(shown) for shown in scene.rounds]
@@ -242,7 +244,9 @@ def _trials(scene: Scene, trials: Sequence[Told]) -> Markup | None:
         [
             el("h3", "Trials"),
             el(
-                "p", "With the longest time without an acknowledged write. Open one to see it in detail.", class_="note"
+                "p",
+                "Each row shows the longest time without an acknowledged write. Open a trial for details.",
+                class_="note",
             ),
             el("p", note, class_="note") if note else None,
             el("div", every, class_="trials"),
@@ -257,7 +261,7 @@ def _legend() -> Markup:
         ("u", "M7 3l3 5.2h-6z", "outcome unknown"),
         ("mf", "M3 3h8l-4 7z", "fault"),
         ("m", "M4 2.5l7 7m0-7l-7 7", "process ended"),
-        ("m", "M4 1.5l7 4.5l-7 4.5z", "started, or goes on"),
+        ("m", "M4 1.5l7 4.5l-7 4.5z", "started or resumed"),
     )
     items: list[Child] = [
         el("li", el("svg", el("path", class_=class_, d=path), viewBox="0 0 14 12", aria_hidden="true"), text)
@@ -272,7 +276,7 @@ def _legend() -> Markup:
                 viewBox="0 0 14 12",
                 aria_hidden="true",
             ),
-            "a fault's window",
+            "fault window",
         )
     )
     return el("ul", items, class_="legend")
@@ -282,5 +286,5 @@ LEGEND = _legend()
 
 
 def detailed_numbers(told_by_scenario: Mapping[str, Sequence[Told]]) -> dict[str, set[int]]:
-    """For each scenario, the trials that are told in full."""
+    """Return, for each scenario, the numbers of the trials that have a detail view."""
     return {name: {trial.number for trial in trials} for name, trials in told_by_scenario.items()}

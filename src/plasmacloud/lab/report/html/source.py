@@ -1,8 +1,8 @@
-"""What the page shows of one scenario, loaded from its directory: as much as there is, and no more.
+"""Tolerant loading of one scenario's evidence for the HTML report.
 
-The judge insists on every file and every field; the page does not. It reads what it knows how to draw and ignores the
-rest, so that a scenario that records other things, or fewer, is still shown. Files of operations are recognised by the
-shape of their lines, logs by their names.
+Unlike evaluation, the page does not require every file and field. It reads what it can draw and ignores the rest, so
+that scenarios that record different data are still shown. Operation files are recognised by the shape of their lines,
+and logs by their names.
 """
 
 from collections.abc import Iterable
@@ -17,13 +17,13 @@ from plasmacloud.lab.report.html.logs import LogLine, WallClock, read_log
 
 T = TypeVar("T")
 _KINDS = {"history": "write", "reads": "read", "registers": "contended"}
-"""What the operations of a file are called; those of another by the name of the file."""
+"""The operation label for each file name. Other files use their own name as the label."""
 MAX_LOG_BYTES = 8 * 2**20
-"""Of each log; the middle of a longer one is left out."""
+"""The size limit for each log. The middle of a longer log is omitted."""
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """One operation of a client, as far as a drawing needs it. Times as in the history."""
+    """The fields of a client operation that charts need. Times are as in the history."""
 
     invoke_ns: int
     return_ns: int
@@ -42,7 +42,7 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """One answer of a node about itself; ``error`` when it gave none."""
+    """One status response of a node. ``error`` is set if the node did not respond."""
 
     at_ns: int
     node: str
@@ -53,7 +53,7 @@ class Sample(msgspec.Struct, frozen=True):
 
 
 class Moment(msgspec.Struct, frozen=True):
-    """One event of whatever kind, with its facts as they were written."""
+    """An event of any kind, with its fields as recorded."""
 
     at_ns: int
     kind: str
@@ -62,7 +62,7 @@ class Moment(msgspec.Struct, frozen=True):
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """Whom it is about."""
+        """The nodes that the event concerns."""
         several = self.facts.get("nodes")
         if isinstance(several, list):
             return tuple(str(node) for node in several)
@@ -71,13 +71,13 @@ class Moment(msgspec.Struct, frozen=True):
 
 
 class Timers(msgspec.Struct, frozen=True):
-    """What the page needs of the target's traits."""
+    """The target traits that the page needs."""
 
     election_timeout_ms: float = 0
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What the page needs of the plan."""
+    """The plan settings that the page needs."""
 
     traits: Timers = Timers()
 
@@ -88,7 +88,7 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class View(msgspec.Struct, frozen=True):
-    """All that is drawn of one scenario. ``name`` is TARGET/SCENARIO; lists are in the order of time."""
+    """The loaded data of one scenario. ``name`` is TARGET/SCENARIO, and the lists are sorted by time."""
 
     name: str
     settings: Settings
@@ -99,7 +99,7 @@ class View(msgspec.Struct, frozen=True):
 
     @property
     def span_ns(self) -> tuple[int, int]:
-        """From the first to the last observation; (0, 0) when there is none."""
+        """The times of the first and last observation, or (0, 0) if there is none."""
         times = [moment.at_ns for moment in self.moments]
         times += [attempt.invoke_ns for attempt in self.attempts]
         times += [attempt.return_ns for attempt in self.attempts]
@@ -107,7 +107,7 @@ class View(msgspec.Struct, frozen=True):
 
 
 def load_view(directory: Path, name: str, run: RunInfo) -> View:
-    """Load what can be shown. What is missing or cannot be read is left out: that it is so, the judge says."""
+    """Load a scenario's data, skipping anything missing or unreadable. Evaluation reports such problems."""
     clock = WallClock.of(run)
     attempts: list[Attempt] = []
     for path in sorted(directory.glob("*.jsonl")):
@@ -150,7 +150,7 @@ def _settings(path: Path) -> Settings:
 
 
 def _lines(path: Path, kind: type[T]) -> list[T]:
-    """The lines that are what they should be."""
+    """Decode the lines of a file as ``kind``, skipping those that do not match."""
     try:
         lines: Iterable[bytes] = path.read_bytes().splitlines()
     except OSError:

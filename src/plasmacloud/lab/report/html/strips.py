@@ -1,7 +1,7 @@
-"""Distributions as they are: one dot for each trial on a logarithmic axis, the median and the limit marked.
+"""Strip plots of distributions: one dot per trial on a logarithmic axis, with the median and the limit marked.
 
-With ten or twenty values there is nothing to summarise: the reader sees them all. The same drawing, with its own
-colours, is written as a file of its own for other documents.
+With only ten or twenty values, showing all of them is clearer than a summary. The plot can also be written as a
+standalone SVG file for other documents.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ _TEXT_CHARACTER_PX = 7.2
 
 
 class _Layout(msgspec.Struct, frozen=True):
-    """Where a row has its dots: between ``left`` and ``right``, ``down`` pixels below the line of its texts."""
+    """The layout of a row: its dots lie between ``left`` and ``right``, ``down`` pixels below its labels."""
 
     width: float
     left: float
@@ -34,7 +34,7 @@ _NARROW = _Layout(width=NARROW, left=12.0, right=NARROW - 12.0, row=54.0, down=2
 
 
 class Strip(msgspec.Struct, frozen=True):
-    """One row. Values and the limit in milliseconds; ``note`` stands in front of the name, for those compared with."""
+    """One row of a strip plot. The values and the limit are in milliseconds."""
 
     name: str
     values: list[float]
@@ -44,7 +44,7 @@ class Strip(msgspec.Struct, frozen=True):
 
 
 def draw_strips(strips: Sequence[Strip], *, title: str, narrow: bool = False) -> Markup:
-    """The rows over one axis. ``narrow``: with their texts above the dots."""
+    """Draw the rows on a shared axis. With ``narrow``, the labels are placed above the dots."""
     layout = _NARROW if narrow else _BROAD
     height = _HEAD + layout.row * len(strips) + _AXIS
     bottom = height - _AXIS
@@ -65,7 +65,7 @@ def draw_strips(strips: Sequence[Strip], *, title: str, narrow: bool = False) ->
 
 
 def standalone(strips: Sequence[Strip], *, title: str, subtitle: str) -> str:
-    """The same as a file: with a title, its own colours for light and dark, and nothing from anywhere else."""
+    """Return the plot as a self-contained SVG document with a title and light and dark colours."""
     inner = draw_strips(strips, title=title)
     height = 46 + _HEAD + _BROAD.row * len(strips) + _AXIS
     document = el(
@@ -138,7 +138,7 @@ def _row(strip: Strip, x: Log, line: float, layout: _Layout) -> Markup:
 
 
 def drawn_values(values: Sequence[float]) -> list[float]:
-    """All values, or so many quantiles of them, the extremes among them."""
+    """Return all values, or `MAX_DOTS` quantiles plus the minimum if there are too many."""
     if len(values) <= MAX_DOTS:
         return sorted(values)
     return [min(values), *(nearest_rank(values, (index + 1) / MAX_DOTS) for index in range(MAX_DOTS))]

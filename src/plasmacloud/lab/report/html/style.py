@@ -1,4 +1,4 @@
-"""The page's style and script, kept in files of their own, and the policy that lets nothing else in."""
+"""The page's stylesheet and script, and the Content Security Policy that blocks everything else."""
 
 import base64
 import hashlib
@@ -14,16 +14,16 @@ def _text(name: str, package: str = "plasmacloud.lab.report.html") -> str:
 
 COLOURS = _text("colours.css", "plasmacloud.base")
 SVG_STYLE = COLOURS + _text("figures.css")
-"""What a figure needs to stand alone."""
+"""The styles that a standalone figure needs."""
 
 PAGE_STYLE: Markup = trusted(SVG_STYLE + _text("report.css") + counterexample_style())
 SCRIPT: Markup = trusted(_text("report.js"))
 
 
 def policy() -> str:
-    """Nothing may be loaded from anywhere; of what is in the page, only this style and this script count.
+    """Return a policy that forbids loading any resource and allows only the page's own style and script.
 
-    Content Security Policy Level 3, hashes: https://www.w3.org/TR/CSP3/#framework-directive-source-list
+    See Content Security Policy Level 3, hashes: https://www.w3.org/TR/CSP3/#framework-directive-source-list
     """
     return "; ".join(
         (

@@ -1,4 +1,4 @@
-"""The answer in a few numbers, each beside the limit that it was held against."""
+"""The summary tiles: the key figures of a run, each shown with its limit."""
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
@@ -20,11 +20,11 @@ from plasmacloud.verify.statistics import max_coverage, summarize
 
 OUTAGE = "rto_ms"
 LEAST_PAUSE_MS = 20.0
-"""A shorter time without an acknowledged write is put down to the cadence of the clients."""
+"""A shorter gap between acknowledged writes is attributed to the pacing of the clients."""
 
 
 class Tile(msgspec.Struct, frozen=True):
-    """One number, or several with their names. ``verdict`` None: nothing to hold it against."""
+    """One figure, or several labelled ones. ``verdict`` is None if there is no limit to compare with."""
 
     title: str
     big: str | Sequence[tuple[str, str]]
@@ -34,7 +34,7 @@ class Tile(msgspec.Struct, frozen=True):
 
 
 def tiles(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> Markup:
-    """All tiles, of what counts for the verdict."""
+    """Render all tiles, excluding reference results."""
     subjects = [result for result in results if not result.reference]
     vms = [result for result in subjects if is_of_vms(result)]
     stores = [result for result in subjects if not is_of_vms(result)]
@@ -72,7 +72,7 @@ def _render(tile: Tile) -> Markup:
 
 
 def _hosts(result: Judgement, scenes: Mapping[str, Scene]) -> Tile:
-    """What became of VMs whose host was hit, and what the time went into."""
+    """Return the tile with the outage of VMs whose host failed, split into phases."""
     title = f"{result.scenario}: until {SUITES[result.scenario].outage_ends}"
     times = result.distributions.get(OUTAGE)
     if not times:
@@ -80,7 +80,7 @@ def _hosts(result: Judgement, scenes: Mapping[str, Scene]) -> Tile:
     summary = summarize(times)
     parts = [(part, result.distributions[part]) for part in PARTS if result.distributions.get(part)]
     split = ", ".join(f"{metric_words(part)} {duration(summarize(values).p50)}" for part, values in parts)
-    sub = f"over {_faults(summary.n)}" + (f"; medians of the parts: {split}" if split else "")
+    sub = f"over {_faults(summary.n)}" + (f"; median of each phase: {split}" if split else "")
     big = [("median", duration(summary.p50)), ("longest", duration(summary.maximum))]
     return Tile(title, big, sub, _closest([result], scenes), result.verdict)
 
@@ -113,7 +113,7 @@ def _faults(count: int) -> str:
 
 
 def _closest(measured: Sequence[Judgement], scenes: Mapping[str, Scene]) -> str:
-    """How near the nearest came to its limit."""
+    """Describe the result that came closest to its outage limit."""
     shares = []
     for result in measured:
         limit = limit_ms(scenes.get(name_of(result)), OUTAGE)
@@ -151,18 +151,19 @@ def _availability(subjects: Sequence[Judgement], scenes: Mapping[str, Scene]) ->
             down, load = down + one, load + two
             faults += sum(window.fault for window in scene.windows)
     if not load:
-        return Tile(title, "–", "no write was tried", "not measured in this run")
+        return Tile(title, "–", "no write was attempted", "not measured in this run")
     share = 1 - down / load
     big = "100 %" if down == 0 else f"{min(share, 0.9999):.2%}".replace("%", " %")
     often = f", a fault every {duration(load / faults)}" if faults else ", no faults"
-    sub = f"of {duration(load)} under load{often}; {ok:,} of {tried:,} writes tried were acknowledged"
+    sub = f"of {duration(load)} under load{often}; {ok:,} of {tried:,} attempted writes were acknowledged"
     return Tile(title, big, sub, "no limit set")
 
 
 def interruptions_ms(attempts: Sequence[Attempt], least_ms: float) -> tuple[float, float]:
-    """How long, from the first write to the last, none was acknowledged although some were tried; and the whole time.
+    """Return the time in which writes were attempted but none was acknowledged, and the total time under load.
 
-    Pauses of less than ``least_ms`` do not count. ``attempts`` are in the order in which they were sent."""
+    Gaps shorter than ``least_ms`` are ignored. ``attempts`` must be sorted by send time.
+    """
     writes = [attempt for attempt in attempts if attempt.kind == "write"]
     if not writes:
         return 0.0, 0.0
@@ -176,7 +177,7 @@ def interruptions_ms(attempts: Sequence[Attempt], least_ms: float) -> tuple[floa
             next_sent = next(sent, None)
         if (right - left) / 1e6 < least_ms:
             continue
-        # While nothing was sent the clients rested, and nobody was refused anything.
+        # Time in which the clients sent nothing is idle time, not downtime.
         rest = (right if next_sent is None or next_sent >= right else next_sent) - left
         if rest / 1e6 < least_ms:
             rest = 0
@@ -208,9 +209,9 @@ def _leadership(subjects: Sequence[Judgement], scenes: Mapping[str, Scene]) -> T
     count = sum(map(len, reigns))
     verdict = _of_checks(subjects, _is_leadership)
     if not count:
-        return Tile("Elections", "–", "no node named a leader", "not measured in this run", verdict)
+        return Tile("Elections", "–", "no node reported a leader", "not measured in this run", verdict)
     faults = sum(window.fault for result in subjects for window in scenes[name_of(result)].windows)
-    sub = f"leaders named by the nodes themselves; {_faults(faults)} injected"
+    sub = f"leaders reported by the nodes; {_faults(faults)} injected"
     limit = "limit: one leader in each term" if any(term for each in reigns for _, term in each) else "no limit set"
     return Tile("Elections", f"{count:,}", sub, limit, verdict)
 

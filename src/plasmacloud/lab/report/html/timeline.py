@@ -1,7 +1,6 @@
-"""What happened when, put together from events and status answers: windows, lives of processes, reigns. Pure.
+"""The timeline derived from events and status responses: fault windows, process states and leader terms. No I/O.
 
-Times are CLOCK_MONOTONIC nanoseconds. Kinds of events that are not known here lose nothing: they appear in the list of
-what happened with the facts that they carry.
+Times are CLOCK_MONOTONIC nanoseconds. Events of unknown kinds still appear in the event list, with their raw fields.
 """
 
 import contextlib
@@ -19,11 +18,11 @@ _CLOSING = ("window-closed", "service-resumed", "caught-up")
 _ENDING = ("process-ended", "removed-ended", "unexpected-exit")
 CUT = "cut off"
 _TALK = ("loop-stall", "leader-seen", "node-started")
-"""Said often, and elsewhere already; left out of the list of what happened where something more telling stands."""
+"""Frequent events that are shown elsewhere, and are therefore normally omitted from the event list."""
 
 
 class Window(msgspec.Struct, frozen=True):
-    """A time that is shaded: from a fault until its effects are over, or a time in which nothing may change."""
+    """A shaded interval: from a fault until recovery, or a hold period in which nothing may change."""
 
     begin_ns: int
     end_ns: int
@@ -33,7 +32,7 @@ class Window(msgspec.Struct, frozen=True):
 
 
 class Span(msgspec.Struct, frozen=True):
-    """A part of the life of a process. ``state``: running, or frozen."""
+    """An interval in which a process was in one ``state``: running, frozen or cut off."""
 
     begin_ns: int
     end_ns: int
@@ -41,7 +40,7 @@ class Span(msgspec.Struct, frozen=True):
 
 
 class Reign(msgspec.Struct, frozen=True):
-    """A time in which the nodes named one leader in one term. ``leader`` is a node's name where it is known."""
+    """An interval in which the nodes reported one leader and term. ``leader`` is the node's name, if known."""
 
     begin_ns: int
     end_ns: int
@@ -50,7 +49,7 @@ class Reign(msgspec.Struct, frozen=True):
 
 
 class Round(msgspec.Struct, frozen=True):
-    """One trial: when its first fault was injected, and the part of the time axis that shows it."""
+    """One trial, with the time of its first fault and the range of the time axis that shows it."""
 
     number: int
     label: str
@@ -62,14 +61,14 @@ class Round(msgspec.Struct, frozen=True):
 
 
 def describe_fault(moment: Moment) -> str:
-    """``kill n2``."""
+    """Return a short label such as ``kill n2``."""
     name = str(moment.facts.get("fault", "fault"))
     nodes = moment.nodes
     return f"{name} {', '.join(nodes[:3])}{' …' if len(nodes) > 3 else ''}" if nodes else name
 
 
 def windows(view: View) -> list[Window]:
-    """Faults, from the injection to the close of their window; and times in which nothing may change."""
+    """Return the fault windows and the hold periods."""
     end_ns = view.span_ns[1]
     found: list[Window] = []
     hold: Moment | None = None
@@ -89,7 +88,7 @@ def windows(view: View) -> list[Window]:
 
 
 def lives(view: View) -> dict[str, list[Span]]:
-    """For each node, when its process ran, when it was frozen, and when it was cut off from others."""
+    """Return, for each node, the intervals in which it was running, frozen or partitioned."""
     end_ns = view.span_ns[1]
     spans: dict[str, list[Span]] = {}
     since: dict[str, int] = {}
@@ -114,7 +113,7 @@ def lives(view: View) -> dict[str, list[Span]]:
 
 
 def reigns(samples: Sequence[Sample]) -> list[Reign]:
-    """Who led, as the node with the highest term said last; a time in which it named nobody is left out."""
+    """Return the leader over time, as last reported by the node with the highest term. Omit leaderless periods."""
     names = {sample.member: sample.node for sample in samples if sample.member}
     latest: dict[str, Sample] = {}
     changes: list[tuple[int, int, int]] = []
@@ -137,12 +136,12 @@ def reigns(samples: Sequence[Sample]) -> list[Reign]:
 
 
 def acknowledged_ns(attempts: Sequence[Attempt]) -> list[int]:
-    """When writes were acknowledged, ascending."""
+    """Return the acknowledgement times of all writes in ascending order."""
     return sorted(a.return_ns for a in attempts if a.outcome == "ok" and a.kind == "write")
 
 
 def rounds(view: View) -> list[Round]:
-    """All trials in which a fault was injected, in order."""
+    """Return all trials in which a fault was injected, in order."""
     by_trial: dict[int, list[Moment]] = {}
     for moment in view.moments:
         if moment.trial:
@@ -165,7 +164,7 @@ def rounds(view: View) -> list[Round]:
 
 
 def telling(moments: Sequence[Moment]) -> list[Moment]:
-    """The moments worth a line: what is said elsewhere already is left out."""
+    """Return the events to list, omitting those that are already shown elsewhere."""
     started_again = {m.facts.get("new_pid") for m in moments if m.kind == "node-restarted"}
     return [
         moment
@@ -176,18 +175,18 @@ def telling(moments: Sequence[Moment]) -> list[Moment]:
 
 _SAYS = {
     "node-started": "{node} started (process {pid})",
-    "leader-seen": "all name {node} as leader, term {term}",
+    "leader-seen": "all nodes report {node} as leader, term {term}",
     "trial-began": "trial begins; {leader} leads, term {term}",
     "process-ended": "{node} (process {pid}) ended, {status}",
     "window-closed": "the fault's window closes",
     "node-restarted": "{node} restarted (process {old_pid} → {new_pid})",
-    "node-thawed": "{node} goes on after {frozen_ms:.0f} ms frozen",
+    "node-thawed": "{node} resumed after {frozen_ms:.0f} ms frozen",
     "cut-ended": "{node} is connected again: {fault} lasted {lasted_ms:.0f} ms",
     "memory-used": "{node} has {resident_kib:,} KiB in memory",
-    "hold-began": "from here on nothing may change",
-    "hold-ended": "until here nothing may have changed",
-    "loop-stall": "the lab itself was late by {late_ms:.0f} ms",
-    "unexpected-exit": "{node} (process {pid}) ended on its own, {status}",
+    "hold-began": "hold period begins: nothing may change",
+    "hold-ended": "hold period ends",
+    "loop-stall": "the lab's event loop stalled for {late_ms:.0f} ms",
+    "unexpected-exit": "{node} (process {pid}) exited unexpectedly, {status}",
     "stopped": "stopped by the {cause}: {reason}",
     "note": "{text}",
     "membership-changed": "{node} {change} after {took_ms:.0f} ms",
@@ -197,7 +196,7 @@ _SIGNALS = {-1: "SIGHUP", -2: "SIGINT", -6: "SIGABRT", -9: "SIGKILL", -11: "SIGS
 
 
 def describe(moment: Moment) -> str:
-    """One line about an event; one of an unknown kind is told by its facts."""
+    """Describe an event in one line. An event of an unknown kind is shown with its raw fields."""
     facts = dict(moment.facts)
     status = facts.get("status")
     if isinstance(status, int):
@@ -218,14 +217,14 @@ def describe(moment: Moment) -> str:
             waited = float(facts.get("waited_ms", 0))
             who = ", ".join(map(str, facts.get("behind") or ()))
             return (
-                f"every node has everything, {waited:.0f} ms later"
+                f"all nodes caught up {waited:.0f} ms later"
                 if facts.get("ok")
                 else (f"behind after {waited:.0f} ms: {who}")
             )
         case "unsynced-dropped":
             with contextlib.suppress(msgspec.ValidationError):
                 return f"{facts.get('node')}: {describe_dropped(msgspec.convert(facts, Dropped))}"
-        case "leader-seen" if facts.get("term") == 0:  # a service that counts no terms, and may have no leader
+        case "leader-seen" if facts.get("term") == 0:  # a service without terms, which may have no leader
             return f"{facts['node']} leads" if facts.get("node") else "every node is ready"
         case "trial-began" if facts.get("term") == 0:
             return f"trial begins; {facts['leader']} leads" if facts.get("leader") else "trial begins"

@@ -1,4 +1,4 @@
-"""What happened in one trial, line by line; a line opens the operations and the log lines around its moment."""
+"""The event list of one trial. Each entry expands to show the operations and log lines around that time."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
@@ -29,17 +29,17 @@ _MAX_ERROR = 110
 
 
 def told(scene: Scene, shown: Round) -> Markup:
-    """All moments of a trial worth a line."""
+    """Render the event list of a trial."""
     return el("ol", [_moment(scene, shown, moment) for moment in telling(shown.moments)], class_="told")
 
 
 def moment_anchor(scene: Scene, moment: Moment) -> str:
-    """Where a moment is told."""
+    """Return the anchor of an event's details."""
     return anchor("m", scene.view.name, moment.trial, moment.at_ns)
 
 
 def expandable(moment: Moment) -> bool:
-    """Whether a moment has operations and logs worth a look."""
+    """Return whether an event expands to show operations and log lines."""
     return moment.kind not in _PLAIN
 
 
@@ -55,7 +55,7 @@ def _moment(scene: Scene, shown: Round, moment: Moment) -> Markup:
 
 
 def relative(at_ns: int, origin_ns: int) -> str:
-    """``+12.3 ms`` after the fault."""
+    """Format a time relative to the fault, such as ``+12.3 ms``."""
     ms = (at_ns - origin_ns) / 1e6
     if ms == 0:
         return "0"
@@ -65,13 +65,13 @@ def relative(at_ns: int, origin_ns: int) -> str:
 def _excerpt(scene: Scene, shown: Round, moment: Moment) -> Iterator[Markup]:
     attempts, in_flight = nearby(scene.view.attempts, moment.at_ns)
     if attempts:
-        caption = f"Operations around this moment; under way: {in_flight:,}"
+        caption = f"Operations around this moment; in flight: {in_flight:,}"
         yield operations(attempts, shown.fault_ns, caption)
     else:
         yield el("p", "No operation was recorded within a second of this moment.", class_="note")
     lines, more = around(scene.view.logs, moment.at_ns, _LOG_BEFORE_NS, _LOG_AFTER_NS, _LOG_LINES)
     if not lines:
-        yield el("p", "No process logged anything just then.", class_="note")
+        yield el("p", "No process logged anything around this moment.", class_="note")
         return
     rows = [
         el("tr", el("td", relative(line.at_ns, shown.fault_ns)), el("td", log), el("td", line.text))
@@ -82,8 +82,11 @@ def _excerpt(scene: Scene, shown: Round, moment: Moment) -> Iterator[Markup]:
 
 
 def nearby(attempts: Sequence[Attempt], at_ns: int) -> tuple[list[Attempt], int]:
-    """The last to end before a moment, some under way (those that went wrong first), the first sent after it; in the
-    order in which they were sent. Also how many were under way. ``attempts`` are in that order."""
+    """Return a sample of the operations around ``at_ns``, and the number that were in flight.
+
+    The sample holds the last operations to finish before that time, some in flight (unsuccessful ones preferred), and
+    the first sent after it. Both ``attempts`` and the sample are sorted by send time.
+    """
     first = bisect_left(attempts, at_ns - _SEARCH_NS, key=_invoked)
     between = bisect_right(attempts, at_ns, key=_invoked)
     sent = attempts[first:between]
@@ -101,7 +104,7 @@ def _invoked(attempt: Attempt) -> int:
 
 
 def operations(attempts: Sequence[Attempt], origin_ns: int, caption: str) -> Markup:
-    """A table of operations, times relative to ``origin_ns``."""
+    """Render a table of operations, with times relative to ``origin_ns``."""
     head = ("sent", "took", "client", "node", "operation", "outcome")
     return table(head, [_operation(attempt, origin_ns) for attempt in attempts], caption=caption, numeric=(0, 1))
 

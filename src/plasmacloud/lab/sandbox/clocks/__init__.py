@@ -1,1 +1,1 @@
-"""Wall clocks of single processes that jump, while those of the machine and of everybody else go on."""
+"""Shifting the wall clock of individual processes without affecting the rest of the machine."""
