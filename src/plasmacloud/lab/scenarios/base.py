@@ -1,4 +1,4 @@
-"""What a scenario is: how it drives the rig, and how its evidence is judged. The two share nothing but the evidence."""
+"""The base class of scenarios. Driving the rig and evaluating the result share nothing but the evidence."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -10,20 +10,26 @@ from plasmacloud.verify.checks import Check
 
 
 class Scenario(ABC):
-    """One experiment. ``thresholds``: defaults by name, in the unit of the name; the plan may override them.
-    ``spares``: nodes beyond those of the plan, for members that come and go. ``upgrades``: it begins with the last
-    release of the target. ``watches``: it needs a target with watches and leases. ``cuts``: it cuts nodes off, where
-    that is possible; ``only_cuts``: it is about nothing else. ``syncs``: syncs of its nodes fail;
-    ``small_disks``: they have no space left; ``clocks``: their clocks are wrong. ``any_node``: for targets whose leader
-    nobody can name, and for others when it is asked for. ``when_asked``: only run by its name. ``rate_max_per_s``: more
-    writes would only get in the way of what it is about. ``op_timeout_min_ms``: a write may well take so long."""
+    """One experiment, with class attributes that describe its requirements.
+
+    - ``thresholds``: default thresholds, each in the unit that its name ends with. The plan may override them.
+    - ``spares``: the number of extra nodes, for membership changes.
+    - ``upgrades``: it starts on the target's previous release.
+    - ``watches``: it needs a target with watches and leases.
+    - ``cuts``: it partitions the network where possible. ``only_cuts``: it cannot run without partitions.
+    - ``syncs``, ``small_disks``, ``clocks``: it makes syncs fail, fills disks, or shifts clocks.
+    - ``any_node``: it runs by default only on targets whose leader is unknown.
+    - ``when_asked``: it runs only when requested by name.
+    - ``rate_max_per_s``: the highest write rate that does not interfere with the experiment.
+    - ``op_timeout_min_ms``: the lowest client timeout, for scenarios in which writes are expected to be slow.
+    """
 
     name: str
     must_hold: str
     default_trials: int
     thresholds: ClassVar[Mapping[str, float]]
     only_on: ClassVar[str] = ""
-    """The one target that it is for."""
+    """The name of the only target that the scenario applies to, if it is restricted."""
     spares: ClassVar[int] = 0
     upgrades: ClassVar[bool] = False
     watches: ClassVar[bool] = False
@@ -31,7 +37,7 @@ class Scenario(ABC):
     only_cuts: ClassVar[bool] = False
     syncs: ClassVar[bool] = False
     cuts_power: ClassVar[bool] = False
-    """Its nodes lose power, so their unsynced writes are tracked where this machine allows it."""
+    """Whether the nodes lose power. Their unsynced writes are then tracked, if this machine allows it."""
     small_disks: ClassVar[bool] = False
     clocks: ClassVar[bool] = False
     any_node: ClassVar[bool] = False
@@ -41,12 +47,12 @@ class Scenario(ABC):
 
     @abstractmethod
     async def drive(self, rig: Rig) -> None:
-        """Do it: effects only. Raises `WaitedTooLong` when the target does not reach a state that it must reach."""
+        """Execute the scenario's steps. Raises `WaitedTooLong` if the target does not reach a required state."""
 
     @abstractmethod
     def judge(self, case: Case) -> list[Check]:
-        """Checks of the evidence, most important first. Pure."""
+        """Return the checks of the evidence, most important first, without side effects."""
 
     @abstractmethod
     def distributions(self, case: Case) -> dict[str, list[float]]:
-        """What was measured once per trial or write, by name with unit. Pure."""
+        """Return the per-trial and per-write measurements, keyed by a name that includes the unit."""

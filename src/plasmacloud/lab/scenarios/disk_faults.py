@@ -1,6 +1,6 @@
-"""disk-full, slow-disk, fsync-error and torn-write: the disk of a node does not do what the node relies on.
+"""The disk-full, slow-disk, fsync-error and torn-write scenarios, which inject disk faults on one node.
 
-The leader's first, then a follower's.
+Each fault hits the leader first, then a follower.
 """
 
 from plasmacloud.lab.faults.base import Fault
@@ -9,35 +9,33 @@ from plasmacloud.lab.scenarios.sustained_fault import OneNodeScenario
 
 
 class DiskFullScenario(OneNodeScenario):
-    """It has space again after a while."""
+    """Fills a node's disk, and frees the space again after a while."""
 
     name = "disk-full"
     small_disks = True
-    must_hold = "no space is left for a node, then there is some again: service goes on, nothing is lost"
+    must_hold = "a node's disk is temporarily full: service continues, nothing is lost"
 
     def of(self, node: str, trial: int) -> Fault:
         return DiskFull(node)
 
 
 class SlowDiskScenario(OneNodeScenario):
-    """As when somebody else uses the disk, too."""
+    """Delays a node's syncs, as if another workload shared its disk."""
 
     name = "slow-disk"
     syncs = True
-    must_hold = "each sync of a node takes 100 ms longer: service goes on, nothing is lost"
+    must_hold = "each sync of a node takes 100 ms longer: service continues, nothing is lost"
 
     def of(self, node: str, trial: int) -> Fault:
         return SlowDisk(node)
 
 
 class SyncError(OneNodeScenario):
-    """What nearly everybody has got wrong once: to try again."""
+    """Fails one sync, to catch the common mistake of retrying fsync and trusting its success."""
 
     name = "fsync-error"
     syncs = cuts_power = True
-    must_hold = (
-        "a sync fails, what it was for is lost, and the next one says that all is well: nothing acknowledged is lost"
-    )
+    must_hold = "a sync fails and loses its data, and the next sync reports success: no acknowledged write is lost"
 
     def of(self, node: str, trial: int) -> Fault:
         return FailedSync(node)
@@ -48,9 +46,7 @@ class TornWriteScenario(OneNodeScenario):
 
     name = "torn-write"
     syncs = cuts_power = True
-    must_hold = (
-        "the power of a node goes when half of a write is on its disk: it comes back, nothing acknowledged is lost"
-    )
+    must_hold = "a node loses power halfway through a disk write: it recovers, no acknowledged write is lost"
 
     def of(self, node: str, trial: int) -> Fault:
         return TornWrite(node)

@@ -1,4 +1,4 @@
-"""The shape that most scenarios share: steady writes, a fault, wait for service, undo, catch up, read back, again."""
+"""The trial loop that most scenarios share: write, inject a fault, wait for service, undo, catch up, read back."""
 
 from collections.abc import Callable
 
@@ -24,15 +24,18 @@ MakeFault = Callable[[Rig, Leadership], Fault]
 
 
 async def start_under_load(rig: Rig) -> None:
-    """A running cluster with a leader, and the clients writing."""
+    """Start the cluster, wait for a leader, and start the workload."""
     await rig.start()
     await rig.stable(timeout=START_DEADLINE_S)
     rig.workload.start()
 
 
 async def one_trial(rig: Rig, number: int, make_fault: MakeFault, *, restart_at_once: bool = False) -> None:
-    """One repetition. ``restart_at_once``: there can be no service before the victims run again, which is always so
-    when nobody survives."""
+    """Run one trial.
+
+    With ``restart_at_once``, or if no node survives, the fault is undone immediately, because service cannot resume
+    until the affected nodes run again.
+    """
     leadership = await rig.begin_trial(number)
     fault = make_fault(rig, leadership)
     fault_ns = await fault.inject(rig)
@@ -46,12 +49,12 @@ async def one_trial(rig: Rig, number: int, make_fault: MakeFault, *, restart_at_
 
 
 class FailoverScenario(Scenario):
-    """A fault on running processes, repeated; subclasses say which fault."""
+    """A scenario that repeats one fault on a running cluster. Subclasses provide the fault."""
 
     restart_at_once = False
 
     def fault(self, rig: Rig, leadership: Leadership) -> Fault:
-        """The fault of one trial."""
+        """Return the fault for one trial."""
         raise NotImplementedError
 
     async def drive(self, rig: Rig) -> None:
@@ -72,7 +75,7 @@ class FailoverScenario(Scenario):
         ]
 
     def own_checks(self, case: Case) -> list[Check]:
-        """Checks beyond the common ones."""
+        """Return the scenario's checks in addition to the common ones."""
         return []
 
     def distributions(self, case: Case) -> dict[str, list[float]]:

@@ -1,4 +1,4 @@
-"""follower-kill: a follower crashes under load. Nobody should notice."""
+"""follower-kill: a follower crashes under load, which clients should not notice."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -13,10 +13,10 @@ from plasmacloud.verify.checks import Check
 
 
 class FollowerKill(FailoverScenario):
-    """SIGKILL of a follower, drawn at random."""
+    """Sends SIGKILL to a random follower."""
 
     name = "follower-kill"
-    must_hold = "SIGKILL of a follower: writes do not pause, neither then nor when it comes back and catches up"
+    must_hold = "SIGKILL of a follower: writes do not pause, either at the crash or while the node catches up"
     default_trials = 10
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 1000, "return_gap_max_ms": 1000, "rejoin_max_ms": 30_000}
 

@@ -11,7 +11,7 @@ from plasmacloud.lab.scenarios.failover import FailoverScenario
 
 
 class LeaderKill(FailoverScenario):
-    """SIGKILL of the leader."""
+    """Sends SIGKILL to the leader."""
 
     name = "leader-kill"
     must_hold = "SIGKILL of the leader under load: writes succeed again in time, nothing is lost, the node rejoins"

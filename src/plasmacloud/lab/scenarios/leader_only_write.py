@@ -1,6 +1,6 @@
-"""leader-only-write: writes sent to followers are forwarded or refused by name, never applied twice.
+"""leader-only-write: a write to a follower is forwarded or rejected with the leader's name, and never applied twice.
 
-The clients write to followers only, and go on while leadership moves from one node to another.
+The clients write only to followers, and keep writing while leadership moves to another node.
 """
 
 import asyncio
@@ -30,16 +30,16 @@ from plasmacloud.verify.history import Op, Outcome
 
 STEADY_S = 0.5
 SILENT_SHARE_MAX = 0.1
-"""Writes that a follower did not answer in time; more of them, and the check says nothing about followers."""
+"""The largest fraction of writes that may time out on followers before the check becomes inconclusive."""
 
 _NAMES_LEADER = re.compile(r"not leader|leader is|leader=", re.IGNORECASE)
 
 
 class LeaderOnlyWrite(Scenario):
-    """Write through followers while leadership moves."""
+    """Writes through followers while leadership moves."""
 
     name = "leader-only-write"
-    must_hold = "a write to a follower is forwarded, or refused naming the leader; never applied twice"
+    must_hold = "a write to a follower is forwarded, or rejected with the leader's name; it is never applied twice"
     default_trials = 5
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000}
 
@@ -71,7 +71,7 @@ class LeaderOnlyWrite(Scenario):
 
 
 def check_followers_answer(case: Case) -> Check:
-    """Between trial begin and leadership change every write to a follower is accepted, or refused naming the leader."""
+    """Check that before the leadership change, followers accept each write or reject it with the leader's name."""
     steady: list[Op] = []
     for trial in case.trials:
         if trial.fault is not None:

@@ -1,4 +1,4 @@
-"""leader-term: the leader is told to stop. It hands leadership over first, so that hardly anybody notices."""
+"""leader-term: the leader is stopped cleanly and hands over leadership first, so that clients barely notice."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
@@ -16,10 +16,10 @@ from plasmacloud.verify.observations import StatusSample
 
 
 class LeaderTerm(FailoverScenario):
-    """SIGTERM of the leader."""
+    """Sends SIGTERM to the leader."""
 
     name = "leader-term"
-    must_hold = "SIGTERM of the leader: leadership is handed over before the process ends, which it does cleanly"
+    must_hold = "SIGTERM of the leader: leadership is handed over before the process exits cleanly"
     default_trials = 20
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 1000, "rejoin_max_ms": 30_000}
 
@@ -31,7 +31,7 @@ class LeaderTerm(FailoverScenario):
 
 
 class Timing(Enum):
-    """When the new leader came, compared with the end of the old one's process."""
+    """When the new leader appeared, relative to the exit of the old leader's process."""
 
     BEFORE = "before"
     AFTER = "after"
@@ -39,17 +39,17 @@ class Timing(Enum):
 
 
 def check_handed_over(case: Case) -> Check:
-    """There is a new leader before the old one's process has ended, as far as polls can tell."""
+    """Check that a new leader existed before the old leader's process exited, as far as polling can tell."""
     judged = [trial for trial in case.trials if trial.fault is not None and trial.ended]
     timings = {trial.number: timing_of(case, trial) for trial in judged}
     count = Counter(timings.values())
     verdict, findings = bad_if(
-        f"trial {number}: no survivor knew a new leader when asked after the process had ended"
+        f"trial {number}: no survivor reported a new leader when polled after the old leader had exited"
         for number, timing in timings.items()
         if timing is Timing.AFTER
     )
     if verdict is Verdict.PASS and not count[Timing.BEFORE]:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no hand-over was seen to happen in time",)
+        verdict, findings = Verdict.INCONCLUSIVE, ("no timely leadership handover was observed",)
     measured = (
         f"{count[Timing.BEFORE]} in time, {count[Timing.AFTER]} late, {count[Timing.UNDECIDED]} too close to tell"
     )
@@ -57,11 +57,11 @@ def check_handed_over(case: Case) -> Check:
 
 
 def timing_of(case: Case, trial: Trial) -> Timing:
-    """Each survivor learnt of the new leader between two answers; the first of them to learn decides."""
+    """Classify the handover. Each survivor learned of the new leader between two polls, and the earliest decides."""
     assert trial.fault is not None
     ended_ns = trial.ended[0].at_ns
-    known_by: list[int] = []  # no later than this did a survivor know
-    unknown_at: list[int] = []  # at this time, or after, a survivor did not know yet
+    known_by: list[int] = []  # upper bounds on when each survivor knew
+    unknown_at: list[int] = []  # lower bounds on when each survivor knew
     survivors: dict[str, list[StatusSample]] = defaultdict(list)
     for sample in case.record.statuses:
         if sample.answered and sample.sent_ns >= trial.fault.at_ns and sample.node not in trial.fault.nodes:
@@ -81,7 +81,7 @@ def timing_of(case: Case, trial: Trial) -> Timing:
 
 
 def check_clean_exit(case: Case) -> Check:
-    """The stopped process ends by itself with a status that means a clean stop."""
+    """Check that the stopped process exited by itself with a status that means a clean stop."""
     allowed = case.plan.traits.graceful_statuses
     judged = [trial for trial in case.trials if trial.fault is not None]
     bad = [

@@ -1,8 +1,8 @@
-"""lease-expiry: leases run out while their leader is killed, or frozen for longer than they last.
+"""lease-expiry: leases expire while the leader is killed, or frozen for longer than their TTL.
 
-Holders stop renewing before, during and after the fault; others go on all the time. No key may go before its lease can
-be over, whoever leads: a frozen leader wakes up with a clock that says that all leases are over. The keys of one lease
-go together, and soon.
+Some holders stop renewing before, during or after the fault, while others keep renewing. No key may be deleted before
+its lease can have expired, although a frozen leader resumes with a clock by which all leases have. The keys of an
+expired lease must be deleted together and promptly.
 """
 
 import asyncio
@@ -36,23 +36,23 @@ from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.leases import PREFIX, LeaseFault, LeaseResult, Step, check_leases, check_lock
 
 TTLS_S = (2, 3)
-"""etcd grants nothing shorter than one and a half election timeouts."""
+"""etcd's minimum TTL is one and a half election timeouts."""
 KEPT = 6
 MORTAL = 16
-"""In each trial."""
+"""The number of leases that are left to expire in each trial."""
 STOP_WITHIN_S = 3.0
-"""Holders of a trial stop at moments spread over so long, the fault among them."""
+"""The holders of a trial stop renewing at times spread over this interval, which includes the fault."""
 FROZEN_S = max(TTLS_S) + 1.0
 _LOOK_S = 0.1
 
 
 class LeaseExpiry(Scenario):
-    """Leases beside a leader that is killed, or frozen and woken up, in turns."""
+    """Lets leases expire while the leader is alternately killed and frozen."""
 
     name = "lease-expiry"
     must_hold = (
-        "leases run out while their leader is killed, or frozen for longer than they last: no key goes before its "
-        "time, the keys of one lease go together, and soon"
+        "leases expire while the leader is killed, or frozen for longer than their TTL: no key is deleted early, and "
+        "the keys of an expired lease are deleted together and promptly"
     )
     default_trials = 6
     watches = True
@@ -62,12 +62,12 @@ class LeaseExpiry(Scenario):
     async def drive(self, rig: Rig) -> None:
         await start_under_load(rig)
         async with WatchReaders(rig, PREFIX, (Habit.STEADY, Habit.STEADY)) as readers, LeaseHolders(rig) as holders:
-            rig.doing("granting leases that are kept")
+            rig.doing("granting long-lived leases")
             for number in range(KEPT):
                 holders.start(TTLS_S[number % len(TTLS_S)], float("inf"))
             for number in range(1, rig.plan.trials + 1):
                 await self._trial(rig, number, holders, readers)
-            rig.doing("waiting until every lease is over")
+            rig.doing("waiting until every lease has expired")
             await holders.stop_all()
             await self._all_gone(rig, readers)
             await rig.finish(KEY_PREFIX)
@@ -86,12 +86,12 @@ class LeaseExpiry(Scenario):
             raise WaitedTooLong("writes did not succeed again after the fault", hint=rig.watcher.describe())
         await rig.aftermath()
         if isinstance(fault, Freeze):
-            rig.doing("waiting until the frozen leader believes that all leases are over")
+            rig.doing("waiting until the leader has been frozen for longer than any TTL")
             await asyncio.sleep(FROZEN_S - (time.monotonic_ns() - fault_ns) / 1e9)
         await rig.end_trial(fault)
 
     async def _all_gone(self, rig: Rig, readers: WatchReaders) -> None:
-        """Until nothing is left below the prefix, and the watchers have heard so; the judge sees what is late."""
+        """Wait until the prefix is empty and the watchers have seen that. The checks report late deletions."""
         within_s = rig.plan.recovery_deadline_s
         deadline = time.monotonic() + within_s
         api = rig.node_api((await rig.stable()).node)
@@ -134,7 +134,7 @@ class LeaseExpiry(Scenario):
 
 
 def judge_leases(case: Case) -> LeaseResult:
-    """What holders did against what watchers heard."""
+    """Compare the calls of the lease holders with the events that the watchers received."""
     finished = not case.cut_short and len(case.trials) >= case.plan.trials
     takeovers = [trial.resumed.at_ns for trial in case.trials if trial.resumed is not None]
     return check_leases(case.record.leases, case.record.watches, takeovers, finished=finished)
@@ -143,41 +143,41 @@ def judge_leases(case: Case) -> LeaseResult:
 def _verdict(found: LeaseResult, fault: LeaseFault) -> tuple[Verdict, tuple[str, ...]]:
     verdict, findings = bad_if(map(str, found.of_kind(fault)))
     if verdict is Verdict.PASS and not found.ended:
-        return Verdict.INCONCLUSIVE, ("no lease was seen to end",)
+        return Verdict.INCONCLUSIVE, ("no lease expiry was observed",)
     return verdict, findings
 
 
 def check_not_early(found: LeaseResult) -> Check:
-    """No key went, and no lease was said to be over, while it certainly was not."""
+    """Check that no key was deleted, and no lease reported as expired, while the lease was certainly valid."""
     verdict, findings = _verdict(found, LeaseFault.EARLY)
     measured = f"{len(found.of_kind(LeaseFault.EARLY))} of {found.held} leases ended early; {found.renewed} renewals"
     return Check("never-early", verdict, measured, "0 early", findings)
 
 
 def check_together(found: LeaseResult) -> Check:
-    """The keys of a lease went in one revision."""
+    """Check that the keys of each lease were deleted in one revision."""
     verdict, findings = _verdict(found, LeaseFault.APART)
     measured = f"{len(found.of_kind(LeaseFault.APART))} of {found.ended} leases lost their keys one by one"
     return Check("keys-together", verdict, measured, "one revision for each lease", findings)
 
 
 def check_one_holder(case: Case) -> Check:
-    """Nobody got the lock while the one before certainly had it, and it changed hands."""
+    """Check that the lock changed hands, and was never acquired while the previous holder certainly held it."""
     taken, wrong = check_lock(case.record.leases)
     verdict, findings = bad_if(wrong)
     if verdict is Verdict.PASS and taken < 2:
-        verdict, findings = Verdict.INCONCLUSIVE, ("it never went from one to another",)
-    return Check("one-holder", verdict, f"the lock was taken {taken} times", "by one at a time", findings)
+        verdict, findings = Verdict.INCONCLUSIVE, ("the lock never changed hands",)
+    return Check("one-holder", verdict, f"the lock was taken {taken} times", "one holder at a time", findings)
 
 
 def check_late(case: Case, found: LeaseResult) -> Check:
-    """Everything went, and soon after the last moment at which it could rightly be there."""
+    """Check that the keys of every expired lease were deleted within ``late_max_ms`` of its latest valid time."""
     never = [finding.trial for finding in found.of_kind(LeaseFault.NEVER)]
     return check_longest("late", found.late_ms, never, case.plan.threshold("late_max_ms"))
 
 
 def check_enough(case: Case, found: LeaseResult) -> Check:
-    """Enough leases ran out in every trial."""
+    """Check that enough leases expired in every trial."""
     least = int(case.plan.threshold("leases_min"))
     counts = {trial.number: 0 for trial in case.trials}
     for trial, _ in found.late_ms:

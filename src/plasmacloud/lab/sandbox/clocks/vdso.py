@@ -1,9 +1,8 @@
-"""The functions that tell a process the time, and what to put in their place. Pure.
+"""Machine code patches that shift the wall clock in the vDSO. No I/O.
 
-Programs do not ask the kernel for the time. It maps a small library into every process, the vDSO (vdso(7)), whose
-functions read a page of memory. All programs use them: C, Go and Python, linked statically or not. Put in their place
-is machine code that does ask the kernel, and adds some seconds to what it says of the wall clock. Other clocks stay
-right.
+Programs read the time through the vDSO (vdso(7)), a small library that the kernel maps into every process, instead of
+making a system call. This holds for C, Go and Python, statically linked or not. The replacement code makes the real
+system call and adds an offset to the wall clock. Other clocks are not affected.
 """
 
 import struct
@@ -28,7 +27,7 @@ _GETTIMEOFDAY: Final = (
     "b8 60 00 00 00"  # mov eax, 96
     "0f 05"  # syscall
     "85 c0  75 0c"  # test eax, eax      failed: return
-    "48 85 ff  74 07"  # test rdi, rdi      nowhere to put it: return
+    "48 85 ff  74 07"  # test rdi, rdi      null pointer: return
     "48 81 07 {seconds}"  # add qword [rdi], seconds
     "c3"  # ret
 )
@@ -36,7 +35,7 @@ _TIME: Final = (
     "b8 c9 00 00 00"  # mov eax, 201
     "0f 05"  # syscall
     "48 05 {seconds}"  # add rax, seconds
-    "48 85 ff  74 03"  # test rdi, rdi      nowhere to put it, too: return
+    "48 85 ff  74 03"  # test rdi, rdi      null pointer: return
     "48 89 07"  # mov [rdi], rax
     "c3"  # ret
 )
@@ -48,14 +47,14 @@ _CODE: Final[Mapping[str, str]] = {
 
 
 class Function(NamedTuple):
-    """Where it is in the library, and how long it is."""
+    """The offset and size of a function in the library."""
 
     at: int
     size: int
 
 
 def functions(image: bytes) -> dict[str, Function]:
-    """All functions of a library (ELF, 64 bits, as in elf(5)), by name."""
+    """Return the functions of a 64-bit ELF library (see elf(5)), keyed by name."""
     size, count = struct.unpack_from("<HH", image, 54)
     (first,) = struct.unpack_from("<Q", image, _PROGRAM_HEADERS_AT)
     headers = [struct.unpack_from("<IIQQQQ", image, first + size * number) for number in range(count)]
@@ -75,8 +74,10 @@ def functions(image: bytes) -> dict[str, Function]:
 
 
 def patches(image: bytes, seconds: int) -> dict[int, bytes]:
-    """What to write where in the library, so that the wall clock is ahead by so much. Raises `ValueError` when there is
-    no room for it."""
+    """Return the code to write at each offset to shift the wall clock by ``seconds``.
+
+    Raises `ValueError` if a function is missing or too small for its replacement.
+    """
     known = functions(image)
     found = {}
     for name, text in _CODE.items():

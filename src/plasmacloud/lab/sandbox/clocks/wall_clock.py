@@ -1,7 +1,7 @@
-"""Changes the wall clock of one process, and puts it right again.
+"""Shifting and restoring the wall clock of one process.
 
-It takes the rights of a debugger of the process: its user's, and where only parents may debug (Yama), those of the lab,
-which started it.
+This requires ptrace access: the same user and, where Yama restricts tracing to ancestors, the lab process that started
+it.
 """
 
 import functools
@@ -24,7 +24,7 @@ class Library(NamedTuple):
 
 
 def library(pid: int) -> Library:
-    """Raises `OSError`."""
+    """Read the vDSO of a process, or raise `OSError`."""
     for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
         if line.endswith("[vdso]"):
             begin, end = (int(word, 16) for word in line.split()[0].split("-"))
@@ -35,18 +35,18 @@ def library(pid: int) -> Library:
 
 
 def places(pid: int) -> list[int]:
-    """Which instruction each thread of a stopped process will go on with."""
+    """Return the instruction pointer of each thread of a stopped process."""
     found = []
     for file in Path(f"/proc/{pid}/task").glob("*/syscall"):
         words = file.read_text().split()
         if len(words) < 3:
-            raise BlockingIOError(f"a thread of process {pid} runs")
+            raise BlockingIOError(f"a thread of process {pid} is still running")
         found.append(int(words[-1], 16))
     return found
 
 
 def write(pid: int, wanted: dict[int, bytes]) -> bool:
-    """Put code into the vDSO of a stopped process; False when a thread is just there. Raises `OSError`."""
+    """Patch the vDSO of a stopped process. Return False, without writing, if a thread is inside the affected code."""
     at, _ = library(pid)
     spans = [range(at + place, at + place + len(code)) for place, code in wanted.items()]
     if any(place in span for place in places(pid) for span in spans):
@@ -59,8 +59,10 @@ def write(pid: int, wanted: dict[int, bytes]) -> bool:
 
 
 def shift(pid: int, seconds: int) -> dict[int, bytes]:
-    """Set the wall clock of a stopped process ahead by so much, or back; returns the code that was there, for `write`.
-    Raises `OSError` and `ValueError`; nothing has changed then."""
+    """Shift the wall clock of a stopped process, and return the original code so that `write` can restore it.
+
+    Raises `OSError` or `ValueError`, in which case nothing has changed.
+    """
     image = library(pid).image
     wanted = patches(image, seconds)
     if not write(pid, wanted):
@@ -70,7 +72,7 @@ def shift(pid: int, seconds: int) -> dict[int, bytes]:
 
 @functools.lru_cache(maxsize=1)
 def clocks_problem() -> str | None:
-    """Why no process can have a wall clock of its own here; None when it can. Tried out once for each process."""
+    """Return why clocks cannot be shifted on this machine, or None if they can. The probe runs once per process."""
     if platform.machine() != MACHINE:
         return f"the lab can change clocks on {MACHINE} only"
     program = "print(flush=True); input()"
@@ -84,7 +86,7 @@ def clocks_problem() -> str | None:
             os.waitid(os.P_PID, waiting.pid, os.WSTOPPED | os.WNOWAIT)
             shift(waiting.pid, 1)
         except (OSError, ValueError) as error:
-            return f"no process can be given another clock: {error}"
+            return f"cannot shift the clock of a process: {error}"
         finally:
             waiting.kill()
     return None

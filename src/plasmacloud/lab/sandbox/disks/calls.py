@@ -1,4 +1,4 @@
-"""A system call that waits for the supervisor, and what /proc says about the thread that made it."""
+"""An intercepted system call, and access through /proc to the thread that made it."""
 
 import contextlib
 import errno

@@ -1,6 +1,6 @@
-"""Which pages of a file have been written again, if only with the bytes that they had: the kernel knows.
+"""Detection of the pages of a file that were rewritten, even with identical bytes.
 
-Each page gets a mapping of its own, of which ``/proc/self/smaps`` says whether it is dirty.
+Each page gets its own mapping, and ``/proc/self/smaps`` reports whether that mapping is dirty.
 """
 
 import mmap
@@ -11,22 +11,22 @@ from pathlib import Path
 from typing import Final
 
 _MOST_PAGES: Final = 4096
-"""A process may have 65 530 mappings."""
+"""A process is limited to 65 530 mappings by default."""
 _MAPPING: Final = re.compile(
     rb"^\S+ r--s (\w+) \S+ (\d+) .*?^Shared_Dirty: +(\d+).*?^Private_Dirty: +(\d+)", re.MULTILINE | re.DOTALL
 )
 
 
 def watch(fd: int, pages: Collection[int]) -> set[int]:
-    """Make the pages at these places clean. Returns those that are: none where the file system is in memory."""
+    """Clean the pages at these offsets, and return those that became clean (none on an in-memory file system)."""
     os.fsync(fd)
-    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)  # they come back one by one, not as folios that are dirty as one
+    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)  # Reload single pages: a large folio is dirtied as a whole.
     watched = set(sorted(pages)[:_MOST_PAGES])
     return watched - dirty(fd, watched)
 
 
 def dirty(fd: int, pages: Collection[int]) -> set[int]:
-    """Those that the next sync would write. The file must not be mapped by this process."""
+    """Return the given pages that the next sync would write. This process must not have the file mapped."""
     status = os.fstat(fd)
     starts = {at - at % mmap.PAGESIZE for at in pages if at < status.st_size}
     if not starts:

@@ -1,4 +1,4 @@
-"""The lab's side of power cuts: which programs are tracked, and what became of their unsynced writes."""
+"""The lab's interface to power cuts: tracking a node's writes, and dropping those that were not synced."""
 
 from pathlib import Path
 from typing import Final
@@ -29,7 +29,7 @@ class PowerCuts:
             self.supervisor = SupervisedSyncs(self._log, failing_syncs=failing_syncs)
 
     def inside(self, node: str, *directories: Path, io_uring: bool = False) -> tuple[str, ...]:
-        """Return the words before a command that keeps a node's data in ``directories``.
+        """Return the wrapper arguments for a command that keeps a node's data in ``directories``.
 
         The command must inherit `pass_fds`. Set ``io_uring`` for programs that may not work without it.
         """
@@ -44,7 +44,7 @@ class PowerCuts:
         return (await self.supervisor.power_off(node)).dropped if self.supervisor is not None else self._otherwise
 
     def close(self) -> None:
-        """End the supervisor, after the nodes: a node that still runs cannot write any more."""
+        """Stop the supervisor. Stop the nodes first, because they cannot write without it."""
         if self.supervisor is not None:
             self.supervisor.close()
 

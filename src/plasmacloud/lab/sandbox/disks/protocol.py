@@ -1,4 +1,4 @@
-"""What the lab tells the `supervisor` of syncs, and what it hears. One order, one answer, at once."""
+"""The messages between the lab and the disk `supervisor`. Each request gets one immediate response."""
 
 from enum import StrEnum
 
@@ -6,20 +6,20 @@ import msgspec
 
 
 class Do(StrEnum):
-    """What becomes of the syncs of a node from now on."""
+    """The action that the supervisor applies to a node's syncs from now on."""
 
     PASS = "pass"
-    """The kernel does them."""
+    """Let the kernel execute syncs normally."""
     DELAY = "delay"
-    """The kernel does them, later."""
+    """Let the kernel execute syncs after a delay."""
     FAIL = "fail"
-    """One sync of each file fails, and what it was for is lost; the next says that all is well, as on Linux."""
+    """Fail one sync of each file and lose its data. The next sync reports success, as it does on Linux."""
     TEAR = "tear"
-    """The node stands still in a sync, until its power is gone."""
+    """Block the node in a sync until its power is cut."""
     LOOK = "look"
-    """As before."""
+    """Only report the counters, and keep the current action."""
     POWER_OFF = "power-off"
-    """The node has ended: what never got to its disk is taken from the files. Then as `PASS`."""
+    """Remove from the files of the exited node what never reached the disk, then continue as with `PASS`."""
 
 
 class Registration(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ class Dropped(msgspec.Struct, frozen=True):
 
 
 class Order(msgspec.Struct, frozen=True):
-    """An order for the disk of one node."""
+    """A request to the supervisor about the disk of one node."""
 
     node: str
     do: Do
@@ -51,9 +51,11 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class Syncs(msgspec.Struct):
-    """What has become of a node's syncs since the last order that changed anything. ``error``: why the supervisor
-    cannot do what it was told. ``arrived`` and ``lost``: sectors, or for a failed sync pages, after the power was gone.
-    ``running``: some process of the node has not ended yet. ``dropped``: the answer to `Do.POWER_OFF`.
+    """The sync counters of a node since the last request that changed its action.
+
+    ``error`` says why the supervisor cannot apply the action. ``arrived`` and ``lost`` count sectors (pages, for a
+    failed sync) after the power cut. ``running`` is true while any process of the node is alive. ``dropped`` is the
+    result of `Do.POWER_OFF`.
     """
 
     seen: int = 0

@@ -1,4 +1,4 @@
-"""The lab's side of a disk that can be full: where a node finds it, and orders for it."""
+"""A per-node tmpfs that the lab can fill up and free again."""
 
 import asyncio
 import functools
@@ -15,20 +15,20 @@ from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.sandbox.network.namespaces import environment
 
 SIZE_BYTES: Final = 1 << 30
-"""Memory is only used for what is in it."""
+"""The nominal size of the disk. Only its contents use memory."""
 _PROGRAM: Final = Path(__file__).with_name("tmpfs.py")
 _ANSWER_S: Final = 15.0
 
 
 class Space(NamedTuple):
-    """What a disk has left. ``refused``: the errno with which a further page was refused, or 0."""
+    """The free space of a disk. ``refused`` is the errno from writing one more page, or 0 if that succeeded."""
 
     free_bytes: int
     refused: int
 
 
 class SmallDisk:
-    """Of one node, at the folder of its data, from now on until `close`. Raises `ConfigError`."""
+    """A tmpfs mounted on a node's data directory until `close`. Raises `ConfigError` if the mount fails."""
 
     def __init__(self, node: str, folder: Path, logs: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -45,21 +45,21 @@ class SmallDisk:
             theirs.close()
         if not select.select([self._lab], [], [], _ANSWER_S)[0] or not self._lab.recv(64):
             self.close()
-            raise ConfigError(f"{node} gets no disk of its own: {log.read_text(errors='replace').strip()[-300:]}")
+            raise ConfigError(f"cannot mount a tmpfs for {node}: {log.read_text(errors='replace').strip()[-300:]}")
         self._lab.setblocking(False)
 
     def inside(self, folder: Path | None) -> tuple[str, ...]:
-        """The words before a command that is to find this disk, and to run in ``folder``."""
+        """Return the wrapper arguments that run a command in ``folder`` with this disk mounted."""
         user = ("--user", "--preserve-credentials") if _user_namespace() else ()
         join = ("nsenter", "--target", str(self._holder.pid), *user, "--mount", "--")
         return *join, "sh", "-c", 'cd "$0" && exec "$@"', str(folder or Path.cwd())
 
     async def fill(self) -> Space:
-        """Leave no space."""
+        """Shrink the disk so that no space is free."""
         return await self._order(b"full")
 
     async def free(self) -> Space:
-        """There is space again."""
+        """Restore the original size of the disk."""
         return await self._order(b"free")
 
     async def _order(self, order: bytes) -> Space:
@@ -70,7 +70,7 @@ class SmallDisk:
         return Space(int(free), int(refused))
 
     def close(self) -> None:
-        """The disk is gone as soon as the node has ended, too."""
+        """Release the disk. It disappears once the node has also exited."""
         self._holder.kill()
         self._lab.close()
 
@@ -81,12 +81,12 @@ def _user_namespace() -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=1)
 def small_disks_problem() -> str | None:
-    """Why nodes can have no disks of their own here; None when they can. Tried out once for each process."""
+    """Return why nodes cannot get their own tmpfs on this machine, or None. The probe runs once per process."""
     command = ["unshare", *_user_namespace(), "--mount", "--", "mount", "-t", "tmpfs", "tmpfs", "/tmp"]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=_ANSWER_S, env=environment())
     except FileNotFoundError:
-        return "there is no unshare (on Debian: apt-get install util-linux)"
+        return "unshare is not installed (on Debian: apt-get install util-linux)"
     except (OSError, subprocess.SubprocessError) as error:
         return str(error)
     if done.returncode == 0:

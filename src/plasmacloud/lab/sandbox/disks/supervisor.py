@@ -1,7 +1,7 @@
-"""Answers the system calls of nodes that were started by `launch`. Run as a program: ``supervisor CONTROL NODES``.
+"""The disk supervisor, which answers system calls of nodes started by `launch`. Usage: ``supervisor CONTROL NODES``.
 
-Through the socket ``NODES`` come the descriptors at which nodes are heard; through ``CONTROL`` come orders. It ends
-with the lab. Should it die first, the kernel refuses all further supervised calls of the nodes.
+The socket ``NODES`` delivers the seccomp listener of each node, and ``CONTROL`` delivers requests from the lab. The
+supervisor exits with the lab. If it dies first, the kernel fails all further supervised calls of the nodes.
 """
 
 import errno
@@ -30,7 +30,7 @@ _SECTORS_TO_TEAR: Final = 2
 
 
 class File:
-    """One that a node has synced while its disk is to fail. ``synced``: what the disk has for certain."""
+    """A file that a node synced while a sync fault was active. ``synced`` is the content known to be on disk."""
 
     def __init__(self, fd: int, path: str) -> None:
         self.fd = fd
@@ -41,20 +41,20 @@ class File:
         self.failed = False
 
     def spare_rewritten(self) -> None:
-        """Before a sync: what was lost and has been written again gets to the disk."""
+        """Before a sync, stop treating rewritten pages as lost, because they will now reach the disk."""
         again = dirty_pages.dirty(self.fd, self.watched)
         self.watched -= again
         self.lost = [(was, seen) for was, seen in self.lost if was.at not in again]
 
     def read(self) -> Content:
-        """As programs see it."""
+        """Return the content of the file as programs see it."""
         size = min(os.fstat(self.fd).st_size, _FILE_MAX_BYTES)
         if not size:
             return b""
         return mmap.mmap(self.fd, size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE, prot=mmap.PROT_READ)
 
     def sync(self, written: Content, news: Iterable[int]) -> None:
-        """The disk has it. ``news``: the sectors that it did not have."""
+        """Sync the file and update ``synced``. ``news`` holds the offsets of the changed sectors."""
         os.fsync(self.fd)
         if self.synced is None:
             self.synced = bytearray(written)
@@ -76,7 +76,7 @@ class Node:
         self.tracker = WriteTracker()
 
     def handle(self, call: Call) -> None:
-        """Record what the call is about to change, and answer it as the current order says."""
+        """Record what the call is about to change, and answer it according to the current action."""
         self.tracker.before(call)
         if call.name not in ("fsync", "fdatasync"):
             call.answer()
@@ -84,7 +84,7 @@ class Node:
         self.syncs.seen += 1
         match self.order.do:
             case _ if self.syncs.caught:
-                pass  # there is no answer: the power is about to go
+                pass  # Never answer: the power is about to be cut.
             case Do.DELAY:
                 self.syncs.delayed += 1
                 heapq.heappush(self.waiting, (time.monotonic() + self.order.delay_ms / 1e3, call))
@@ -100,7 +100,7 @@ class Node:
         self.waiting = sorted(each for each in self.waiting if each[1].listener != listener)
 
     def _fail(self, call: Call, link: str) -> None:
-        """The first sync of a file is done, so that it is known what the disk has. The next one with news fails."""
+        """Let the first sync of a file succeed, to learn what is on disk. Fail the next one that has changes."""
         try:
             file = self._file(link)
         except OSError as error:
@@ -131,7 +131,7 @@ class Node:
         call.answer(errno.EIO)
 
     def _file(self, link: str) -> File | None:
-        """None for a folder. Raises `OSError`."""
+        """Return the tracked file behind a /proc link, or None if it is not a regular file. May raise `OSError`."""
         status = os.stat(link)
         if not stat.S_ISREG(status.st_mode):
             return None
@@ -141,7 +141,7 @@ class Node:
         return self.files[key]
 
     def power_off(self) -> None:
-        """Make the files what the disk has."""
+        """Reset the files to the content that had reached the disk."""
         if self.listeners:
             self.tracker.give_up("some processes of the node survived")
         self.syncs.dropped = self.tracker.cut_power()
@@ -151,20 +151,20 @@ class Node:
                 for patch in old:
                     os.pwrite(file.fd, patch.data, patch.at)
             for was, seen in file.lost:
-                if os.pread(file.fd, len(seen.data), seen.at) == seen.data:  # or else it was written again later
+                if os.pread(file.fd, len(seen.data), seen.at) == seen.data:  # otherwise it was rewritten later
                     os.pwrite(file.fd, was.data, was.at)
                     self.syncs.lost += 1
         self.forget()
 
     def forget(self) -> None:
-        """All files."""
+        """Close and stop tracking all files."""
         for file in self.files.values():
             os.close(file.fd)
         self.files.clear()
 
 
 class Supervisor:
-    """All nodes."""
+    """The event loop that serves the system calls of all nodes and the requests of the lab."""
 
     def __init__(self, control: socket.socket, starts: socket.socket) -> None:
         self._control = control
@@ -174,7 +174,7 @@ class Supervisor:
         self._poll = select.poll()
 
     def run(self) -> None:
-        """Until the lab has gone."""
+        """Serve until the lab closes the control socket."""
         control, starts = self._control.fileno(), self._starts.fileno()
         for fd in (starts, control):
             self._poll.register(fd, select.POLLIN)
@@ -213,7 +213,7 @@ class Supervisor:
             self._poll.register(listener, select.POLLIN)
 
     def _obey(self) -> bool:
-        """One order; whether there was one."""
+        """Handle one request from the lab. Return False if the control socket was closed."""
         said = self._control.recv(1 << 16)
         if not said:
             return False

@@ -1,4 +1,4 @@
-"""The lab's side of supervised syncs: how nodes are started, and orders for their disks."""
+"""The lab's client for the disk supervisor: starting nodes under it, and sending it requests."""
 
 import asyncio
 import functools
@@ -25,9 +25,9 @@ _POLL_S: Final = 0.005
 
 
 class SupervisedSyncs:
-    """One supervisor for all nodes of a cluster, from now on until `close`.
+    """One supervisor process for all nodes of a cluster, running until `close`.
 
-    ``failing_syncs`` says that syncs will be delayed or made to fail, and not only be observed.
+    Set ``failing_syncs`` if syncs will be delayed or made to fail, rather than only observed.
     """
 
     def __init__(self, log: Path, *, failing_syncs: bool = True) -> None:
@@ -38,7 +38,7 @@ class SupervisedSyncs:
         self._turn = asyncio.Lock()
         fds = theirs.fileno(), starts.fileno()
         argv = [sys.executable, "-m", "plasmacloud.lab.sandbox.disks.supervisor", *map(str, fds)]
-        self._process = ManagedProcess("the supervisor of disks", argv, log_path=log, pass_fds=fds)
+        self._process = ManagedProcess("the disk supervisor", argv, log_path=log, pass_fds=fds)
         try:
             self._process.start()
         finally:
@@ -46,7 +46,7 @@ class SupervisedSyncs:
             starts.close()
 
     def inside(self, node: str, directories: Sequence[Path] = (), *, io_uring: bool = True) -> tuple[str, ...]:
-        """Return the words before a command of a node. The command must inherit `nodes`.
+        """Return the wrapper arguments for a command of a node. The command must inherit `nodes`.
 
         `power_off` drops the unsynced writes to files below ``directories``. Without ``io_uring``, the command finds
         io_uring unavailable; a command that does use it cannot be tracked.
@@ -64,14 +64,14 @@ class SupervisedSyncs:
         return await self.tell(node, Do.POWER_OFF)
 
     async def tell(self, node: str, do: Do, *, delay_ms: float = 0.0) -> Syncs:
-        """Give an order; returns what has become of the node's syncs."""
+        """Send a request to the supervisor, and return the node's sync counters."""
         loop = asyncio.get_running_loop()
         async with self._turn, asyncio.timeout(_ANSWER_S):
             await loop.sock_sendall(self._control, msgspec.json.encode(Order(node, do, delay_ms)))
             return msgspec.json.decode(await loop.sock_recv(self._control, 1 << 16), type=Syncs)
 
     def close(self) -> None:
-        """End the supervisor. Nodes that still run can sync nothing any more."""
+        """Stop the supervisor. Nodes that are still running can no longer sync."""
         self._process.kill()
         self._control.close()
         self.nodes.close()
@@ -79,7 +79,7 @@ class SupervisedSyncs:
 
 @functools.lru_cache(maxsize=1)
 def syncs_problem() -> str | None:
-    """Why syncs cannot be supervised here; None when they can. Tried out once for each process."""
+    """Return why syncs cannot be supervised on this machine, or None if they can. The probe runs once per process."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         argv = [sys.executable, "-I", "-S", str(_LAUNCH), str(theirs.fileno()), "", "try", "true"]

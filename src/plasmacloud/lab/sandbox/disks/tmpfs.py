@@ -1,10 +1,11 @@
-"""Holds a small file system in memory at a folder: ``tmpfs.py FD FOLDER BYTES``, as first process of a mount namespace.
+"""The first process of a mount namespace, which holds a tmpfs. Usage: ``tmpfs.py FD FOLDER BYTES``.
 
-The file system is there for the processes that join the namespace, and gone when all of them have ended. Through the
-socket ``FD`` come orders: ``full`` makes it as small as what is in it, ``free`` makes it what it was. The answer has
-the bytes that are free, and the errno with which a further page was refused, or 0.
+The file system is visible to processes that join the namespace, and disappears when all of them have exited. Commands
+arrive on the socket ``FD``: ``full`` shrinks the tmpfs to its contents, and ``free`` restores its size. The response
+holds the free bytes and the errno from writing one more page, or 0.
 
-Nothing but the standard library, and no program: not every system has mount(8) for everybody.
+This file uses only the standard library and runs no external program, because mount(8) is not available to every user
+on every system.
 """
 
 import contextlib
@@ -21,26 +22,29 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def mount(folder: str, size: int, flags: int = 0) -> None:
-    """Raises `OSError`."""
+    """Mount or remount a tmpfs of ``size`` bytes, or raise `OSError`."""
     options = f"size={size},mode=0700".encode()
     if _libc.mount(b"tmpfs", folder.encode(), b"tmpfs", ctypes.c_ulong(flags), options) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def fill(folder: str) -> None:
-    """Leave no page free, whatever is written meanwhile. Raises `OSError`."""
+    """Shrink the tmpfs until no page is free, retrying if it grows meanwhile.
+
+    Raises `OSError` if that keeps failing.
+    """
     for attempt in range(_ATTEMPTS):
         found = os.statvfs(folder)
         try:
             mount(folder, (found.f_blocks - found.f_bfree) * found.f_frsize, _MS_REMOUNT)
             return
-        except OSError:  # more is in it by now
+        except OSError:  # the contents grew in the meantime
             if attempt == _ATTEMPTS - 1:
                 raise
 
 
 def refused(folder: str) -> int:
-    """The errno with which one more page is refused; 0 when it is taken."""
+    """Try to write one more page, and return the errno, or 0 on success."""
     probe = os.path.join(folder, ".lab-probe")
     try:
         with open(probe, "wb", buffering=0) as file:

@@ -1,4 +1,4 @@
-"""The undo log of one file: what it takes to put the file back into the state of its last sync."""
+"""The undo log of one file: the data needed to restore the file to its state at the last sync."""
 
 import errno
 import os
@@ -40,7 +40,7 @@ class Ranges:
 
 
 class UndoLog:
-    """Created before the first change that follows a sync, and closed by the next sync. Methods raise `OSError`.
+    """The undo log of one file, from its first change after a sync until the next sync. Methods may raise `OSError`.
 
     The log holds a descriptor, so it follows the file through renames.
     """

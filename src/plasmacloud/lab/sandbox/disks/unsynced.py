@@ -1,7 +1,7 @@
-"""What a disk has of a file whose newest changes were never synced. Pure.
+"""Computation of the on-disk content of a file whose latest changes were never synced. No I/O.
 
-``synced`` is what the file was when it was last synced, ``written`` what programs see. A disk writes whole sectors; the
-kernel loses whole pages.
+``synced`` is the content at the last sync, and ``written`` is the content that programs see. A disk writes whole
+sectors; the kernel loses whole pages.
 """
 
 from collections.abc import Iterator
@@ -15,14 +15,14 @@ Content = bytes | bytearray | mmap
 
 
 class Patch(NamedTuple):
-    """Some bytes at a place in a file."""
+    """Bytes at an offset in a file."""
 
     at: int
     data: bytes
 
 
 def changed(synced: Content, written: Content, unit: int) -> Iterator[int]:
-    """Where each sector, or page, begins that is not as it was."""
+    """Yield the offset of each ``unit``-sized block that changed since the last sync."""
     for start in range(0, len(written), _CHUNK_BYTES):
         if synced[start : start + _CHUNK_BYTES] != written[start : start + _CHUNK_BYTES]:
             for at in range(start, min(start + _CHUNK_BYTES, len(written)), unit):
@@ -31,7 +31,7 @@ def changed(synced: Content, written: Content, unit: int) -> Iterator[int]:
 
 
 def lost_pages(synced: Content, written: Content) -> list[tuple[Patch, Patch]]:
-    """Every page that changed: as it was, and as it is. Where there was nothing, the disk has zeros."""
+    """Return the old and new content of every changed page. The old content is zero beyond the synced size."""
     return [
         (
             Patch(at, _was(synced, written, at, PAGE_BYTES)),
@@ -42,7 +42,10 @@ def lost_pages(synced: Content, written: Content) -> list[tuple[Patch, Patch]]:
 
 
 def torn(synced: Content, written: Content) -> tuple[list[Patch], int, int]:
-    """The power goes after half of the sectors: what the others were, how many got there, and how many did not."""
+    """Simulate a power cut after half of the changed sectors were written.
+
+    Return the old content of the unwritten sectors, the number of sectors written, and the number not written.
+    """
     sectors = [*changed(synced, written, SECTOR_BYTES)]
     arrived = len(sectors) // 2
     old = [Patch(at, _was(synced, written, at, SECTOR_BYTES)) for at in sectors[arrived:]]

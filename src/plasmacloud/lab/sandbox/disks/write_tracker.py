@@ -42,7 +42,7 @@ class WriteTracker:
         self._roots: tuple[str, ...] = ()
         self._logs: dict[Inode, UndoLog] = {}
         self._untracked: dict[Inode, tuple[int, str]] = {}
-        """Each has a descriptor, which keeps the inode number from being reused, and a description."""
+        """For each untracked file, a descriptor that keeps its inode number from being reused, and a description."""
         self._sync_writes: dict[int, tuple[Inode, Call]] = {}
         """The writes that are also syncs and may still be running, by thread."""
         self._mappers: set[int] = set()

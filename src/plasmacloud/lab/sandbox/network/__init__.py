@@ -1,6 +1,6 @@
-"""A network that can be cut: hosts in namespaces where the kernel allows them, proxies on loopback elsewhere.
+"""A test network that can be partitioned: network namespaces where the kernel allows them, otherwise loopback proxies.
 
-Both are a `Network`, so a scenario says what is cut and does not know how.
+Both implement `Network`, so a scenario specifies what to cut without knowing the mechanism.
 """
 
 from plasmacloud.lab.sandbox.network.base import Network, Stopped, Way, both, isolate

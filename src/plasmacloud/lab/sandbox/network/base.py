@@ -1,8 +1,8 @@
-"""What a network is to a scenario: hosts, ways between them, cuts, and counters that prove that a cut was one.
+"""The network interface for scenarios: hosts, links between them, cuts, and counters that prove a cut took effect.
 
-A way has a direction. Cutting both between two hosts is a symmetric partition, cutting one of them is a one-way one.
-The lab itself stands outside: it reaches every service through a port on loopback that no cut closes, as somebody at
-the console of an isolated machine would.
+A link is directed. Cutting both links between two hosts is a symmetric partition, and cutting one is a one-way
+partition. The lab itself is outside the network: it reaches every service through a loopback port that no cut affects,
+like an operator at the console of an isolated machine.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ LOOPBACK = "127.0.0.1"
 
 
 class Way(msgspec.Struct, frozen=True, order=True):
-    """From one host to another."""
+    """A directed link from one host to another."""
 
     src: str
     dst: str
@@ -27,112 +27,112 @@ class Way(msgspec.Struct, frozen=True, order=True):
 
 
 def both(one: str, other: str) -> tuple[Way, Way]:
-    """A symmetric cut between two hosts."""
+    """Return the links in both directions between two hosts."""
     return Way(one, other), Way(other, one)
 
 
 def isolate(host: str, others: Iterable[str]) -> tuple[Way, ...]:
-    """A symmetric cut between one host and all others."""
+    """Return the links in both directions between one host and all others."""
     return tuple(way for other in others if other != host for way in both(host, other))
 
 
 class Stopped(msgspec.Struct, frozen=True):
-    """What a cut has kept from arriving so far."""
+    """The traffic that a cut has blocked so far."""
 
     packets: int
     bytes: int
 
 
 class Network(ABC):
-    """Hosts and the ways between them. ``services``: the ports that somebody listens on, by host.
+    """A set of hosts and the links between them. ``services`` maps each host to its listening ports.
 
-    `open` makes the hosts, on the main thread; `start` is awaited before anything uses them. Everything that was made
-    is gone after `close`, and after the death of the process that made it.
+    Call `open` on the main thread to create the hosts, and await `start` before using them. Everything is removed by
+    `close`, or when the creating process dies.
     """
 
     kind: str
     unit: str
-    """What `Stopped.packets` counts."""
+    """The unit that `Stopped.packets` counts."""
 
     def __init__(self, services: Mapping[str, Sequence[int]]) -> None:
         self.hosts = tuple(services)
         self.services = {host: tuple(ports) for host, ports in services.items()}
         self.ways: frozenset[Way] = frozenset()
-        """What is cut at present."""
+        """The links that are currently cut."""
         self.impaired: dict[Way, Impairment] = {}
-        """What is slow, narrow or loses something at present. A way that is cut, too, carries nothing."""
+        """The current impairment of each link. A link that is also cut carries nothing."""
         self._changing = asyncio.Lock()  # so that the newest rules are the last to be applied
 
     @abstractmethod
     def open(self) -> None:
-        """Make the hosts. Raises `ConfigError` when that cannot be done here; nothing is left then."""
+        """Create the hosts. If this machine cannot do that, clean up and raise `ConfigError`."""
 
     async def start(self) -> None:  # noqa: B027 - not every network has anything to do
-        """Begin to carry traffic."""
+        """Start forwarding traffic."""
 
     @abstractmethod
     def inside(self, host: str, *, refuses_root: bool = False) -> tuple[str, ...]:
-        """The words before a command that is to run on the host. ``refuses_root``: its program does."""
+        """Return the wrapper arguments that run a command on the host, as a non-root user if ``refuses_root``."""
 
     @abstractmethod
     def listen(self, host: str) -> str:
-        """The address that services on the host listen on. Each must be reachable at 127.0.0.1 on the host itself."""
+        """Return the listen address for services on the host. They must also be reachable at 127.0.0.1 there."""
 
     @abstractmethod
     def reach(self, src: str, dst: str, port: int) -> tuple[str, int]:
-        """Where programs on ``src`` find a service of ``dst``. The lab finds it at 127.0.0.1 and ``port``."""
+        """Return the address at which ``src`` reaches a port of ``dst``. The lab itself uses 127.0.0.1:``port``."""
 
     async def cut(self, ways: Iterable[Way]) -> None:
-        """From now on nothing arrives on these ways, nor on those cut before. Counters begin at nought."""
+        """Block these links in addition to those already cut, and reset the counters."""
         self._check(ways := frozenset(ways))
         async with self._changing:
             self.ways |= ways
             await self._apply()
 
     async def heal(self) -> None:
-        """Nothing is cut any more."""
+        """Remove all cuts."""
         async with self._changing:
             self.ways = frozenset()
             await self._apply()
 
     async def mend(self, ways: Iterable[Way]) -> None:
-        """These ways are open again; others stay cut. Counters begin at nought."""
+        """Unblock these links, leaving other cuts in place, and reset the counters."""
         self._check(ways := frozenset(ways))
         async with self._changing:
             self.ways -= ways
             await self._apply()
 
     async def impair(self, ways: Iterable[Way], impairment: Impairment) -> None:
-        """From now on what passes on these ways suffers that. Counters of `carried` begin at nought."""
+        """Apply an impairment to these links. The `carried` counters of a new impairment start at zero."""
         self._check(ways := frozenset(ways))
         async with self._changing:
             self.impaired |= dict.fromkeys(ways, impairment)
             await self._apply()
 
     async def repair(self, ways: Iterable[Way]) -> None:
-        """These ways are as good as ever."""
+        """Remove the impairment from these links."""
         async with self._changing:
             self.impaired = {way: each for way, each in self.impaired.items() if way not in {*ways}}
             await self._apply()
 
     @abstractmethod
     async def _apply(self) -> None:
-        """Make `ways` and `impaired` true."""
+        """Apply the current cuts and impairments."""
 
     @abstractmethod
     async def carried(self) -> dict[Way, Carried]:
-        """What has passed on each impaired way, and what was lost there: the proof that it is impaired."""
+        """Return the delivered and lost traffic of each impaired link, as proof of the impairment."""
 
     @abstractmethod
     async def stopped(self) -> dict[Way, Stopped]:
-        """What has been stopped so far on each way that is cut: the proof that it is."""
+        """Return the blocked traffic of each cut link, as proof of the cut."""
 
     @abstractmethod
     def close(self) -> None:
-        """Remove everything. Does nothing the second time."""
+        """Remove the network. Calling this again does nothing."""
 
     async def proof(self) -> tuple[bool, str]:
-        """Whether something was stopped on every way that is cut, and the counters in words."""
+        """Return whether every cut link has blocked some traffic, and a description of the counters."""
         found = await self.stopped()
         said = "; ".join(
             f"{way}: {each.packets} {self.unit}, {each.bytes} bytes stopped" for way, each in sorted(found.items())

@@ -1,12 +1,12 @@
-"""Runs a command on one of the `machines`: ``enter.py PID COMMAND [ARGUMENT …]``. PID: of the machine's first process.
+"""Runs a command on one of the `machines`. Usage: ``enter.py PID COMMAND [ARGUMENT …]``.
 
-The command becomes a process of the machine, with the machine's own PIDs and network. This process stays outside and
-stands for it: it passes signals on and ends as the command ends, and the command is killed when it is killed. (nsenter
-and unshare do not.) SIGSTOP cannot be passed on: `Machines.freeze` does that.
+PID is the machine's first process. The command runs in the machine's PID and network namespaces. This process stays
+outside as its proxy: it forwards signals and exits with the command's status, and killing it kills the command.
+(nsenter and unshare do not do that.) SIGSTOP cannot be forwarded; use `Machines.freeze` instead.
 
-With PID 0 the command is the first process of the PID namespace that this process was told to make.
+With PID 0, the command becomes the first process of the PID namespace that was unshared for this process.
 
-Nothing but the standard library, since it is started before every program.
+This file uses only the standard library, because it runs before every program.
 """
 
 import ctypes
@@ -32,10 +32,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def _join(pid: int) -> None:
-    """Join all namespaces of a process; children of this one are then in its PID namespace."""
+    """Join all namespaces of a process. Only children of this process enter its PID namespace."""
     directory = os.getcwd()
     joined = []
-    for name, kind in (*_NAMESPACES, *_LAST_NAMESPACES):  # all are opened before /proc is another one
+    for name, kind in (*_NAMESPACES, *_LAST_NAMESPACES):  # open all of them before /proc changes
         path = f"/proc/{pid}/ns/{name}"
         if os.stat(path).st_ino != os.stat(f"/proc/self/ns/{name}").st_ino:
             joined.append((os.open(path, os.O_RDONLY | os.O_CLOEXEC), kind))
@@ -47,7 +47,7 @@ def _join(pid: int) -> None:
 
 
 def _become(argv: list[str], alive: int) -> None:
-    """In the child. ``alive``: a pipe that is closed once the parent is dead."""
+    """Execute the command in the child process. ``alive`` is a pipe that closes when the parent dies."""
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if select.select([alive], [], [], 0)[0]:
         os._exit(1)
@@ -64,7 +64,7 @@ def _become(argv: list[str], alive: int) -> None:
 
 
 def _stand_for(child: int) -> None:
-    """Pass signals on until the child ends, and end in the same way."""
+    """Forward signals until the child exits, then exit with the same status or signal."""
     for signum in _PASSED_ON:
         signal.signal(signum, lambda number, _frame: os.kill(child, number))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)

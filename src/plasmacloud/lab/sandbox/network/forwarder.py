@@ -1,13 +1,13 @@
-"""Hands connections from outside of a host's network namespace to services inside of it.
+"""Forwards connections from outside a host's network namespace to the services inside it.
 
-A socket belongs to the namespace in which it was made. The lab makes the listening sockets outside and this process
-inherits them; whom it connects to, it connects to from inside. So nothing has to join the two networks. The process is
-also what keeps the namespace alive: when it ends, and everybody else in there, the kernel removes it.
+A socket belongs to the namespace in which it was created. The lab creates the listening sockets outside, and this
+process inherits them but connects from inside, so the two networks need no link. This process also keeps the namespace
+alive: the kernel removes it once this and all other processes in it have exited.
 
-Where the host has a PID namespace, too, this is its first process: it gives the host its name, and reaps orphans.
+If the host also has a PID namespace, this is its first process: it sets the host name and reaps orphans.
 
-Run as a program, with nothing but the standard library: ``forwarder.py HOST ADDRESS FD:PORT …``. It says ``ready`` and
-its PID. Services may listen on all addresses, on loopback, or on the host's own ``ADDRESS``.
+Usage: ``forwarder.py HOST ADDRESS FD:PORT …``. It uses only the standard library, and prints ``ready`` and its PID.
+Services may listen on all addresses, on loopback, or on the host's own ``ADDRESS``.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ async def _connect(address: str, port: int) -> Streams:
 
 
 async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, address: str, port: int) -> None:
-    """One connection, until both sides are done or one of them breaks."""
+    """Forward one connection until both sides have closed or one fails."""
     other: asyncio.StreamWriter | None = None
     try:
         inner, other = await _connect(address, port)
@@ -51,7 +51,7 @@ async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, add
 
 
 def _reap() -> None:
-    """Every process whose parent has ended becomes a child of the first one."""
+    """Reap exited children. Orphaned processes become children of the first process."""
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG) != (0, 0):
             pass

@@ -1,4 +1,4 @@
-"""What a bad line does to what passes on it: it comes late, in part, or slowly. Pure; time is an argument."""
+"""A model of an impaired link with delay, loss and limited bandwidth. No I/O: time is an argument."""
 
 import random
 from collections.abc import Hashable, Mapping
@@ -8,11 +8,11 @@ import msgspec
 
 K = TypeVar("K", bound=Hashable)
 _BUFFER_S: Final = 1.0
-"""What would wait longer for its turn on a narrow line does not fit into the buffer in front of it."""
+"""The queue length of a rate-limited link. A packet that would wait longer is dropped."""
 
 
 class Impairment(msgspec.Struct, frozen=True):
-    """Of one way. ``loss``: the share of pieces that never arrive. ``bytes_per_s``: 0 for no limit."""
+    """The impairment of one link. ``loss`` is the fraction of packets lost; a ``bytes_per_s`` of 0 is unlimited."""
 
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
@@ -22,15 +22,15 @@ class Impairment(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         jitter = f" +- {self.jitter_ms:g}" if self.jitter_ms else ""
         said = (
-            f"{self.delay_ms:g}{jitter} ms late" if self.delay_ms else "",
-            f"{self.loss:.0%} lost" if self.loss else "",
+            f"{self.delay_ms:g}{jitter} ms delay" if self.delay_ms else "",
+            f"{self.loss:.0%} loss" if self.loss else "",
             f"{self.bytes_per_s / 1000:g} kB/s" if self.bytes_per_s else "",
         )
         return ", ".join(filter(None, said))
 
 
 class Carried(msgspec.Struct):
-    """What has passed on an impaired way so far, and what was lost there."""
+    """The traffic that an impaired link has delivered and lost so far."""
 
     packets: int = 0
     bytes: int = 0
@@ -38,31 +38,34 @@ class Carried(msgspec.Struct):
 
 
 class Lines(msgspec.Struct, frozen=True):
-    """What a `relay` has to carry. ``ports``: the switch's port for each host's number. ``ways``: by the numbers of two
-    hosts, ``1>2``."""
+    """The configuration of a `relay`.
+
+    ``ports`` maps host numbers to switch ports. ``ways`` maps links, written with host numbers as ``1>2``, to
+    impairments.
+    """
 
     ports: dict[int, str]
     ways: dict[str, Impairment]
 
 
 class Line:
-    """One way, and what is on it. Nothing overtakes anything."""
+    """The transmission state of one impaired link. Packets are never reordered."""
 
     def __init__(self, impairment: Impairment, rng: random.Random) -> None:
         self.impairment = impairment
         self._rng = rng
-        self._free_s = 0.0  # when the last piece had been sent
-        self._last_s = 0.0  # when it arrives
+        self._free_s = 0.0  # when the last packet finished sending
+        self._last_s = 0.0  # when the last packet arrives
         self.carried = Carried()
 
     def loses(self, now_s: float) -> bool:
-        """Whether the next piece is lost: by chance, or because the buffer is full."""
+        """Return whether the next packet is lost, at random or because the queue is full."""
         lost = self._rng.random() < self.impairment.loss or self._free_s - now_s > _BUFFER_S
         self.carried.lost += lost
         return lost
 
     def arrival_s(self, now_s: float, size: int) -> float:
-        """When a piece that is sent now arrives."""
+        """Account for a packet sent now, and return its arrival time."""
         self.carried.packets += 1
         self.carried.bytes += size
         self._free_s = max(self._free_s, now_s)
@@ -74,7 +77,7 @@ class Line:
 
 
 def lines_for(wanted: Mapping[K, Impairment], present: Mapping[K, Line], rng: random.Random) -> dict[K, Line]:
-    """A line for each way. Those that are what they were go on, with what is on them."""
+    """Return the state for each link, keeping the existing state where the impairment is unchanged."""
     found = {}
     for way, impairment in wanted.items():
         line = present.get(way)

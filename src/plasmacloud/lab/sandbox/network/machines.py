@@ -1,10 +1,10 @@
-"""Machines that can lose their power: hosts with network, processes, mounts and a name of their own, behind one bridge.
+"""Simulated machines that can lose power, each with its own network, processes, mounts and host name.
 
-To a `NamespaceNetwork` this adds a PID namespace for each host, with its own /proc, and its own boot id. A host's first
-process forwards to its services and reaps orphans. When that one is killed, the kernel kills everything else in there
-at once, as a power cut would. Nobody can leave such a namespace, so there is nothing that survives.
+This extends `NamespaceNetwork` with a PID namespace, a /proc and a boot ID for each host. A host's first process
+forwards connections to its services and reaps orphans. When it is killed, the kernel kills all other processes in the
+namespace at once, like a power cut. No process can leave a PID namespace, so none survives.
 
-Programs are started by the words of `inside`. They share the file system and the clocks with the real machine.
+Programs are started with the wrapper from `inside`. They share the file system and clocks with the real machine.
 """
 
 import asyncio
@@ -56,31 +56,31 @@ _FREEZE_S = 5.0
 
 
 class PowerOff(msgspec.Struct, frozen=True):
-    """What proves that a host lost its power. Times are CLOCK_MONOTONIC."""
+    """The proof that a host lost power. Times are CLOCK_MONOTONIC."""
 
     host: str
     at_ns: int
-    """Just before its cable was taken, which is before anything in there was killed."""
+    """The time just before the host's link was cut, which precedes the killing of any process."""
     gone_ns: int
     status: int
-    """Of its first process, as waitpid gave it."""
+    """The waitpid status of the host's first process."""
     processes: int
-    """How many there were."""
+    """The number of processes before the power cut."""
     left: int
-    """How many there are."""
+    """The number of processes that survived."""
     stopped: Stopped
-    """What the dying host still sent or was sent, and what did not arrive."""
+    """The traffic to and from the dying host that was blocked."""
     dropped: Dropped = NOT_TRACKED
-    """What became of its unsynced writes. `Machines` only kills processes; the owner of the disks fills this in."""
+    """The effect on unsynced writes. `Machines` only kills processes; the owner of the disks fills this in."""
 
     @property
     def landed(self) -> bool:
-        """Whether it was one."""
+        """Whether the power cut killed all of the host's processes."""
         return self.status == -signal.SIGKILL and self.processes > 0 and self.left == 0
 
     @property
     def text(self) -> str:
-        """In words, for the evidence."""
+        """A description for the evidence."""
         return (
             f"waitpid: the first process of {self.host} ended with status {self.status}; /proc: {self.left} of its "
             f"{self.processes} processes are left; {self.stopped.packets} frames from and to it were stopped; "
@@ -89,7 +89,7 @@ class PowerOff(msgspec.Struct, frozen=True):
 
 
 class Frozen(msgspec.Struct, frozen=True):
-    """The processes of a host while nothing moves in there: the states of their threads, by PID."""
+    """A snapshot of the thread states of a host's processes, keyed by PID."""
 
     host: str
     at_ns: int
@@ -97,20 +97,21 @@ class Frozen(msgspec.Struct, frozen=True):
 
     @property
     def landed(self) -> bool:
-        """Whether every thread stands still."""
+        """Whether every thread is stopped."""
         return any(map(all_stopped, self.states.values())) and all(map(none_runs, self.states.values()))
 
     @property
     def text(self) -> str:
-        """In words, for the evidence."""
+        """A description for the evidence."""
         found = ", ".join(f"{pid} {states or 'gone'}" for pid, states in self.states.items())
         return f"/proc: threads of the processes of {self.host} are in states: {found}"
 
 
 class Machines(NamespaceNetwork):
-    """See `NamespaceNetwork`. ``services``: for each host, which port on loopback leads to which port of the host.
+    """A `NamespaceNetwork` whose hosts can be powered off and frozen.
 
-    Each method that changes a host is for one caller at a time. `inside` and `pid` change with every `power_on`.
+    ``services`` maps, for each host, loopback ports to ports of the host. Methods that change a host must not be called
+    concurrently. The results of `inside` and `pid` change with every `power_on`.
     """
 
     kind = "machines in namespaces"
@@ -131,22 +132,23 @@ class Machines(NamespaceNetwork):
     def open(self) -> None:
         problem = machines_problem()
         if problem is not None:
-            raise ConfigError(f"no machines in namespaces here: {problem}")
+            raise ConfigError(f"cannot simulate machines with namespaces: {problem}")
         super().open()
 
     def pid(self, host: str) -> int:
-        """Of the host's first process, as seen from outside: whoever kills it with SIGKILL takes the host's power."""
+        """Return the outside PID of the host's first process. Sending it SIGKILL powers off the host."""
         return self._pids[host]
 
     def running(self, host: str) -> bool:
-        """Whether the host has power."""
+        """Return whether the host is powered on."""
         return host in self._first and self._first[host].running
 
     def inside(self, host: str, *, refuses_root: bool = False) -> tuple[str, ...]:
-        """The words before a command that is to run on the host.
+        """Return the wrapper arguments that run a command on the host.
 
-        The process that they start stands for the command: it passes signals on (but for SIGSTOP), and ends as it ends.
-        When it is killed, so is the command, a moment later."""
+        The wrapper process forwards all signals except SIGSTOP, and exits with the command's status. If it is killed,
+        the command is killed a moment later.
+        """
         words = (sys.executable, "-I", "-S", str(_ENTER), str(self._pids[host]))
         return (*words, *self._without_root(refuses_root))
 
@@ -157,16 +159,17 @@ class Machines(NamespaceNetwork):
     # -- power -------------------------------------------------------------------------------------------------
 
     async def power_off(self, host: str) -> PowerOff:
-        """Take the cable, so that no closing packet leaves, and then kill every process at once.
+        """Cut the host's link, so that no closing packet escapes, then kill all its processes at once.
 
-        Raises `ProcessError` when the host has no power, or does not lose it."""
+        Raises `ProcessError` if the host is already off or does not die.
+        """
         return (await self.power_off_all([host]))[0]
 
     async def power_off_all(self, hosts: Sequence[str]) -> list[PowerOff]:
         """As `power_off`, for several hosts at the same instant. Returns their proofs in the same order."""
         for host in hosts:
             if not self.running(host):
-                raise ProcessError(f"{host} has no power")
+                raise ProcessError(f"{host} is already powered off")
         namespaces = {host: pid_namespace(self.pid(host)) for host in hosts}
         before, cables = self.ways, frozenset(way for host in hosts for way in isolate(host, self.hosts))
         at_ns = time.monotonic_ns()
@@ -177,7 +180,7 @@ class Machines(NamespaceNetwork):
         ends = {host: (await self._first[host].wait_async(_DEATH_S), time.monotonic_ns()) for host in hosts}
         counters = (await self.stopped()).values()
         left = {host: len(processes_of(namespaces[host])) for host in hosts}
-        # The kernel still sends what was in the sockets: the cable must be gone before the cut ends.
+        # The kernel still sends data left in the sockets, so remove the interface before lifting the cut.
         for host in hosts:
             await asyncio.to_thread(self._disconnect, host)
         self.ways -= cables - before
@@ -189,24 +192,27 @@ class Machines(NamespaceNetwork):
         ]
 
     async def power_on(self, host: str) -> None:
-        """Start the host anew, with a new boot id and nothing running. Does nothing when it has power. Raises
-        `ConfigError` when a port on loopback has been taken meanwhile."""
+        """Boot the host with a new boot ID and no services running. Do nothing if it is already on.
+
+        Raises `ConfigError` if one of its loopback ports has been taken in the meantime.
+        """
         if self.running(host):
             return
         try:
             self._start(host)
         except OSError as error:
-            raise ConfigError(f"cannot give {host} its power back: {error}") from error
-        while not self._first[host].ready():  # noqa: ASYNC110 - it is known by what it writes
+            raise ConfigError(f"cannot power on {host}: {error}") from error
+        while not self._first[host].ready():  # noqa: ASYNC110 - readiness shows only in its log
             await asyncio.sleep(_POLL_S)
         await asyncio.to_thread(self._connect, host)
 
     # -- freezing ----------------------------------------------------------------------------------------------
 
     async def freeze(self, host: str) -> Frozen:
-        """SIGSTOP to every process of the host, until none runs. The kernel goes on: it answers for their sockets.
+        """Send SIGSTOP to the host's processes until none is running. The kernel still serves their sockets.
 
-        Raises `ProcessError` when some still run after five seconds."""
+        Raises `ProcessError` if some are still running after five seconds.
+        """
         namespace = pid_namespace(self.pid(host))
         deadline = time.monotonic() + _FREEZE_S
         while True:
@@ -215,20 +221,22 @@ class Machines(NamespaceNetwork):
             if found.landed:
                 return found
             if time.monotonic() > deadline:
-                raise ProcessError(f"{host} does not stand still: {found.text}")
+                raise ProcessError(f"cannot freeze {host}: {found.text}")
             for pid, letters in states.items():
                 if not none_runs(letters):
                     _send(pid, signal.SIGSTOP)
             await asyncio.sleep(0)
 
     def states(self, host: str) -> Frozen:
-        """What the processes of the host are doing now."""
+        """Return the current thread states of the host's processes."""
         namespace = pid_namespace(self.pid(host))
         return Frozen(host, time.monotonic_ns(), {pid: thread_states(pid) for pid in processes_of(namespace)})
 
     def thaw(self, host: str) -> int:
-        """SIGCONT to every process of the host, the youngest first: those run before the ones that watch over them.
-        Returns the time just before, in ns."""
+        """Send SIGCONT to every process of the host, and return the time just before, in nanoseconds.
+
+        The youngest processes resume first, so that they run before the processes that supervise them.
+        """
         pids = processes_of(pid_namespace(self.pid(host)))
         at_ns = time.monotonic_ns()
         for pid in sorted(pids, key=_started, reverse=True):
@@ -252,13 +260,13 @@ class Machines(NamespaceNetwork):
     def _connect(self, host: str) -> None:
         child = child_of(self._first[host].pid)
         if child is None:
-            raise ConfigError(f"{host} lost its power at once")
+            raise ConfigError(f"{host} died immediately after power-on")
         self._pids[host] = child
         self._disconnect(host)
         super()._connect(host)
 
     def _disconnect(self, host: str) -> None:
-        """Take the cable away, if the kernel has not done so by itself: that happens in its own time."""
+        """Delete the host's veth pair if it still exists, because the kernel removes it only asynchronously."""
         self._run(SWITCH, f"ip link del {self._port(host)} 2>/dev/null || true")
 
 
@@ -268,7 +276,7 @@ def _send(pid: int, signum: int) -> None:
 
 
 def _started(pid: int) -> tuple[int, int]:
-    """When a process was started; those of the same moment in the order of their PIDs."""
+    """Return a sort key of a process's start time, with the PID as tie-breaker."""
     try:
         return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]), pid
     except OSError:
@@ -277,7 +285,7 @@ def _started(pid: int) -> tuple[int, int]:
 
 @functools.lru_cache(maxsize=1)
 def machines_problem() -> str | None:
-    """Why there can be no machines here; None when there can. Tried out once for each process."""
+    """Return why machines cannot be simulated here, or None if they can. The probe runs once per process."""
     problem = namespaces_problem()
     if problem is not None:
         return problem

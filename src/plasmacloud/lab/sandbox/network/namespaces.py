@@ -1,9 +1,8 @@
-"""Hosts as network namespaces behind one bridge, made without privileges and without a name on the machine.
+"""Hosts as anonymous network namespaces behind one bridge, created without privileges.
 
-One user namespace holds everything; in it, one network namespace is the switch and one is each host. Each lives exactly
-as long as its first process (see `forwarder`), which dies with the lab: there is nothing to unmount and nothing to
-remove by hand. Cuts are rules of nftables on the bridge, and their counters are the proof. Impaired ways are cut, too,
-and a `relay` carries what passes there.
+One user namespace contains a network namespace for the switch and one for each host. Each lives exactly as long as its
+first process (see `forwarder`), which dies with the lab, so nothing needs manual cleanup. Cuts are nftables rules on
+the bridge, and their counters are the proof. Impaired links are cut too, and a `relay` forwards their traffic.
 """
 
 import asyncio
@@ -36,10 +35,10 @@ _BACKLOG = 512
 
 
 class FirstProcess(ManagedProcess):
-    """The process that keeps a host's namespaces alive, and forwards to its services (see `forwarder`).
+    """The process that keeps a host's namespaces alive and forwards to its services (see `forwarder`).
 
-    ``before``: the words that make the namespaces. ``ports``: a port of the host for each port on loopback.
-    ``pid_inside``: what it calls itself there; None: as out here.
+    ``before`` is the wrapper that creates the namespaces. ``ports`` maps loopback ports to ports of the host.
+    ``pid_inside`` is the process's PID inside the namespaces, or None if it is the same as outside.
     """
 
     def __init__(
@@ -61,7 +60,7 @@ class FirstProcess(ManagedProcess):
         self._deadline = 0.0
 
     def start(self) -> None:
-        """As `ManagedProcess.start`. Raises `OSError` when a port is taken."""
+        """Open the listening sockets and start the process. Raises `OSError` if a port is in use."""
         listeners = [socket.create_server((LOOPBACK, port), backlog=_BACKLOG) for port in self._ports]
         try:
             words = [f"{each.fileno()}:{port}" for each, port in zip(listeners, self._ports.values(), strict=True)]
@@ -74,17 +73,17 @@ class FirstProcess(ManagedProcess):
                 each.close()
 
     def ready(self) -> bool:
-        """Whether it serves. Raises `ConfigError` when it will not."""
+        """Return whether the process is ready. Raises `ConfigError` if it has exited or timed out."""
         said = self.log_path.read_text(errors="replace")
         if f"ready {self._pid_inside or self.pid}\n" in said:
             return True
         if not self.running or time.monotonic() > self._deadline:
-            raise ConfigError(f"{self.name} does not start: {said.strip()[-300:]}")
+            raise ConfigError(f"{self.name} failed to start: {said.strip()[-300:]}")
         return False
 
 
 class NamespaceNetwork(Network):
-    """See `Network`. ``logs``: a directory for what the first processes say."""
+    """A `Network` built from network namespaces. ``logs`` is the directory for the forwarders' logs."""
 
     kind = "network namespaces"
     unit = "frames"
@@ -114,10 +113,10 @@ class NamespaceNetwork(Network):
                 self._connect(host)
         except (ProcessError, ConfigError, OSError) as error:
             self.close()
-            raise ConfigError(f"cannot make network namespaces: {error}") from error
+            raise ConfigError(f"cannot create network namespaces: {error}") from error
 
     def _start(self, host: str) -> None:
-        """Start the first process of a host; it is not ready yet."""
+        """Start the first process of a host without waiting for it to be ready."""
         before = [*self._enter(SWITCH, net=False), "unshare", "--net", "--"]
         ports = {port: port for port in self.services[host]}
         self._first[host] = FirstProcess(host, self.address(host), before, ports, self._log(host))
@@ -131,11 +130,11 @@ class NamespaceNetwork(Network):
         return self._logs / f"forwarder-{name}.log"
 
     def _pid(self, name: str) -> int:
-        """Of a process in the namespaces of a host."""
+        """Return the PID of a process in the host's namespaces."""
         return self._first[name].pid
 
     def _connect(self, host: str) -> None:
-        """A cable from the switch to the host. Its address is that of the host for ever, as others remember it."""
+        """Connect the host to the switch with a veth pair. Its MAC address is fixed, because peers cache it."""
         number = 1 + self.hosts.index(host)
         port = self._port(host)
         self._run(
@@ -150,14 +149,14 @@ class NamespaceNetwork(Network):
         )
 
     def address(self, host: str) -> str:
-        """Of the host, as others see it."""
+        """Return the IP address at which other hosts reach this host."""
         return f"{SUBNET}.{1 + self.hosts.index(host)}"
 
     def inside(self, host: str, *, refuses_root: bool = False) -> tuple[str, ...]:
         return (*self._enter(host), *self._without_root(refuses_root))
 
     def _without_root(self, wanted: bool) -> tuple[str, ...]:
-        """In there everybody is root. (The real root gives its rights up by itself.)"""
+        """Return the wrapper that leaves the user namespace's root identity. Real root drops privileges itself."""
         needed = wanted and self._with_user and os.geteuid() != 0
         return ("unshare", "--user", "--map-user=1000", "--map-group=1000", "--") if needed else ()
 
@@ -166,7 +165,7 @@ class NamespaceNetwork(Network):
 
     def reach(self, src: str, dst: str, port: int) -> tuple[str, int]:
         assert src in self.hosts
-        assert port in self.services[dst], f"nobody listens on port {port} of {dst}"
+        assert port in self.services[dst], f"port {port} is not a declared service of {dst}"
         return self.address(dst), port
 
     async def _apply(self) -> None:
@@ -198,7 +197,7 @@ class NamespaceNetwork(Network):
             return await self._tell_relay()
 
     async def _tell_relay(self) -> dict[Way, Carried]:
-        """Which ways it has to carry from now on; returns what it has carried. Raises `ConfigError`."""
+        """Send the impaired links to the relay and return its counters. Raises `ConfigError` if it has exited."""
         if self._relay is None:
             self._relay = await asyncio.create_subprocess_exec(
                 *self._enter(SWITCH),
@@ -218,7 +217,7 @@ class NamespaceNetwork(Network):
         async with asyncio.timeout(COMMAND_S):
             answer = await self._relay.stdout.readline()
         if not answer:
-            raise ConfigError("the process that carries frames on impaired ways has ended")
+            raise ConfigError("the relay process for impaired links has exited")
         return {names[name]: each for name, each in msgspec.json.decode(answer, type=dict[str, Carried]).items()}
 
     def _end_relay(self) -> None:
@@ -243,14 +242,14 @@ class NamespaceNetwork(Network):
         return words if len(words) > 4 else ()
 
     def _run(self, name: str, script: str) -> None:
-        """A shell script on a host. Raises `ConfigError`."""
+        """Run a shell script on a host. Raises `ConfigError` if it fails."""
         command = [*self._enter(name), "sh", "-e", "-c", script]
         done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_S, env=environment())
         if done.returncode != 0:
             raise ConfigError(f"{script.split(';')[0]}: {done.stderr.strip() or f'status {done.returncode}'}")
 
     async def _nft(self, *words: str, script: str = "") -> bytes:
-        """nft on the switch; a script is done as a whole or not at all. Raises `ConfigError`."""
+        """Run nft on the switch; a script is applied atomically. Raises `ConfigError` if it fails."""
         child = await asyncio.create_subprocess_exec(
             *self._enter(SWITCH),
             "nft",
@@ -294,7 +293,7 @@ class _Listing(msgspec.Struct):
 
 
 def read_counters(listing: bytes) -> dict[Way, Stopped]:
-    """The counters in what ``nft -j list table`` prints (libnftables-json(5)). Pure."""
+    """Parse the counters from the output of ``nft -j list table`` (see libnftables-json(5))."""
     found: dict[Way, Stopped] = {}
     for entry in msgspec.json.decode(listing, type=_Listing).nftables:
         for expression in entry.rule.expr if entry.rule is not None else ():
@@ -305,12 +304,12 @@ def read_counters(listing: bytes) -> dict[Way, Stopped]:
 
 
 def namespaces_problem() -> str | None:
-    """Why there can be no network of namespaces here; None when there can. Tried out once for each process."""
+    """Return why network namespaces are unavailable here, or None if they work. The probe runs once per process."""
     return _tried()[1]
 
 
 def variant() -> bool | None:
-    """Whether with a user namespace; None: not at all."""
+    """Return whether the network needs a user namespace, or None if namespaces are unavailable."""
     return _tried()[0]
 
 
@@ -318,19 +317,19 @@ def variant() -> bool | None:
 def _tried() -> tuple[bool | None, str | None]:
     missing = [name for name in ("unshare", "nsenter", "ip", "nft") if shutil.which(name, path=_path()) is None]
     if missing:
-        return None, f"there is no {', '.join(missing)} (on Debian: apt-get install util-linux iproute2 nftables)"
+        return None, f"cannot find {', '.join(missing)} (on Debian: apt-get install util-linux iproute2 nftables)"
     problems: list[str] = []
     for with_user in (True, False) if os.geteuid() == 0 else (True,):
         problem = _try(with_user)
         if problem is None:
             return with_user, None
         problems.append(problem)
-    hint = "" if os.geteuid() == 0 else " (the system must allow user namespaces; root needs none)"
+    hint = "" if os.geteuid() == 0 else " (the system must allow user namespaces, unless you run as root)"
     return None, "; ".join(dict.fromkeys(problems)) + hint
 
 
 def _try(with_user: bool) -> str | None:
-    """Whether a bridge, a cable to another namespace and a rule on the bridge can be made; nothing is left of them."""
+    """Try to create a bridge, a veth pair and a bridge rule in a temporary namespace. Return the error, if any."""
     script = (
         "ip link add br0 type bridge && ip link add v1 type veth peer name e1 && ip link set v1 master br0 && "
         "nft 'table bridge t { chain c { type filter hook forward priority 0; iifname \"v1\" counter drop; }; }' && "
@@ -349,10 +348,10 @@ def _try(with_user: bool) -> str | None:
 
 
 def environment() -> dict[str, str]:
-    """For programs of administrators."""
+    """Return the environment for running system administration tools."""
     return {**os.environ, "PATH": _path(), "LC_ALL": "C"}
 
 
 def _path() -> str:
-    """Where the programs are: not everybody's PATH has those of administrators."""
+    """Return PATH with the sbin directories added, which ordinary users may lack."""
     return f"{os.environ.get('PATH', '/usr/bin:/bin')}:{_SBIN}"

@@ -1,7 +1,7 @@
-"""A command with processes of its own: all that it starts ends with it, however it ends.
+"""Running a command in its own PID namespace, so that everything it starts dies with it.
 
-Programs such as Patroni start servers that outlive them. In a PID namespace the kernel kills everybody at once when the
-first process is killed, as a power cut would, and also when the lab itself is killed.
+Programs such as Patroni start servers that outlive them. In a PID namespace the kernel kills all processes at once,
+like a power cut, when the first process or the lab itself is killed.
 """
 
 import os
@@ -19,7 +19,7 @@ _DEATH_S = 10.0
 
 
 def own_processes() -> tuple[str, ...]:
-    """The words before the command, which runs without the rights of root. See `machines_problem` for where it can."""
+    """Return the wrapper that runs a command as non-root in a new PID namespace. See also `machines_problem`."""
     user = ("--user", "--map-root-user") if variant() else ()
     first = (sys.executable, "-I", "-S", str(_ENTER), "0")
     own_proc = ("sh", "-e", "-c", 'mount -t proc proc /proc; exec "$@"', "sh")
@@ -27,7 +27,7 @@ def own_processes() -> tuple[str, ...]:
 
 
 async def kill_all(process: ManagedProcess) -> tuple[bool, str]:
-    """SIGKILL to everything that a command with processes of its own has started: whether that is so, and the proof."""
+    """Kill all processes in the command's PID namespace. Return whether that succeeded, and the proof."""
     first = child_of(process.pid)
     if first is None:
         raise ProcessError(f"{process.name} has no processes")

@@ -1,4 +1,4 @@
-"""What /proc says about processes: who is on a machine, and whether anybody there moves."""
+"""Process information from /proc: namespace membership, thread states and memory use."""
 
 import os
 from pathlib import Path
@@ -8,12 +8,12 @@ _ENDED = "ZX"
 
 
 def pid_namespace(pid: int) -> int:
-    """The number of the PID namespace of a process. Raises `OSError` when the process is gone."""
+    """Return the inode number of a process's PID namespace. Raises `OSError` if the process is gone."""
     return os.stat(f"/proc/{pid}/ns/pid").st_ino
 
 
 def processes_of(namespace: int) -> list[int]:
-    """All processes of a PID namespace that have not ended, by their PIDs out here."""
+    """Return the outside PIDs of all live processes in a PID namespace."""
     found = []
     for entry in os.listdir("/proc"):
         if entry.isdecimal():
@@ -21,12 +21,12 @@ def processes_of(namespace: int) -> list[int]:
                 if pid_namespace(int(entry)) == namespace:
                     found.append(int(entry))
             except OSError:
-                continue  # it has just ended, or is somebody else's
+                continue  # The process has just exited, or belongs to another user.
     return sorted(found)
 
 
 def child_of(pid: int) -> int | None:
-    """The first child of a process; None when it has none."""
+    """Return the first child of a process, or None if it has none."""
     for entry in os.listdir("/proc"):
         if entry.isdecimal():
             try:
@@ -39,7 +39,7 @@ def child_of(pid: int) -> int | None:
 
 
 def thread_states(pid: int) -> str:
-    """The states of all threads of a process, one letter each, as in /proc/PID/task/TID/stat; empty when it is gone."""
+    """Return one state letter per thread, from /proc/PID/task/TID/stat. The result is empty if the process is gone."""
     letters = []
     for stat in sorted(Path(f"/proc/{pid}/task").glob("*/stat")):
         try:
@@ -50,17 +50,17 @@ def thread_states(pid: int) -> str:
 
 
 def all_stopped(states: str) -> bool:
-    """Whether there are threads, and all of them are stopped."""
+    """Return whether there is at least one thread and all threads are stopped."""
     return bool(states) and set(states) == {_STOPPED}
 
 
 def none_runs(states: str) -> bool:
-    """Whether all threads are stopped or have ended."""
+    """Return whether all threads are stopped or have exited."""
     return set(states) <= {_STOPPED, *_ENDED}
 
 
 def resident_kib(pid: int) -> int:
-    """How much a process has in memory; nothing when it is gone."""
+    """Return the resident memory of a process in KiB, or 0 if the process is gone."""
     try:
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     except OSError:

@@ -1,11 +1,10 @@
-"""Hosts that are only names, on loopback, and one proxy for every way that is used: for kernels without namespaces.
+"""A network for kernels without namespaces: all hosts share loopback, and each link in use has a TCP proxy.
 
-A way that is cut accepts connections and forwards nothing. What has arrived waits, as it would in the sender's kernel,
-and goes on when the way is healed; the end of a connection waits too, since nobody could have heard of it. Unlike a
-real cut, a new connection seems to open; one that is given up before the way is healed never gets there. The counters
-count what waits.
+A cut link accepts connections but forwards nothing. Data waits, as it would in the sender's kernel, and is delivered
+when the link heals; so is the closing of a connection. Unlike with a real cut, a new connection appears to open, but it
+never reaches the server if it is abandoned before the link heals. The counters count the held data.
 
-On an impaired way a piece that is lost comes later instead, as if TCP had sent it again.
+On an impaired link, a lost chunk is delayed instead, as if TCP had retransmitted it.
 """
 
 import asyncio
@@ -21,16 +20,16 @@ from plasmacloud.lab.sandbox.network.impairment import Carried, Line, lines_for
 
 _CHUNK_BYTES = 65_536
 _EARLY_BYTES = 1 << 20
-"""So much is taken from a caller whose connection cannot be made yet."""
+"""The most data accepted from a client whose connection cannot be forwarded yet."""
 _UNDER_WAY = 64
-"""Pieces of one connection that are on a slow way at a time."""
+"""The most chunks of one connection that can be in transit on a slow link."""
 _SENT_AGAIN_S = 0.2
-"""The shortest time after which TCP sends something again."""
+"""TCP's minimum retransmission timeout."""
 _BACKLOG = 512
 
 
 class ProxyNetwork(Network):
-    """See `Network`. Ways are made by `reach`, so that must be called before `start`."""
+    """A `Network` built from loopback proxies. `reach` creates the proxies, so call it before `start`."""
 
     kind = "proxies on loopback"
     unit = "pieces"
@@ -61,7 +60,7 @@ class ProxyNetwork(Network):
 
     def reach(self, src: str, dst: str, port: int) -> tuple[str, int]:
         assert src in self.hosts
-        assert port in self.services[dst], f"nobody listens on port {port} of {dst}"
+        assert port in self.services[dst], f"port {port} is not a declared service of {dst}"
         key = src, dst, port
         if key not in self._listeners:
             (own,) = free_ports(1)
@@ -90,7 +89,7 @@ class ProxyNetwork(Network):
         self._servers.clear()
         self._listeners.clear()
 
-    # -- carrying ----------------------------------------------------------------------------------------------
+    # -- forwarding --------------------------------------------------------------------------------------------
 
     def _handler(self, src: str, dst: str, port: int):  # type: ignore[no-untyped-def]
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -103,7 +102,7 @@ class ProxyNetwork(Network):
         return serve
 
     async def _carry(self, way: Way, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection, until both sides are done or one of them breaks."""
+        """Forward one connection until both sides have closed or one fails."""
         back = Way(way.dst, way.src)
         other: asyncio.StreamWriter | None = None
         try:
@@ -123,7 +122,7 @@ class ProxyNetwork(Network):
                     each.transport.abort()
 
     async def _opened(self, way: Way, back: Way, reader: asyncio.StreamReader) -> bytes | None:
-        """Wait until a connection can be made; returns what has come by then, or None when it was given up."""
+        """Wait until both directions are open. Return the data received so far, or None if the client gave up."""
 
         async def pass_both() -> None:
             await self._pass(way, 0)
@@ -147,10 +146,10 @@ class ProxyNetwork(Network):
             passing.cancel()
             if reading is not None and not reading.done():
                 reading.cancel()
-                await asyncio.wait({reading})  # nobody else may read before it has ended
+                await asyncio.wait({reading})  # A stream allows only one reader at a time.
 
     async def _pump(self, way: Way, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """All that comes, each piece when it is due; then the end of the connection."""
+        """Forward each chunk at its arrival time, then forward the end of the stream."""
         coming: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_UNDER_WAY)
 
         async def read() -> None:
@@ -173,12 +172,12 @@ class ProxyNetwork(Network):
                 both_ends.create_task(read())
                 both_ends.create_task(write())
         except* ConnectionError as broken:
-            await self._pass(way, 0)  # that a connection broke is news, too
+            await self._pass(way, 0)  # A connection reset cannot cross a cut either.
             raise ConnectionError(str(broken)) from broken
         writer.write_eof()
 
     def _arrival_s(self, way: Way, size: int) -> float:
-        """When a piece that is sent now arrives."""
+        """Return the arrival time of a chunk that is sent now."""
         now_s = time.monotonic()
         line = self._lines.get(way)
         if line is None:
@@ -186,7 +185,7 @@ class ProxyNetwork(Network):
         return line.arrival_s(now_s, size) + _SENT_AGAIN_S * line.loses(now_s)
 
     async def _pass(self, way: Way, size: int) -> None:
-        """Wait until the way is open, and count what waits. Nought bytes: the beginning or the end of a connection."""
+        """Wait until the link is open, counting held chunks. Size 0 stands for opening or closing a connection."""
         counted = False
         while way in self.ways:
             if not counted:

@@ -1,10 +1,10 @@
-"""Carries frames on impaired ways, inside the switch of a `NamespaceNetwork`. Run as a program.
+"""The relay program, which forwards frames on impaired links inside the switch of a `NamespaceNetwork`.
 
-The bridge drops what passes on such a way, as if it were cut; this process sees each frame before that, and puts it on
-the cable of the receiver when it is due. So neither netem nor any other module of the kernel is needed.
+The bridge drops frames on an impaired link as if it were cut. This process captures each frame first, and sends it to
+the receiver's port when it is due. No kernel module such as netem is needed.
 
-Each line on standard input is a `Lines`, all ways that are impaired from then on; it is answered with what has been
-carried on each. The process ends when its standard input does, which is when the lab ends.
+Each line on standard input is a `Lines` message with all impaired links, and is answered with their counters. The
+process exits when the lab closes its standard input.
 """
 
 import heapq
@@ -23,7 +23,7 @@ from plasmacloud.lab.sandbox.network.impairment import Line, Lines, lines_for
 
 SOL_PACKET: Final = 263
 PACKET_VNET_HDR: Final = 15
-"""Frames keep what the kernel has put off: checksums, and the cutting of large segments."""
+"""This option preserves deferred offloads in frames: checksums and the segmentation of large packets."""
 _VNET_HEADER_BYTES: Final = 10
 _ALL_FRAMES: Final = 3
 _FRAME_BYTES: Final = 1 << 17
@@ -31,14 +31,16 @@ _AT_ONCE: Final = 64
 
 
 def receivers(frame: bytes, ways: list[tuple[int, int]], src: int) -> list[int]:
-    """The numbers of the hosts for which a frame from ``src`` is, among the ends of ``ways``. A host's number is the
-    last byte of its address. Pure."""
+    """Return the numbers of the hosts that a frame from ``src`` is addressed to, among the given links.
+
+    A host's number is the last byte of its MAC address.
+    """
     ends = [dst for start, dst in ways if start == src]
     return ends if frame[0] & 1 else [dst for dst in ends if dst == frame[5]]
 
 
 class Relay:
-    """All impaired ways."""
+    """The sockets, state and delivery queue of all impaired links."""
 
     def __init__(self) -> None:
         self._sockets: dict[int, socket.socket] = {}
@@ -48,7 +50,7 @@ class Relay:
         self._rng = random.Random()
 
     def run(self) -> None:
-        """Until standard input ends."""
+        """Forward frames until standard input is closed."""
         while True:
             wait_s = max(0.0, self._due[0][0] - time.monotonic()) if self._due else None
             ready, _, _ = select.select([0, *(each.fileno() for each in self._sockets.values())], [], [], wait_s)
@@ -73,7 +75,7 @@ class Relay:
         sys.stdout.buffer.flush()
 
     def _take(self, src: int, port: socket.socket) -> None:
-        """What a host has sent."""
+        """Read the frames that a host has sent, and queue them for delivery."""
         for _ in range(_AT_ONCE):
             try:
                 data, (_, _, kind, _, _) = port.recvfrom(_FRAME_BYTES)
@@ -97,7 +99,7 @@ class Relay:
 
 
 def _open(port: str) -> socket.socket:
-    """All frames that pass a port of the switch."""
+    """Open a raw socket that captures all frames on a switch port."""
     opened = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     opened.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
     opened.bind((port, _ALL_FRAMES))

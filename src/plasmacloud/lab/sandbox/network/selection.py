@@ -1,4 +1,4 @@
-"""Which network there can be here. Tried, not guessed: kernels, containers and policies differ."""
+"""Selection of the network mechanism. It is probed, because kernels, containers and policies differ."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,8 +14,10 @@ MECHANISMS = (NAMESPACES, PROXIES)
 
 
 def choose(wanted: str | None = None) -> tuple[str, str]:
-    """The mechanism, and why it is not the better one, empty when it is. Raises `ConfigError` when the one that was
-    named cannot be had."""
+    """Return the mechanism, and the reason why it is not namespaces (empty if it is).
+
+    Raises `ConfigError` if the requested mechanism is unknown or unavailable.
+    """
     problem = namespaces_problem() if wanted in (None, NAMESPACES) else ""
     match wanted:
         case None:
@@ -25,11 +27,11 @@ def choose(wanted: str | None = None) -> tuple[str, str]:
                 raise ConfigError(f"no network namespaces here: {problem}", hint=f"use --network {PROXIES}")
             return NAMESPACES, ""
         case "proxies":
-            return PROXIES, "proxies were asked for"
+            return PROXIES, "proxies were requested"
         case _:
-            raise ConfigError(f"there is no network {wanted!r}", hint=f"it is one of {', '.join(MECHANISMS)}")
+            raise ConfigError(f"unknown network mechanism {wanted!r}", hint=f"use one of {', '.join(MECHANISMS)}")
 
 
 def make_network(mechanism: str, services: Mapping[str, Sequence[int]], logs: Path) -> Network:
-    """The network, not open yet."""
+    """Create a network with the given mechanism, without opening it."""
     return NamespaceNetwork(services, logs) if mechanism == NAMESPACES else ProxyNetwork(services)

@@ -1,8 +1,8 @@
-"""membership-churn: members come and go, again and again, under load, while others crash.
+"""membership-churn: members repeatedly join and leave under load while others crash.
 
-In every trial an outsider joins, a member is removed and wiped (to come back one day as an outsider), and some member
-is killed and restarted at a drawn moment of all that. So in the end every member has been replaced, the leader among
-them, and every acknowledged write must have come along.
+In every trial a spare node joins, a member is removed and wiped (and becomes a spare), and a member is killed and
+restarted at a random time. Eventually every member has been replaced, including the leader, and every acknowledged
+write must still be there.
 """
 
 import asyncio
@@ -34,11 +34,11 @@ from plasmacloud.verify.events import MembershipChanged, RemovedEnded
 KILL_AFTER_S = (0.0, 0.8)
 DOWN_S = (0.2, 1.0)
 LEADER_SHARE = 0.4
-"""How often the leader is the one that is killed, or removed."""
+"""The probability that the leader is the member that is killed or removed."""
 
 
 class MembershipChurn(Scenario):
-    """A member joins, another leaves, a third one crashes, again and again."""
+    """Repeatedly adds one member, removes another and crashes a third."""
 
     name = "membership-churn"
     must_hold = "members join and leave under load while others crash: nothing lost, service after every change"
@@ -61,7 +61,7 @@ class MembershipChurn(Scenario):
                 rig.workload.route(rig.cluster.names)
                 leadership = await rig.stable()
                 leaving = draw_member(rig, leadership.node, but=joining)
-                rig.doing(f"{leaving} leaves")
+                rig.doing(f"removing {leaving}")
                 await roster.dismiss(leaving)
                 if not await rig.resumed(began_ns):
                     raise WaitedTooLong("writes did not succeed again", hint=rig.watcher.describe())
@@ -70,7 +70,7 @@ class MembershipChurn(Scenario):
         await rig.finish(KEY_PREFIX)
 
     async def _crash(self, rig: Rig, node: str) -> None:
-        """SIGKILL of a member at a drawn moment, restart a moment later."""
+        """Kill a member after a random delay, and restart it shortly afterwards."""
         await asyncio.sleep(rig.rng.uniform(*KILL_AFTER_S))
         fault = kill(node)
         await fault.inject(rig)
@@ -94,13 +94,13 @@ class MembershipChurn(Scenario):
 
 
 def draw_member(rig: Rig, leader: str, *, but: str = "") -> str:
-    """A member at random: the leader more often than others, for there it matters."""
+    """Pick a random member, with a bias towards the leader because that is the harder case."""
     others = [name for name in rig.cluster.others(leader) if name != but]
     return leader if leader != but and rig.rng.random() < LEADER_SHARE else rig.rng.choice(others)
 
 
 def check_churn(case: Case) -> Check:
-    """Every trial replaced a member: one came and votes, one went."""
+    """Check that in every trial one member joined and one was removed."""
     findings = []
     gone: list[str] = []
     for trial in case.trials:
@@ -113,16 +113,16 @@ def check_churn(case: Case) -> Check:
         gone += left
         if not joined or not left:
             findings.append(f"trial {trial.number}: {len(joined)} joined, {len(left)} left")
-    verdict, found = bad_if(findings if case.trials else ["no member came or went"], Verdict.INCONCLUSIVE)
+    verdict, found = bad_if(findings if case.trials else ["no member joined or left"], Verdict.INCONCLUSIVE)
     measured = f"{len(gone)} members replaced: {' '.join(gone) or 'none'}"
     return Check("churn", verdict, measured, "one in every trial", found)
 
 
 def check_removed_end(case: Case) -> Check:
-    """The process of a member that was removed while it ran stops by itself: it must not serve, nor disturb."""
+    """Check that a removed member exits by itself, so that it neither serves clients nor disrupts the cluster."""
     ends = [event for event in case.record.events if isinstance(event, RemovedEnded)]
     verdict, findings = bad_if(
-        f"trial {event.trial}: {event.node} (process {event.pid}) still ran {REMOVED_ENDS_S:g} s after its removal"
+        f"trial {event.trial}: {event.node} (process {event.pid}) was still up {REMOVED_ENDS_S:g} s after removal"
         for event in ends
         if event.status is None
     )

@@ -1,11 +1,11 @@
-"""cluster-join: one node founds a cluster and serves; the others join while writes go on.
+"""cluster-join: one node bootstraps a cluster, and the others join while writes continue.
 
-Then come those that do not: a member that was added and never starts, and one that dies while it is joining. Neither
-may hold up a write, nor another node that joins meanwhile. Everything is judged by linearizable member lists.
+Then two learners fail to join: one never starts, and one dies while joining. Neither may block writes or another node's
+join. All checks are based on linearizable member lists.
 
-A target that cares for its members by itself (threshold ``cleanup_max_ms`` above 0) is shown strangers, too: a learner
-that never starts, and that it has to remove by its own policy; a node with the disk of another cluster, and a member
-whose disk was set back to an old copy, which it has to refuse.
+A target that manages its members automatically (threshold ``cleanup_max_ms`` above 0) also gets invalid members. It
+must remove a learner that never starts, and reject both a node with another cluster's data and a member whose data was
+rolled back.
 """
 
 from collections.abc import Mapping
@@ -39,16 +39,14 @@ from plasmacloud.verify.observations import MembersSample
 DEAD_WEIGHT = (NeverStarts.name, DiesHalfWay.name)
 REFUSED = (WrongDirectory.name, RolledBack.name)
 LEARNER_DEADLINE_S = 10.0
-"""How long a target with a cleanup policy is told to wait for a learner: longer than any join may take here."""
+"""The learner timeout given to a target with a cleanup policy. It is longer than any join may take here."""
 
 
 class ClusterJoin(Scenario):
-    """Bootstrap of one node; joins under load, with and without dead weight."""
+    """Bootstraps one node, then joins others under load, with and without dead learners."""
 
     name = "cluster-join"
-    must_hold = (
-        "one node founds the cluster, the others join under load within 10 s; learners that never come block nothing"
-    )
+    must_hold = "one node bootstraps the cluster, the others join under load within 10 s; dead learners block nothing"
     default_trials = 3
     spares = 2
     thresholds: ClassVar[Mapping[str, float]] = {"voters_max_ms": 10_000, "rto_max_ms": 1000, "cleanup_max_ms": 0}
@@ -82,7 +80,7 @@ class ClusterJoin(Scenario):
         await rig.finish(KEY_PREFIX)
 
     async def _dead_weight(self, rig: Rig, number: int, roster: Roster, fault: Fault, healthy: str) -> None:
-        """While ``fault`` holds, ``healthy`` joins; afterwards both are gone again."""
+        """Join ``healthy`` while ``fault`` is active, then undo the fault and remove the node again."""
         await disturb(rig, number, fault, Join(roster, [healthy]))
         await roster.dismiss(healthy)
         rig.recorder.flush()
@@ -111,7 +109,7 @@ class ClusterJoin(Scenario):
 
 
 async def disturb(rig: Rig, number: int, *faults: Fault) -> None:
-    """One trial in which nobody should notice anything: the faults in order, then read back, then undone in reverse."""
+    """Run a trial that must not interrupt service: inject the faults in order, and undo them in reverse."""
     await rig.begin_trial(number)
     began_ns = 0
     for fault in faults:
@@ -125,12 +123,12 @@ async def disturb(rig: Rig, number: int, *faults: Fault) -> None:
 
 
 def joins(case: Case) -> list[Trial]:
-    """The trials in which the cluster grew from one node."""
+    """Return the trials in which the cluster grew from one node."""
     return [trial for trial in case.trials if trial.fault is not None and trial.fault.fault == Join.name]
 
 
 def voters_ms(case: Case) -> list[tuple[int, float]]:
-    """From the start of the first process that joins until the member list shows all of them as voters."""
+    """Return, for each trial, the time from the start of the join until all nodes were listed as voters."""
     values = []
     for trial in joins(case):
         assert trial.fault is not None
@@ -146,7 +144,7 @@ def voters_ms(case: Case) -> list[tuple[int, float]]:
             if len(sample.voters()) >= case.plan.nodes and sample.at_ns >= began_ns
         ]
         if started and listed:
-            # Adding a member is part of joining where it is a step of its own, before the process starts.
+            # If adding the member is a separate step before its process starts, that step counts too.
             values.append((trial.number, (listed[0] - min(began_ns, started[0])) / 1e6))
     return values
 
@@ -156,7 +154,7 @@ def _during(case: Case, trial: Trial) -> list[MembersSample]:
 
 
 def check_voters_in_time(case: Case) -> Check:
-    """All nodes are voters within ``voters_max_ms`` of the first step of their joining."""
+    """Check that all nodes became voters within ``voters_max_ms`` of the start of the join."""
     values = voters_ms(case)
     got = {number for number, _ in values}
     missing = [trial.number for trial in joins(case) if trial.number not in got]
@@ -164,7 +162,7 @@ def check_voters_in_time(case: Case) -> Check:
 
 
 def check_dead_weight(case: Case) -> Check:
-    """While a learner that is not there is in the list, another node joined and became a voter."""
+    """Check that another node joined and became a voter while a dead learner was in the member list."""
     trials = [trial for trial in case.trials if trial.fault is not None and trial.fault.fault in DEAD_WEIGHT]
     findings = []
     missing = []
@@ -174,7 +172,7 @@ def check_dead_weight(case: Case) -> Check:
         samples = _during(case, trial)
         dead = dead_members(case, trial)
         if not dead or not joined:
-            missing.append(f"trial {trial.number}: no dead learner was listed, or nobody joined beside it")
+            missing.append(f"trial {trial.number}: no dead learner was listed, or no other node joined")
         elif not any(_joined_beside(sample, dead, joined) for sample in samples):
             findings.append(f"trial {trial.number}: {', '.join(joined)} did not become a voter beside the dead learner")
     verdict, found = bad_if(findings)
@@ -185,17 +183,17 @@ def check_dead_weight(case: Case) -> Check:
 
 
 def cares_for_members(case: Case) -> bool:
-    """Whether the target was shown strangers."""
+    """Return whether the scenario tested the target with invalid members."""
     return case.plan.threshold("cleanup_max_ms") > 0
 
 
 def check_strangers(case: Case) -> list[Check]:
-    """What became of those that must not be members."""
+    """Return the checks on how the target handled invalid members."""
     return [check_cleanup(case), check_refused(case)]
 
 
 def check_cleanup(case: Case) -> Check:
-    """The learner that never started is gone from the list in time, without anybody's request."""
+    """Check that the target automatically removed the learner that never started, within the threshold."""
     trials = [trial for trial in case.trials if trial.fault is not None and trial.fault.fault == LeftAlone.name]
     values, missing = [], []
     for trial in trials:
@@ -213,27 +211,25 @@ def check_cleanup(case: Case) -> Check:
 
 
 def check_refused(case: Case) -> Check:
-    """Whoever came with another cluster's disk, or an old copy of its own, stopped by itself and said so (a status
-    above 0; a signal, or 0, would be something else)."""
+    """Check that a node with foreign or rolled-back data exited with an error status, not with 0 or a signal."""
     trials = [trial for trial in case.trials if any(fault.fault in REFUSED for fault in trial.faults)]
     findings = []
     for trial in trials:
         (fault,) = (fault for fault in trial.faults if fault.fault in REFUSED)
         status = [end.status for end in trial.ended if end.node in fault.nodes and end.at_ns >= fault.at_ns]
         if not status:
-            findings.append(f"trial {trial.number}: {fault.fault}: still ran after {REFUSED_ENDS_S:g} s")
+            findings.append(f"trial {trial.number}: {fault.fault}: still running after {REFUSED_ENDS_S:g} s")
         elif status[0] <= 0:
             findings.append(f"trial {trial.number}: {fault.fault}: ended with status {status[0]}")
     verdict, found = bad_if(findings)
     if verdict is Verdict.PASS and len(trials) < len(REFUSED):
-        verdict, found = Verdict.INCONCLUSIVE, ("not all of them came",)
+        verdict, found = Verdict.INCONCLUSIVE, ("not every kind of invalid member was tested",)
     measured = f"{len(trials) - len(findings)} of {len(trials)} stopped by themselves"
     return Check("strangers-refused", verdict, measured, f"all, within {REFUSED_ENDS_S:g} s", found)
 
 
 def dead_members(case: Case, trial: Trial) -> set[int]:
-    """Members that were added in this trial and never voted: no list had them before the fault, and in no list of
-    the trial they are voters."""
+    """Return the IDs of the members that were added in this trial and never became voters."""
     assert trial.fault is not None
     before = [sample for sample in case.record.members if sample.at_ns < trial.fault.at_ns]
     known = {member.id for member in before[-1].members} if before else set()
