@@ -1,4 +1,4 @@
-"""delay, loss, rate and flapping: the network between the nodes is there, and is no good."""
+"""The delay, loss, rate and flapping scenarios, in which the network between the nodes is degraded."""
 
 from typing import Final
 
@@ -14,7 +14,7 @@ NARROW: Final = Impairment(bytes_per_s=125_000)
 
 
 class _BadLines(HeldFaultScenario):
-    """The same for all lines between all nodes."""
+    """Applies the same impairment to all links between the nodes."""
 
     impairment: Impairment
     cuts = True
@@ -26,38 +26,34 @@ class _BadLines(HeldFaultScenario):
 
 
 class Delay(_BadLines):
-    """As between sites."""
+    """Adds latency, as between two sites."""
 
     name = "delay"
     impairment = LATE
-    must_hold = (
-        "everything between the nodes takes 25 ms, more or less, in each direction: service goes on, nothing is lost"
-    )
+    must_hold = "25 ms of delay with jitter between the nodes, in each direction: service continues, nothing is lost"
 
 
 class Loss(_BadLines):
-    """As on a bad cable."""
+    """Drops packets, as a faulty cable does."""
 
     name = "loss"
     impairment = LOSSY
-    must_hold = (
-        "a tenth of what passes between the nodes is lost: service goes on, and none of the acknowledged writes is"
-    )
+    must_hold = "10 % packet loss between the nodes: service continues, no acknowledged write is lost"
 
 
 class Rate(_BadLines):
-    """As on a line that others use, too."""
+    """Limits the bandwidth, as on a congested link."""
 
     name = "rate"
     impairment = NARROW
-    must_hold = "1 Mbit/s between the nodes: service goes on, nothing is lost"
+    must_hold = "1 Mbit/s between the nodes: service continues, nothing is lost"
 
 
 class FlappingCable(HeldFaultScenario):
-    """The leader's first, then a follower's."""
+    """Flaps the link of the leader and of a follower in alternate trials."""
 
     name = "flapping"
-    must_hold = "the cable of a node comes and goes several times a second: service goes on, nothing is lost"
+    must_hold = "a node's link flaps several times a second: service continues, nothing is lost"
     cuts = True
     only_cuts = True
 

@@ -1,4 +1,4 @@
-"""node-kill: any node crashes under load, for systems in which nobody can say who leads, or nobody does."""
+"""node-kill: any node crashes under load. This is for systems that have no leader or do not report one."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -10,7 +10,7 @@ from plasmacloud.lab.scenarios.failover import FailoverScenario
 
 
 class NodeKill(FailoverScenario):
-    """SIGKILL of one node after the other; the order of each round is drawn."""
+    """Sends SIGKILL to each node in turn, in a new random order for each round."""
 
     name = "node-kill"
     must_hold = "SIGKILL of any node under load: writes succeed again in time, nothing is lost, the node rejoins"

@@ -1,7 +1,7 @@
-"""partition: the network between the nodes is cut, in every shape in which that happens.
+"""partition: the network between the nodes is partitioned in each of the common shapes.
 
-In each of them a majority can still reach each other, or one node reaches everybody, so service has to go on. Clients
-reach all nodes all the time: whoever believes that it leads is asked to prove it.
+In every shape a majority stays connected, or one node reaches all others, so service must continue. Clients can always
+reach all nodes, so any node that believes it is the leader is put to the test.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from plasmacloud.lab.scenarios.sustained_fault import HELD_S, HeldFaultScenario
 
 
 class Shape(StrEnum):
-    """What is cut."""
+    """The shape of a network partition."""
 
     LEADER_ALONE = "leader-alone"
     FOLLOWER_ALONE = "follower-alone"
@@ -28,19 +28,22 @@ class Shape(StrEnum):
 
 
 def shapes(nodes: int) -> list[Shape]:
-    """Those that differ: of three nodes, the smaller half is the leader alone."""
+    """Return the distinct shapes for a cluster size. With three nodes, halves is the same as leader-alone."""
     return [shape for shape in Shape if shape is not Shape.HALVES or nodes > 3]
 
 
 def victim(shape: Shape, leader: str, nodes: Sequence[str]) -> str:
-    """Whom a shape is about: the leader, or the first of the others."""
+    """Return the node that a shape affects: the leader, or the first follower."""
     followers = [node for node in nodes if node != leader]
     return followers[0] if shape.startswith("follower") else leader
 
 
 def cut_ways(shape: Shape, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
-    """The ways that a shape cuts between three nodes or more. The smaller half has the leader; a bridge is one node
-    that both halves reach. Who is mute is not heard, who is deaf does not hear. Pure."""
+    """Return the links that a shape cuts in a cluster of at least three nodes.
+
+    The smaller half contains the leader. A bridge is one node that both halves can reach. A mute node cannot send, and
+    a deaf node cannot receive.
+    """
     node = victim(shape, leader, nodes)
     match shape:
         case Shape.LEADER_ALONE | Shape.FOLLOWER_ALONE:
@@ -57,12 +60,12 @@ def cut_ways(shape: Shape, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]
 
 
 class Partition(HeldFaultScenario):
-    """One shape after the other."""
+    """Applies each partition shape in turn."""
 
     name = "partition"
     must_hold = (
-        "the leader or a follower alone, halves, a bridge, and nodes that are not heard or do not hear: service goes "
-        "on, nothing is lost, one leader in each term"
+        "an isolated leader or follower, split halves, a bridge node, and one-way partitions: service continues, "
+        "nothing is lost, one leader in each term"
     )
     default_trials = 14
     cuts = True

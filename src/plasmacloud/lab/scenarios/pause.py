@@ -1,8 +1,8 @@
-"""pause: the leader is frozen past its election timeout, replaced, and then wakes up believing that it still leads.
+"""pause: the leader is frozen past its election timeout, is replaced, and resumes believing that it still leads.
 
-Nothing tells the others: connections stay open, only silence. A new leader must serve meanwhile. Around the moment of
-waking up, probes read from the old leader: each read was sent after the new leader had acknowledged writes that the
-old one cannot know, so an answer from memory would be stale, and the lab would see it.
+The other nodes get no signal: connections stay open but silent. A new leader must serve in the meantime. Around the
+time the old leader resumes, probes read from it. Each read is sent after the new leader has acknowledged writes that
+the old one cannot know, so a response from local state would be detected as stale.
 """
 
 import asyncio
@@ -39,14 +39,14 @@ FROZEN_MIN_S = 1.0
 FROZEN_ELECTION_TIMEOUTS = 3
 PROBES = 12
 PROBE_LEAD_S = 0.3
-"""The first reads go out spread over this time before the leader wakes up."""
+"""The first reads are spread over this interval before the leader resumes."""
 PROBE_AFTER_S = 0.5
 PROBE_TIMEOUT_S = 1.5
 PROBE_PAUSE_S = 0.004
 
 
 class Pause(Scenario):
-    """SIGSTOP of the leader, SIGCONT after it has been replaced."""
+    """Sends SIGSTOP to the leader, and SIGCONT after it has been replaced."""
 
     name = "pause"
     must_hold = "SIGSTOP of the leader: a new one serves; after SIGCONT the old one reads nothing stale and steps down"
@@ -103,7 +103,7 @@ class Pause(Scenario):
 
 
 def check_replaced_in_time(case: Case) -> Check:
-    """The outage against a multiple of the election timeout."""
+    """Check the outage against a multiple of the election timeout."""
     factor = case.plan.threshold("rto_max_election_timeouts")
     limit_ms = factor * case.plan.traits.election_timeout_ms
     values = [(outage.trial, outage.gap.length_ms) for outage in case.outages]
@@ -114,7 +114,7 @@ def check_replaced_in_time(case: Case) -> Check:
 
 
 def exposed_reads(case: Case, trial: Trial) -> list[ReadOp]:
-    """Reads of one trial that the old leader answered after it woke up, sent after its successor had served."""
+    """Return the reads that were sent after the new leader had served, and answered by the resumed old leader."""
     thawed, resumed = trial.thawed, trial.resumed
     if thawed is None or resumed is None:
         return []
@@ -129,7 +129,7 @@ def exposed_reads(case: Case, trial: Trial) -> list[ReadOp]:
 
 
 def check_old_leader_was_asked(case: Case) -> Check:
-    """In every trial there were reads waiting for the old leader when it woke up, and it answered them somehow."""
+    """Check that in every trial the old leader answered reads that were waiting when it resumed."""
     trials = [trial for trial in case.trials if trial.thawed is not None]
     counts = {trial.number: len(exposed_reads(case, trial)) for trial in trials}
     verdict, findings = bad_if(
@@ -138,12 +138,12 @@ def check_old_leader_was_asked(case: Case) -> Check:
     )
     if not trials:
         verdict, findings = Verdict.INCONCLUSIVE, ("no frozen leader was woken up",)
-    measured = f"{sum(counts.values())} reads were waiting for it, at least {min(counts.values(), default=0)} per trial"
+    measured = f"{sum(counts.values())} reads were pending, at least {min(counts.values(), default=0)} per trial"
     return Check("old-leader-asked", verdict, measured, ">= 1 per trial", findings)
 
 
 def step_down_ms(case: Case, trial: Trial) -> float | None:
-    """From waking up to the first answer in which the old leader no longer names itself."""
+    """Return the time from resuming until the old leader first stopped reporting itself as leader."""
     thawed = trial.thawed
     if thawed is None:
         return None
@@ -156,7 +156,7 @@ def step_down_ms(case: Case, trial: Trial) -> float | None:
 
 
 def check_stepped_down(case: Case) -> Check:
-    """The old leader follows, or knows no leader, soon after it woke up."""
+    """Check that the old leader stepped down within ``step_down_max_ms`` of resuming."""
     values, never = [], []
     for trial in case.trials:
         if trial.thawed is None or trial.closed_ns is None:
@@ -170,7 +170,7 @@ def check_stepped_down(case: Case) -> Check:
 
 
 def check_frozen_long_enough(case: Case) -> Check:
-    """Every thread stood still until it was woken up, for longer than the election timeout, and ran afterwards."""
+    """Check that every thread was stopped for longer than the election timeout, and ran again after SIGCONT."""
     limit_ms = case.plan.traits.election_timeout_ms
     frozen = [trial for trial in case.trials if trial.fault is not None]
     findings = []

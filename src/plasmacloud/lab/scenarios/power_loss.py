@@ -14,10 +14,10 @@ from plasmacloud.lab.scenarios.failover import FailoverScenario
 
 
 class PowerLoss(FailoverScenario):
-    """A power cut of all nodes, followed by a restart of all."""
+    """Cuts the power of all nodes, then restarts them."""
 
     name = "power-loss"
-    must_hold = "all nodes lose power at once under load: after the restart everything acknowledged is there"
+    must_hold = "all nodes lose power at once under load: every acknowledged write is present after the restart"
     default_trials = 10
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 30_000, "rejoin_max_ms": 60_000}
     restart_at_once = True

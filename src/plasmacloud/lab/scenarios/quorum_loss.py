@@ -1,7 +1,7 @@
-"""quorum-loss: a majority of the nodes is down. Nothing may be acknowledged, and nobody may be left hanging.
+"""quorum-loss: a majority of the nodes is down. Nothing may be acknowledged, and no client may be left hanging.
 
-While the minority is alone, clients write to all nodes as ever and probes read linearizably. The survivor must say
-that it cannot, in time, once it has had time to notice; and when the majority returns, the service resumes by itself.
+Clients keep writing to all nodes, and probes send linearizable reads. Once a survivor has had time to notice the loss
+of quorum, it must reject requests promptly. When the majority returns, service must resume automatically.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ from plasmacloud.verify.reads import ReadOp
 DOWN_MIN_S = 2.0
 DOWN_ELECTION_TIMEOUTS = 4
 NOTICE_ELECTION_TIMEOUTS = 2
-"""So long a survivor may take to notice that it is alone; after that it must answer at once."""
+"""The time that a survivor may take to notice the loss of quorum. After that it must respond promptly."""
 READ_DEADLINE_S = 1.0
 READERS = 6
 READ_PAUSE_S = 0.05
@@ -49,7 +49,7 @@ UNCLEAR_SHARE_MAX = 0.05
 
 
 class QuorumLoss(Scenario):
-    """SIGKILL of a majority at the same instant; back after a while."""
+    """Sends SIGKILL to a majority at the same instant, and restarts it after a while."""
 
     name = "quorum-loss"
     must_hold = "a majority down: reads and writes fail cleanly in time, none acknowledged; back: resumes, nothing lost"
@@ -102,7 +102,7 @@ class QuorumLoss(Scenario):
 
 
 def draw_majority(rig: Rig, leadership: Leadership, number: int) -> list[str]:
-    """The smallest majority: with the leader in odd trials, without it (where that is possible) in even ones."""
+    """Pick a minimal majority that includes the leader in odd trials and, if possible, excludes it in even ones."""
     followers = rig.cluster.others(leadership.node)
     rig.rng.shuffle(followers)
     size = len(rig.cluster.names) // 2 + 1
@@ -110,8 +110,10 @@ def draw_majority(rig: Rig, leadership: Leadership, number: int) -> list[str]:
 
 
 class Alone(msgspec.Struct, frozen=True):
-    """The time of one trial in which there was no quorum: from the proof of the death of a majority to the first
-    restart; ``noticed_ns`` is when the survivors had had time to notice."""
+    """The period of one trial without quorum, from the proven death of a majority to the first restart.
+
+    ``noticed_ns`` is the time by which the survivors should have noticed.
+    """
 
     trial: Trial
     begin_ns: int
@@ -119,12 +121,12 @@ class Alone(msgspec.Struct, frozen=True):
     end_ns: int
 
     def attempts(self, case: Case) -> list[Op | ReadOp]:
-        """Everything that was sent in this time."""
+        """Return all operations sent during this period."""
         every: list[Op | ReadOp] = [*case.record.history, *case.record.reads]
         return [each for each in every if self.begin_ns < each.invoke_ns < self.end_ns]
 
     def to_survivors(self, case: Case) -> list[Op | ReadOp]:
-        """What was sent to survivors that had had time to notice, and ended (one way or the other) in this time."""
+        """Return the operations sent to survivors after ``noticed_ns`` that finished within this period."""
         assert self.trial.fault is not None
         return [
             each
@@ -135,12 +137,12 @@ class Alone(msgspec.Struct, frozen=True):
         ]
 
     def refusals_ms(self, case: Case) -> list[float]:
-        """How long the survivors took to refuse."""
+        """Return how long the survivors took to reject each operation."""
         return [(each.return_ns - each.invoke_ns) / 1e6 for each in self.to_survivors(case) if refused(each)]
 
 
 def alone_times(case: Case) -> list[Alone]:
-    """One for each trial that got so far."""
+    """Return the period without quorum of each trial that had one."""
     notice_ns = int(NOTICE_ELECTION_TIMEOUTS * case.plan.traits.election_timeout_ms * 1e6)
     return [
         Alone(trial, trial.proof.at_ns, trial.proof.at_ns + notice_ns, trial.restarts[0].at_ns)
@@ -150,7 +152,7 @@ def alone_times(case: Case) -> list[Alone]:
 
 
 def resumption_ms(case: Case) -> list[tuple[int, float]]:
-    """From the last restart of a trial to the first write acknowledged after the first restart."""
+    """Return, for each trial, the time from the last restart to the first write acknowledged after any restart."""
     values = []
     for trial in case.trials:
         if not trial.restarts:
@@ -162,7 +164,7 @@ def resumption_ms(case: Case) -> list[tuple[int, float]]:
 
 
 def check_nothing_acknowledged(case: Case) -> Check:
-    """No write and no linearizable read that was sent without a quorum was acknowledged without one."""
+    """Check that no write or linearizable read was acknowledged while there was no quorum."""
     threshold = "0 acknowledged without a quorum"
     findings: list[str] = []
     writes = reads = 0
@@ -174,19 +176,18 @@ def check_nothing_acknowledged(case: Case) -> Check:
                 findings.append(f"trial {each.trial}: {what} {each.key} was acknowledged by {each.node}")
     verdict, found = bad_if(findings)
     if verdict is Verdict.PASS and not (writes and reads):
-        verdict, found = Verdict.INCONCLUSIVE, ("no write, or no read, was tried without a quorum",)
+        verdict, found = Verdict.INCONCLUSIVE, ("no write, or no read, was attempted without a quorum",)
     measured = f"{len(findings)} of {writes} writes and {reads} reads"
     return Check("none-acknowledged", verdict, measured, threshold, found)
 
 
 def refused(each: Op | ReadOp) -> bool:
-    """Whether the client was told: of a write it knows that it was not executed, of a read that there was an answer."""
+    """Return whether the client got a clear result: a write was not executed, or a read got a response."""
     return each.outcome is Outcome.FAIL if isinstance(each, Op) else each.answered
 
 
 def check_clean_failure(case: Case) -> Check:
-    """Everything ended by its deadline, and a survivor that had time to notice refuses, in place of letting the client
-    wait for its deadline and wonder."""
+    """Check that all operations finished by their deadline, and that survivors rejected them instead of timing out."""
     stall_ms = case.longest_stall_ms()
     deadlines_ms = {Op: float(case.plan.op_timeout_ms), ReadOp: READ_DEADLINE_S * 1e3}
     late: list[str] = []
@@ -203,19 +204,19 @@ def check_clean_failure(case: Case) -> Check:
                 unclear.append(f"trial {each.trial}: {each.key} to {each.node}: {each.error}")
     verdict, found = bad_if(late)
     if len(unclear) > UNCLEAR_SHARE_MAX * asked:
-        # A lab that was late itself cannot blame the target for an answer that came too late.
+        # If the lab itself stalled, late responses cannot be blamed on the target.
         slow_lab = stall_ms > case.plan.op_timeout_ms / 2
-        note = [f"the lab itself was late by up to {stall_ms:.0f} ms"] if slow_lab else []
+        note = [f"the lab's own event loop stalled for up to {stall_ms:.0f} ms"] if slow_lab else []
         verdict = max_verdict(verdict, Verdict.INCONCLUSIVE if slow_lab else Verdict.FAIL)
         found = shorten([*late, *note, *unclear])
     elif verdict is Verdict.PASS and not asked:
-        verdict, found = Verdict.INCONCLUSIVE, ("no survivor was asked",)
+        verdict, found = Verdict.INCONCLUSIVE, ("no request was sent to a survivor",)
     measured = f"{asked - len(unclear)} of {asked} refused by survivors"
     return Check("clean-failure", verdict, measured, f"in time; >= {1 - UNCLEAR_SHARE_MAX:.0%} refused", found)
 
 
 def check_resumption(case: Case) -> Check:
-    """Writes are acknowledged again soon after the restart, without anybody's help."""
+    """Check that writes resumed automatically within ``resume_max_ms`` of the restart."""
     values = resumption_ms(case)
     stuck = [t.number for t in case.trials if t.resumed is not None and not t.resumed.ok]
     return check_longest("resumption", values, stuck, case.plan.threshold("resume_max_ms"))

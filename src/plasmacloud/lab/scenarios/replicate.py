@@ -13,7 +13,7 @@ from plasmacloud.verify.checks import Check
 
 
 class WriteReplicateCommit(Scenario):
-    """Concurrent clients on all nodes, then every node is read back."""
+    """Writes concurrently to all nodes, then reads every node back."""
 
     name = "write-replicate-commit"
     must_hold = "every acknowledged write is on every node: same value, same revision, same order, once"

@@ -1,4 +1,4 @@
-"""What a scenario needs of the machine. Tried, not guessed: kernels, containers and policies differ."""
+"""The machine features that scenarios need. They are probed, because kernels, containers and policies differ."""
 
 from plasmacloud.lab.engine.target import Target
 from plasmacloud.lab.sandbox.clocks.wall_clock import clocks_problem
@@ -8,7 +8,7 @@ from plasmacloud.lab.scenarios.base import Scenario
 
 
 def why_not_here(scenario: Scenario, target: Target) -> str | None:
-    """Why a scenario cannot run on this machine, with this target; None when it can."""
+    """Return why a scenario cannot run with this target on this machine, or None if it can."""
     if scenario.only_cuts and (problem := target.uncuttable()):
         return problem
     if scenario.syncs and (problem := syncs_problem()):

@@ -1,4 +1,4 @@
-"""clock-jump, cpu-starved and memory-pressure: a node whose machine has trouble of its own."""
+"""The clock-jump, cpu-starved and memory-pressure scenarios, in which one node's machine misbehaves."""
 
 from typing import Final
 
@@ -10,31 +10,31 @@ HOUR_S: Final = 3600
 
 
 class ClockJumpScenario(OneNodeScenario):
-    """Forwards in two trials, back in the next two."""
+    """Shifts a node's clock forward in two trials, and back in the next two."""
 
     name = "clock-jump"
     clocks = True
-    must_hold = "the wall clock of a node jumps by an hour, forwards or back: elections, leases and data do not care"
+    must_hold = "a node's wall clock jumps an hour forward or back: elections, leases and data are unaffected"
 
     def of(self, node: str, trial: int) -> Fault:
         return ClockJump(node, HOUR_S if (trial - 1) // 2 % 2 == 0 else -HOUR_S)
 
 
 class CpuStarvedScenario(OneNodeScenario):
-    """Slower than the others, and never silent for long."""
+    """Makes a node slower than the others without silencing it for long."""
 
     name = "cpu-starved"
-    must_hold = "a node gets a tenth of the processor's time: service goes on, nothing is lost"
+    must_hold = "a node gets a tenth of its CPU time: service continues, nothing is lost"
 
     def of(self, node: str, trial: int) -> Fault:
         return CpuStarved(node)
 
 
 class MemoryPressureScenario(OneNodeScenario):
-    """It may end of it; then it comes back."""
+    """Stops a node from allocating more memory, and restarts it if it exits."""
 
     name = "memory-pressure"
-    must_hold = "a node gets no more memory than it has: service goes on, with or without it, nothing is lost"
+    must_hold = "a node cannot allocate more memory: service continues with or without it, nothing is lost"
 
     def of(self, node: str, trial: int) -> Fault:
         return MemoryPressure(node)

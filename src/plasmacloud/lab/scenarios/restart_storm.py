@@ -1,8 +1,8 @@
-"""restart-storm: every node is killed and restarted at random, for a while, under load. Then calm must come back.
+"""restart-storm: all nodes are repeatedly killed and restarted at random under load, and must then converge.
 
-The schedule is drawn from the seed before the storm begins; each node has its own, so that at times one is down, at
-times two, at times all of them, some killed while they are still starting. Whether anything is served during the
-storm is not judged (often there is no quorum); that nothing is lost, and that the cluster converges, is.
+The schedule is generated from the seed in advance. Each node has its own, so one, two or all nodes may be down at once,
+and some are killed while still starting. Availability during the storm is not checked, because there is often no
+quorum. The checks require that nothing is lost and that the cluster converges.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ DOWN_S = (0.05, 1.5)
 
 
 class Strike(msgspec.Struct, frozen=True, order=True):
-    """One kill and its restart; times in seconds from the beginning of the storm."""
+    """One kill and its restart. Times are seconds since the start of the storm."""
 
     at_s: float
     node: str
@@ -48,7 +48,7 @@ class Strike(msgspec.Struct, frozen=True, order=True):
 
 
 def draw_storm(rng: random.Random, nodes: Sequence[str], length_s: float) -> list[Strike]:
-    """When to kill which node, and when to start it again: ascending; every node at least once."""
+    """Generate a sorted random schedule of kills and restarts that hits every node at least once."""
     strikes: list[Strike] = []
     for node in nodes:
         at_s = rng.uniform(0.0, min(UP_S[1], length_s) / 2)
@@ -60,10 +60,10 @@ def draw_storm(rng: random.Random, nodes: Sequence[str], length_s: float) -> lis
 
 
 class RestartStorm(Scenario):
-    """SIGKILL of any node at any time, restart after a moment."""
+    """Sends SIGKILL to random nodes at random times, and restarts each shortly afterwards."""
 
     name = "restart-storm"
-    must_hold = "every node killed and restarted at random, again and again: then the cluster converges, nothing lost"
+    must_hold = "every node repeatedly killed and restarted at random: the cluster then converges, nothing lost"
     default_trials = 1
     thresholds: ClassVar[Mapping[str, float]] = {
         "converge_max_ms": 15_000,
@@ -107,7 +107,7 @@ class RestartStorm(Scenario):
 
 
 async def storm(rig: Rig, strikes: Sequence[Strike]) -> int:
-    """Carry out the schedule, one step after the other; returns the time of the last restart in ns."""
+    """Execute the schedule step by step, and return the time of the last restart in ns."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     faults: dict[str, EndProcess] = {}
@@ -130,7 +130,7 @@ async def storm(rig: Rig, strikes: Sequence[Strike]) -> int:
 
 
 def convergence_ms(case: Case) -> list[tuple[int, float]]:
-    """From the last restart of a storm until every node had named the same leader, twice."""
+    """Return the time from the last restart until every node had reported the same leader twice."""
     values = []
     for trial in case.trials:
         last_ns = trial.restarts[-1].at_ns if trial.restarts else case.end_ns
@@ -145,7 +145,7 @@ def convergence_ms(case: Case) -> list[tuple[int, float]]:
 
 
 def rejoin_ms(case: Case) -> list[tuple[int, float]]:
-    """From the last restart of a storm until every node had everything."""
+    """Return the time from the last restart until every node had caught up."""
     return [
         (trial.number, (trial.caught_up.at_ns - trial.restarts[-1].at_ns) / 1e6)
         for trial in case.trials
@@ -154,7 +154,7 @@ def rejoin_ms(case: Case) -> list[tuple[int, float]]:
 
 
 def check_storm_traffic(case: Case) -> Check:
-    """There were writes in the storm that could have been lost."""
+    """Check that enough writes were acknowledged during the storm for a loss to be detectable."""
     required = int(case.plan.threshold("traffic_min"))
     storms = [(t.fault.at_ns, t.restarts[-1].at_ns) for t in case.trials if t.fault is not None and t.restarts]
     count = sum(traffic(case.ack_ns, begin, end, required).acknowledged for begin, end in storms)
@@ -163,12 +163,12 @@ def check_storm_traffic(case: Case) -> Check:
 
 
 def check_convergence(case: Case) -> Check:
-    """After the last restart all nodes agree on a leader within ``converge_max_ms``."""
+    """Check that all nodes agreed on a leader within ``converge_max_ms`` of the last restart."""
     return check_longest("converged", convergence_ms(case), [], case.plan.threshold("converge_max_ms"))
 
 
 def check_everyone_was_hit(case: Case) -> Check:
-    """The storm was one: every node was killed, and came back, often enough."""
+    """Check that every node was killed and restarted often enough."""
     least = int(case.plan.threshold("kills_per_node_min"))
     kills = Counter(node for trial in case.trials for fault in trial.faults for node in fault.nodes)
     nodes = sorted({sample.node for sample in case.record.statuses} | set(kills))
@@ -178,6 +178,6 @@ def check_everyone_was_hit(case: Case) -> Check:
         for node in nodes
         if kills[node] < least or returns[node] < kills[node]
     ]
-    verdict, found = bad_if(findings if nodes else ["there was no node"], Verdict.INCONCLUSIVE)
+    verdict, found = bad_if(findings if nodes else ["no node was observed"], Verdict.INCONCLUSIVE)
     measured = ", ".join(f"{node}: {kills[node]}" for node in nodes) or "nothing"
     return Check("everyone-hit", verdict, f"kills {measured}", f">= {least} per node", found)

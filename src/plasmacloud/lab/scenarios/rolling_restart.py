@@ -1,8 +1,8 @@
-"""rolling-restart: one node after the other is told to stop and started again, as for an upgrade, under load.
+"""rolling-restart: the nodes are cleanly restarted one at a time under load, as for an upgrade.
 
-Clients do here what good clients do: a write that failed is tried again, at the next node, in a form that is safe to
-repeat ("write unless it is there"), for as long as the plan allows. So no write may fail in the end, and none may be
-applied twice; what remains is the longest gap that anybody saw.
+The clients behave like well-written applications: they retry a failed write on the next node in an idempotent form (put
+if absent), for as long as the plan allows. No write may therefore fail or be applied twice, and the remaining
+measurement is the longest gap between acknowledgements.
 """
 
 from collections.abc import Mapping
@@ -21,11 +21,11 @@ RETRY_FOR_S = 5.0
 
 
 class RollingRestart(FailoverScenario):
-    """SIGTERM of one node at a time; the order of each round is drawn."""
+    """Sends SIGTERM to each node in turn, in a new random order for each round."""
 
     name = "rolling-restart"
     must_hold = (
-        "nodes restarted one at a time under load: every write succeeds, if need be after a safe retry; no long gap"
+        "nodes restarted one at a time under load: every write succeeds, with safe retries if needed; no long outage"
     )
     default_trials = 9
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 1000, "rejoin_max_ms": 30_000}
@@ -49,7 +49,7 @@ class RollingRestart(FailoverScenario):
 
 
 def check_no_failed_write(case: Case) -> Check:
-    """Every write was acknowledged in the end."""
+    """Check that every write was eventually acknowledged."""
     failed = [op for op in case.record.history if op.outcome is not Outcome.OK]
     retried = sum(op.attempts > 1 for op in case.record.history)
     verdict, findings = bad_if(
@@ -62,7 +62,7 @@ def check_no_failed_write(case: Case) -> Check:
 
 
 def check_rounds(case: Case) -> Check:
-    """Every node was restarted, the leader among them, where there is one."""
+    """Check that every node was restarted, including the leader if there is one."""
     hit = {node for trial in case.trials if trial.fault for node in trial.fault.nodes}
     leaders = sum(trial.leader in trial.fault.nodes for trial in case.trials if trial.fault)
     unnamed = not any(trial.leader for trial in case.trials)

@@ -1,4 +1,4 @@
-"""The shape of scenarios in which a fault lasts: the service goes on meanwhile, and is as before once it is over."""
+"""Base classes of scenarios with a sustained fault: service must continue during it and fully recover afterwards."""
 
 import asyncio
 import time
@@ -27,21 +27,21 @@ from plasmacloud.verify.checks import Check
 HELD_S = 2.0
 ALONE_S = 1.0
 HELD_ELECTION_TIMEOUTS = 4
-"""A silence that is to be noticed lasts longer than an election timeout."""
+"""A silent node is detected only if the silence lasts longer than an election timeout."""
 
 
 class HeldFaultScenario(Scenario):
-    """Subclasses say which fault. ``rto_max_ms`` bounds the outage while it lasts."""
+    """A scenario that holds a fault provided by the subclass. ``rto_max_ms`` limits the outage during the fault."""
 
     default_trials = 4
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000, "rejoin_max_ms": 30_000}
 
     def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
-        """The fault of one trial."""
+        """Return the fault for one trial."""
         raise NotImplementedError
 
     async def prepare(self, rig: Rig) -> None:
-        """Before the nodes start."""
+        """Prepare the rig before the nodes start."""
         if rig.cluster.network is not None:
             await rig.cluster.network.start()
 
@@ -57,7 +57,7 @@ class HeldFaultScenario(Scenario):
     async def _trial(self, rig: Rig, fault: Fault) -> None:
         held_s = max(HELD_S, HELD_ELECTION_TIMEOUTS * rig.plan.traits.election_timeout_ms / 1e3)
         fault_ns = await fault.inject(rig)
-        if len(rig.cluster.names) == 1:  # perhaps nobody serves before it is over
+        if len(rig.cluster.names) == 1:  # a single node may not serve until the fault ends
             await asyncio.sleep(ALONE_S)
             await fault.undo(rig)
         if not await rig.resumed(fault_ns):
@@ -87,7 +87,7 @@ class HeldFaultScenario(Scenario):
 
 
 class OneNodeScenario(HeldFaultScenario):
-    """A fault of the leader in every other trial, else of a follower."""
+    """A scenario whose fault hits the leader in odd trials and a follower in even ones."""
 
     def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
         names = rig.cluster.names
@@ -95,12 +95,12 @@ class OneNodeScenario(HeldFaultScenario):
         return self.of(leader if trial % 2 or len(names) == 1 else rig.rng.choice(rig.cluster.others(leader)), trial)
 
     def of(self, node: str, trial: int) -> Fault:
-        """The fault of a node."""
+        """Return the fault for the given node."""
         raise NotImplementedError
 
 
 def rejoin_ms(case: Case) -> list[tuple[int, float]]:
-    """From the end of the fault until every node had everything."""
+    """Return, for each trial, the time from the end of the fault until every node had caught up."""
     return [
         (trial.number, trial.caught_up.waited_ms)
         for trial in case.trials

@@ -1,4 +1,4 @@
-"""wan: each node is a site of its own, far from the others, and one site after the other is cut off."""
+"""wan: each node is a separate site behind a WAN link, and the sites are isolated one at a time."""
 
 from typing import Final
 
@@ -10,27 +10,27 @@ from plasmacloud.lab.sandbox.network.impairment import Impairment
 from plasmacloud.lab.scenarios.sustained_fault import HELD_S, HeldFaultScenario
 
 FAR: Final = Impairment(delay_ms=50, jitter_ms=5, loss=0.01)
-"""In each direction."""
+"""The impairment of a WAN link, in each direction."""
 
 
 class SiteCutOff(CutWays):
-    """Has landed only if what still passes is on the long lines."""
+    """A partition that counts as proven only if the remaining traffic crosses the impaired links."""
 
     async def proof(self, rig: Rig) -> tuple[bool, str]:
         assert rig.cluster.network is not None
         landed, said = await super().proof(rig)
         carried = (await rig.cluster.network.carried()).values()
         packets, lost = sum(each.packets for each in carried), sum(each.lost for each in carried)
-        return landed and packets > 0, f"{said}; between the sites ({FAR}) {packets} have passed, {lost} were lost"
+        return landed and packets > 0, f"{said}; between the sites ({FAR}) {packets} delivered, {lost} lost"
 
 
 class Wan(HeldFaultScenario):
-    """The lines are long from the start: the cluster forms, fails over and catches up on them."""
+    """Impairs the links from the start, so that the cluster forms, fails over and catches up under WAN conditions."""
 
     name = "wan"
     must_hold = (
-        "100 ms there and back between sites, a hundredth is lost, and a site is cut off: service goes on, nothing "
-        "acknowledged is lost"
+        "100 ms round trip and 1 % packet loss between sites, and one site is isolated: service continues, no "
+        "acknowledged write is lost"
     )
     cuts = True
     only_cuts = True

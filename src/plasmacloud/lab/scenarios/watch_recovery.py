@@ -1,7 +1,7 @@
-"""watch-recovery: clients watch while leaders and followers are killed, frozen and cut off, and the past is compacted.
+"""watch-recovery: clients watch keys while nodes are killed, frozen and partitioned, and history is compacted.
 
-Some watchers stay with their node until it fails them, some move about for no reason, and some come back so late that
-their past is gone. All of them must hear of every acknowledged transaction, once, in order, and as a whole.
+Some watchers stay on their node until it fails, some switch nodes at random, and some reconnect only after their
+revision has been compacted. All must receive every acknowledged transaction exactly once, in order and complete.
 """
 
 import asyncio
@@ -37,20 +37,20 @@ from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.watches import PREFIX, Said, WatchResult, check_watches, longest_silence_ms
 
 HABITS = (Habit.STEADY, Habit.STEADY, Habit.STEADY, Habit.RESTLESS, Habit.RESTLESS, Habit.SLEEPER)
-"""Three watchers begin at three nodes."""
+"""The three steady watchers start on three different nodes."""
 COURSE = (("kill", True), ("freeze", True), ("cut-off", True), ("kill", False), ("cut-off", False), ("freeze", False))
-"""What happens in each trial, and whether to the leader; then from the beginning."""
+"""The fault of each trial and whether it hits the leader. The sequence repeats."""
 SILENT_MIN_S = 1.0
 SILENT_ELECTION_TIMEOUTS = 3
 
 
 class WatchRecovery(Scenario):
-    """Watchers of a range that is written in whole transactions."""
+    """Watches a key range that is written in multi-key transactions, while faults are injected."""
 
     name = "watch-recovery"
     must_hold = (
-        "watchers while nodes are killed, frozen and cut off, and the past is compacted: every event once, in order, "
-        "whole revisions; who comes back too late is told so"
+        "watches while nodes are killed, frozen and partitioned, and history is compacted: every event once, in order "
+        "and in whole revisions; a watcher that resumes too late gets a compaction error"
     )
     default_trials = 12
     watches = True
@@ -63,20 +63,20 @@ class WatchRecovery(Scenario):
         if network is not None:
             await network.start()
         else:
-            rig.record(Note, text="no network can be cut here: nodes are frozen instead of being cut off")
+            rig.record(Note, text="network partitions are unavailable here: nodes are frozen instead")
         await start_under_load(rig)
         watched = WatchedRange(rig)
         async with WatchReaders(rig, PREFIX, HABITS, lambda: watched.compacted) as readers:
             watched.start()
             try:
-                rig.doing("waiting until everybody watches")
+                rig.doing("waiting until all watches are established")
                 await readers.all_watch(timeout=START_DEADLINE_S)
                 for number in range(1, rig.plan.trials + 1):
                     await self._trial(rig, number, watched)
-                rig.doing("waiting until a watcher has come back too late")
+                rig.doing("waiting until a watcher resumes at a compacted revision")
                 await readers.sleepers_came_late(timeout=START_DEADLINE_S)
                 await watched.finish()
-                rig.doing("waiting until every watcher has heard everything")
+                rig.doing("waiting until every watcher has received all events")
                 await readers.all_heard(watched.newest_revision, timeout=rig.plan.recovery_deadline_s)
                 await rig.finish(KEY_PREFIX)
             finally:
@@ -121,7 +121,7 @@ class WatchRecovery(Scenario):
 
 
 def choose_fault(rig: Rig, number: int, leadership: Leadership) -> Fault:
-    """What `COURSE` says for this trial; a follower is drawn."""
+    """Return the fault that `COURSE` specifies for this trial, on the leader or a random follower."""
     name, leader = COURSE[(number - 1) % len(COURSE)]
     node = leadership.node if leader else rig.rng.choice(rig.cluster.others(leadership.node))
     if name == "kill":
@@ -130,22 +130,22 @@ def choose_fault(rig: Rig, number: int, leadership: Leadership) -> Fault:
 
 
 def judge_watches(case: Case) -> WatchResult:
-    """What the watchers heard against what was written."""
+    """Compare the events that the watchers received with the transactions that were written."""
     finished = not case.cut_short and len(case.trials) >= case.plan.trials
     return check_watches(case.record.transactions, case.record.watches, finished=finished)
 
 
 def check_every_event(found: WatchResult) -> Check:
-    """Every event once, in order, whole revisions, to everybody."""
+    """Check that every watcher received every event once, in order and in whole revisions."""
     verdict, findings = bad_if([*map(str, found.findings), *found.behind])
     if verdict is Verdict.PASS and not found.events:
-        verdict, findings = Verdict.INCONCLUSIVE, ("no watcher heard anything",)
+        verdict, findings = Verdict.INCONCLUSIVE, ("no watcher received an event",)
     measured = f"{len(found.findings) + len(found.behind)} faults in {found.events} events to {found.watchers} watchers"
     return Check("every-event-once", verdict, measured, "none missing, repeated, torn or out of order", findings)
 
 
 def silences_ms(case: Case) -> list[tuple[int, float]]:
-    """For each trial the longest time in which one watcher had no news; those that sleep on purpose aside."""
+    """Return, for each trial, the longest time that a watcher received nothing, ignoring deliberate sleepers."""
     awake = [e.watcher for e in case.record.events if isinstance(e, WatcherStarted) and not e.sleeps]
     found = []
     for trial in case.trials:
@@ -157,24 +157,24 @@ def silences_ms(case: Case) -> list[tuple[int, float]]:
 
 
 def check_news(case: Case) -> Check:
-    """How long a watcher heard nothing: until somebody could write again, and it had found a node that tells it so."""
+    """Check the longest time without events, which covers the write outage and the watcher's reconnection."""
     return check_longest("without-news", silences_ms(case), [], case.plan.threshold("news_max_ms"))
 
 
 def check_recovered(case: Case, found: WatchResult) -> Check:
-    """There was something to recover from: streams broke, and somebody came back too late."""
+    """Check that recovery was exercised: watches were resumed, at least one at a compacted revision."""
     findings = []
     if found.resumed < len(case.trials):
-        findings.append(f"watchers went on elsewhere {found.resumed} times only")
+        findings.append(f"watches were resumed only {found.resumed} times")
     if not found.compacted:
-        findings.append("nobody came back to a past that was compacted")
+        findings.append("no watcher resumed at a compacted revision")
     verdict, findings_ = bad_if(findings, Verdict.INCONCLUSIVE)
-    measured = f"{found.resumed} streams resumed, {found.compacted} of them into a compacted past"
+    measured = f"{found.resumed} streams resumed, {found.compacted} of them at a compacted revision"
     return Check("resumed", verdict, measured, f">= {len(case.trials)}, >= 1", findings_)
 
 
 def check_transactions(case: Case) -> Check:
-    """Enough was written in the watched range in every trial."""
+    """Check that enough transactions were written to the watched range in every trial."""
     least = int(case.plan.threshold("transactions_min"))
     counts = {trial.number: 0 for trial in case.trials}
     for txn in case.record.transactions:
@@ -187,7 +187,7 @@ def check_transactions(case: Case) -> Check:
 
 
 def event_latencies_ms(case: Case) -> list[float]:
-    """From sending a transaction to hearing of it at a watcher, where no fault was near."""
+    """Return the latencies from sending a transaction to its watch event, outside the fault windows."""
     windows = [(t.fault.at_ns, t.caught_up.at_ns if t.caught_up else case.end_ns) for t in case.trials if t.fault]
     sent = {txn.revision: txn.invoke_ns for txn in case.record.transactions if txn.outcome is Outcome.OK}
     values = []

@@ -1,1 +1,1 @@
-"""Clients that single scenarios add to the rig's writers: lease holders, read probes and watchers."""
+"""Additional clients that some scenarios use: lease holders, read probes and watchers."""

@@ -1,7 +1,7 @@
-"""Holders of leases: each has one, with some keys, renews it for a while, and then stops without a word.
+"""Lease holders: each takes a lease, attaches keys, renews it for a while, and then stops without revoking it.
 
-They speak through the client library: a renewal is asked for until a node answers, as holders do that mean to live. The
-time of a call is that of all its attempts together, which keeps both bounds of the judge true.
+They use the client library, which retries a renewal until a node responds, as a real holder would. The recorded time of
+a call spans all its attempts, which keeps both time bounds of the lease checker valid.
 """
 
 import asyncio
@@ -17,14 +17,14 @@ _GRANT_S = 5.0
 
 
 class LeaseHolders:
-    """All holders of one scenario. Those that stop some time also ask for the one lock.
+    """All lease holders of one scenario. Those that will stop renewing also compete for a shared lock.
 
-    Use as an async context: leaving it ends them.
+    Use it as an async context manager; the holders are cancelled on exit.
     """
 
     def __init__(self, rig: Rig) -> None:
         self.holding = 0
-        """How many leases have keys by now."""
+        """The number of leases that have had their keys attached so far."""
         self._rig = rig
         self._client = Client([str(rig.cluster[name].spec.client) for name in rig.cluster.names])
         self._next = 0
@@ -41,13 +41,13 @@ class LeaseHolders:
         await self._client.close()
 
     def start(self, ttl_s: int, for_s: float) -> int:
-        """Another holder, which renews for so long after its keys are there; returns its number."""
+        """Start a holder that renews for ``for_s`` seconds after attaching its keys, and return its number."""
         number, self._next = self._next, self._next + 1
         self._tasks[number] = asyncio.create_task(self._hold(number, ttl_s, for_s))
         return number
 
     async def stop_all(self) -> None:
-        """Nobody renews any more. Raises what broke a holder."""
+        """Stop all renewals, and re-raise the exception of any holder that crashed."""
         self._told_to_stop.set()
         await asyncio.gather(*self._tasks.values())
 
@@ -67,7 +67,7 @@ class LeaseHolders:
                 return
             if time.monotonic() < until and not await holder.renew(ttl_s):
                 return
-            if for_s < float("inf"):  # the lock goes from hand to hand
+            if for_s < float("inf"):  # only expiring holders, so that the lock changes hands
                 await holder.try_lock(ttl_s)
 
 
@@ -81,7 +81,7 @@ class _Holder:
         self._locked = False
 
     async def begin(self, ttl_s: int) -> bool:
-        """Get a lease, and put the keys; whether that is done."""
+        """Obtain a lease and attach the keys. Return whether both succeeded."""
         began_ns = time.monotonic_ns()
         try:
             granted = await self._client.lease_grant(ttl_s, timeout=_GRANT_S)
@@ -101,7 +101,7 @@ class _Holder:
         return True
 
     async def renew(self, ttl_s: int) -> bool:
-        """Renew once; False: the lease is over."""
+        """Renew the lease once. Return False if it has expired."""
         began_ns = time.monotonic_ns()
         try:
             alive = await self._client.lease_keep_alive(self._lease, timeout=ttl_s)
@@ -123,7 +123,7 @@ class _Holder:
             done = await self._client.txn(take, timeout=ttl_s)
         except ClientError as error:
             self._record(Step.LOCK, began_ns, error=error)
-            self._locked = isinstance(error, OutcomeUnknown)  # perhaps; then it does not ask again
+            self._locked = isinstance(error, OutcomeUnknown)  # It may hold the lock, so do not try again.
             return
         self._locked = done.succeeded
         self._record(Step.LOCK, began_ns, token=done.header.revision if done.succeeded else 0)
@@ -132,7 +132,7 @@ class _Holder:
         self, step: Step, invoke_ns: int, *, ttl_s: int = 0, token: int = 0, error: BaseException | None = None
     ) -> None:
         self._seq += 1
-        # A renewal is repeated like a read, so whatever its last attempt says, one of them may have been executed.
+        # A renewal is retried like a read, so an earlier attempt may have succeeded even if the last one failed.
         unknown = isinstance(error, OutcomeUnknown) or step is Step.RENEW
         self._rig.recorder.lease(
             LeaseCall(

@@ -1,8 +1,7 @@
-"""Read probes: linearizable reads sent to chosen nodes, each checked against what had been acknowledged before.
+"""Read probes: linearizable reads sent to chosen nodes, to be checked against earlier acknowledged writes.
 
-A probe is sequential and has a connection of its own, opened while all is well. So when its node is frozen, a read
-already sits in the node's socket when it wakes up: the very moment in which a leader that has been replaced may still
-believe that it leads.
+Each probe is sequential and opens its own connection before the fault. If its node is frozen, a read is therefore
+already waiting in the socket when the node resumes, which is exactly when a replaced leader may still believe it leads.
 """
 
 import asyncio
@@ -18,7 +17,7 @@ from plasmacloud.verify.reads import ReadOp
 
 
 class ReadProbes:
-    """``count`` sequential readers, spread over ``nodes``. Use as an async context: leaving it ends them."""
+    """``count`` sequential readers spread over ``nodes``. An async context manager that stops them on exit."""
 
     def __init__(self, rig: Rig, nodes: Sequence[str], count: int, *, timeout_s: float, pause_s: float) -> None:
         assert nodes
@@ -42,12 +41,12 @@ class ReadProbes:
         ended = await asyncio.gather(*self._tasks, return_exceptions=True)
         await asyncio.gather(*(reader.api.close() for reader in self._readers if reader.api is not None))
         for result in ended:
-            # A probe that breaks is a fault of the lab; it must not look like a node that does not answer.
+            # A crashed probe is a failure of the lab, and must not look like an unresponsive node.
             if isinstance(result, Exception) and error is None:
                 raise result
 
     def start(self, *, spread_s: float = 0.0) -> None:
-        """Begin to read; the first reads are sent evenly over ``spread_s`` seconds."""
+        """Start reading, spreading the first reads evenly over ``spread_s`` seconds."""
         step_s = spread_s / len(self._readers)
         self._tasks = [
             asyncio.create_task(self._run(reader, number * step_s)) for number, reader in enumerate(self._readers)

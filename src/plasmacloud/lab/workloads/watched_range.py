@@ -1,8 +1,7 @@
-"""A range that is written in whole transactions, for watchers to hear of, and whose past is compacted meanwhile.
+"""A key range that is written in transactions for watchers to observe, and is compacted periodically.
 
-Beside the writers of unique keys (`plasmacloud.lab.engine.workload`), and with little load: see
-`plasmacloud.verify.watches`
-for what each transaction changes.
+It runs alongside the writers of unique keys (`plasmacloud.lab.engine.workload`) and adds little load. See
+`plasmacloud.verify.watches` for what each transaction changes.
 """
 
 import asyncio
@@ -17,52 +16,52 @@ from plasmacloud.verify.watches import WatchedTxn, keys_of
 
 CLIENTS = 8
 PERIOD_S = 0.16
-"""Each client's turn: 50 transactions a second in all."""
+"""Interval between the transactions of one client: 50 transactions per second in total."""
 KEPT_S = 4.0
-"""So much of the past is left by each compaction: who resumes at once misses nothing."""
+"""The history that each compaction keeps, so that a watcher that resumes promptly misses nothing."""
 COMPACT_EVERY_S = 0.5
 _COMPACT_WITHIN_S = 1.0
 
 
 class WatchedRange:
-    """Writers and compactions. Use as an async context: leaving it ends them."""
+    """The writers and the compactor of the watched range."""
 
     def __init__(self, rig: Rig) -> None:
         self.newest_revision = 0
-        """Of the acknowledged transactions."""
+        """The highest revision of any acknowledged transaction."""
         self.compacted = 0
-        """Everything before this revision is gone."""
+        """The history before this revision has been compacted."""
         self._rig = rig
-        self._past: deque[tuple[float, int]] = deque()  # when a revision was the newest
+        self._past: deque[tuple[float, int]] = deque()  # (time, newest revision at that time)
         self._stopping = False
         self._may_compact = asyncio.Lock()
         self._writers: list[asyncio.Task[None]] = []
         self._compactor: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to write and to compact."""
+        """Start the writers and the compactor."""
         self._writers = [asyncio.create_task(self._write_on(number)) for number in range(CLIENTS)]
         self._compactor = asyncio.create_task(self._compact_on())
 
     @property
     def quiet(self) -> asyncio.Lock:
-        """Held by whoever reads back a revision that must not be compacted meanwhile."""
+        """A lock that suspends compaction. Hold it while reading back at a fixed revision."""
         return self._may_compact
 
     async def finish(self) -> None:
-        """Let the transactions under way end, and write no more. Raises what broke a writer."""
+        """Let the transactions in flight finish and stop writing. Re-raise the exception of a crashed writer."""
         self._stopping = True
         await asyncio.gather(*self._writers)
 
     async def abort(self) -> None:
-        """End now; transactions under way are recorded with an unknown outcome."""
+        """Stop immediately. Transactions in flight are recorded with an unknown outcome."""
         tasks = [*self._writers, *([self._compactor] if self._compactor else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _write_on(self, number: int) -> None:
-        """One transaction after the other; at another node when one has failed."""
+        """Write transactions sequentially, moving to the next node after a failure."""
         loop = asyncio.get_running_loop()
         apis: dict[str, NodeApi] = {}
         due, at, seq = loop.time() + PERIOD_S * number / CLIENTS, number, 0
@@ -113,7 +112,7 @@ class WatchedRange:
         return outcome is Outcome.OK
 
     async def _compact_on(self) -> None:
-        """Compact to what was the newest revision a while ago."""
+        """Periodically compact the history that is older than `KEPT_S`."""
         while True:
             await asyncio.sleep(COMPACT_EVERY_S)
             now = time.monotonic()
@@ -131,7 +130,7 @@ class WatchedRange:
             try:
                 await api.compact(revision, timeout=_COMPACT_WITHIN_S)
             except AttemptFailed:
-                continue  # if it has happened all the same, the next one goes further
+                continue  # If the compaction succeeded anyway, the next one supersedes it.
             finally:
                 await api.close()
             self.compacted = revision

@@ -1,8 +1,8 @@
-"""Watchers: clients that watch one range at one node after the other, and write down all that they hear.
+"""Watchers: clients that watch one key range, moving from node to node, and record every message they receive.
 
-Our own client library would hide what the judge wants to see: it drops what comes twice and asks for one revision more
-than it needs. So these speak the bare protocol. They ask for exactly the next revision, and leave a node when the
-stream ends, or when the node is silent and does not answer a question, or knows no leader.
+They use the raw protocol, because the client library would hide what the checks need to see: it drops duplicates and
+requests one revision more than it needs. These watchers request exactly the next revision. They leave a node when the
+stream ends, or when the stream is silent and the node fails a status request or reports no leader.
 """
 
 import asyncio
@@ -38,8 +38,11 @@ _LEFT, _READ_ANEW = "left", "read the state instead"
 
 
 class Habit(Enum):
-    """``STEADY``: stays until its node fails it. ``RESTLESS``: leaves for no reason, now and then. ``SLEEPER``: hears a
-    little, and comes back when its past has been compacted."""
+    """The behavior of a watcher.
+
+    ``STEADY`` stays on its node until that fails. ``RESTLESS`` switches nodes at random times. ``SLEEPER`` watches
+    briefly, then reconnects only after its revision has been compacted.
+    """
 
     STEADY = "steady"
     RESTLESS = "restless"
@@ -47,15 +50,15 @@ class Habit(Enum):
 
 
 class WatchReader:
-    """One watcher of everything below ``prefix``, from the first revision on."""
+    """A watcher of all keys under ``prefix``, starting at the first revision."""
 
     def __init__(self, readers: "WatchReaders", number: int, habit: Habit) -> None:
         self.number = number
         self.habit = habit
         self.last = 0
-        """It has heard of everything up to this revision."""
+        """The watcher has received all events up to this revision."""
         self.came_late = False
-        """It was told that its past is gone."""
+        """Whether the watcher has been told that its revision was compacted."""
         self._readers = readers
         self._rig = readers.rig
         self._rng = random.Random(f"{readers.rig.plan.seed}/reader/{number}")
@@ -82,12 +85,12 @@ class WatchReader:
         return names[self._at % len(names)]
 
     async def _sleep(self) -> None:
-        """Until the next revision is certainly gone."""
+        """Wait until the watcher's next revision has been compacted."""
         while not self._readers.finishing and self._readers.oldest() <= self.last + 1:  # noqa: ASYNC110 - seldom
             await asyncio.sleep(_LOOK_S)
 
     async def _watch(self, node: str) -> str:
-        """One stream; returns why the watcher left it. Raises `RpcError` or `AttemptFailed` when the node failed it."""
+        """Run one watch stream and return why it ended. Raises `RpcError` or `AttemptFailed` if the node failed."""
         spec = self._rig.cluster[node].spec
         link = Link(Endpoint(spec.client.host, spec.client.port), connect_timeout=_OPEN_S)
         try:
@@ -100,7 +103,7 @@ class WatchReader:
             await link.close()
 
     async def _create(self, node: str, stream: LinkStream) -> bool:
-        """Ask for the next revision. True: it has been compacted, and the state was read instead."""
+        """Create a watch at the next revision. Return True if that was compacted and the state was read instead."""
         start = self.last + 1
         create = rpc_pb2.WatchCreateRequest(
             key=self._readers.prefix.encode(), range_end=prefix_end(self._readers.prefix), start_revision=start
@@ -108,7 +111,7 @@ class WatchReader:
         await stream.send(rpc_pb2.WatchRequest(create_request=create).SerializeToString())
         answer = _parse(await stream.receive(_OPEN_S))
         if not answer.created:
-            raise RpcError(StatusCode.INTERNAL, "the first answer does not say that the watch was created")
+            raise RpcError(StatusCode.INTERNAL, "the first response does not confirm that the watch was created")
         self._say(node, Said.OPENED, revision=start)
         loop = asyncio.get_running_loop()
         self._leave_at = loop.time() + (
@@ -117,7 +120,7 @@ class WatchReader:
         return await self._compacted(node, answer)
 
     async def _compacted(self, node: str, answer: rpc_pb2.WatchResponse) -> bool:
-        """If the node says that the past is gone: read the state, and go on behind it."""
+        """If the response reports a compaction, read the current state to resume from, and return True."""
         if not answer.canceled:
             return False
         if not answer.compact_revision:
@@ -145,7 +148,7 @@ class WatchReader:
                     raise
                 status = rpc_pb2.StatusResponse.FromString(await stream.ask(_STATUS, b"", within=_ANSWER_S))
                 if not status.leader:
-                    raise RpcError(StatusCode.UNAVAILABLE, "the node knows no leader") from error
+                    raise RpcError(StatusCode.UNAVAILABLE, "the node reports no leader") from error
                 continue
             if await self._compacted(node, answer):
                 return _READ_ANEW
@@ -167,8 +170,7 @@ class WatchReader:
 
 
 class WatchReaders:
-    """All watchers of a range. ``oldest`` says which revision is the oldest left. Use as an async context: leaving it
-    ends them."""
+    """All watchers of a key range, as an async context manager. ``oldest`` returns the oldest retained revision."""
 
     def __init__(self, rig: Rig, prefix: str, habits: Sequence[Habit], oldest: Callable[[], int] = lambda: 0) -> None:
         self.rig = rig
@@ -189,23 +191,23 @@ class WatchReaders:
         for task in self._tasks:
             task.cancel()
         for result in await asyncio.gather(*self._tasks, return_exceptions=True):
-            # A watcher that breaks is a fault of the lab; it must not look like a node that says nothing.
+            # A crashed watcher is a failure of the lab, and must not look like a silent node.
             if isinstance(result, Exception) and error is None:
                 raise result
 
     async def all_watch(self, *, timeout: float) -> None:
-        """Wait until everybody has heard of something. Raises `WaitedTooLong`."""
+        """Wait until every watcher has received an event. Raises `WaitedTooLong` on timeout."""
         if not await self.changes.until(lambda: all(reader.last for reader in self.readers), timeout=timeout):
             late = ", ".join(str(reader.number) for reader in self.readers if not reader.last)
-            raise WaitedTooLong(f"not within {timeout:g} s: watchers {late} hear of anything")
+            raise WaitedTooLong(f"watchers {late} received no event within {timeout:g} s")
 
     async def sleepers_came_late(self, *, timeout: float) -> bool:
-        """Wait until everybody who sleeps has come back too late once, while there is still something to miss."""
+        """Wait until every sleeper has resumed at a compacted revision once. Return False on timeout."""
         sleepers = [reader for reader in self.readers if reader.habit is Habit.SLEEPER]
         return await self.changes.until(lambda: all(reader.came_late for reader in sleepers), timeout=timeout)
 
     async def all_heard(self, revision: int, *, timeout: float) -> bool:
-        """Nobody leaves or sleeps any more: wait until all have heard of this revision."""
+        """Stop watchers from leaving or sleeping, and wait until all have reached this revision."""
         self.finishing = True
         return await self.changes.until(
             lambda: all(reader.last >= revision for reader in self.readers), timeout=timeout

@@ -1,6 +1,6 @@
-"""cluster-formation: nodes that start together elect one leader, and heartbeats alone keep it.
+"""cluster-formation: nodes that start together elect one leader, and heartbeats alone keep it in place.
 
-While leadership is held there is no traffic: writes would keep followers quiet without a single heartbeat.
+There is no traffic during the hold period, because writes would keep the followers quiet even without heartbeats.
 """
 
 import asyncio
@@ -26,14 +26,14 @@ from plasmacloud.verify.leadership import elections_between
 
 BURST_OPS = 200
 POLLS_SHARE = 0.4
-"""Share of the planned status polls that must have been answered for the quiet time to count as observed."""
+"""The fraction of the planned status polls that must succeed for the hold period to count as observed."""
 
 
 class ClusterFormation(Scenario):
-    """Start, hold, and a burst of writes to see that the cluster serves."""
+    """Starts the cluster, holds it idle, then sends a burst of writes to confirm that it serves."""
 
     name = "cluster-formation"
-    must_hold = "nodes started together elect one leader; heartbeats keep it: no election while it is held"
+    must_hold = "nodes started together elect one leader; heartbeats alone prevent further elections while idle"
     default_trials = 1
     thresholds: ClassVar[Mapping[str, float]] = {"formation_max_ms": 15_000, "traffic_min": 100}
 
@@ -66,21 +66,21 @@ class ClusterFormation(Scenario):
 
 
 def formation_ms(case: Case) -> float | None:
-    """From the start of the first process until every node names the same leader."""
+    """Return the time from the first process start until every node reported the same leader."""
     started = [event.at_ns for event in case.record.events if isinstance(event, NodeStarted)]
     agreed = [event.at_ns for event in case.record.events if isinstance(event, LeaderSeen)]
     return (agreed[0] - started[0]) / 1e6 if started and agreed else None
 
 
 def check_formed(case: Case) -> Check:
-    """A leader within ``formation_max_ms`` of the first process start."""
+    """Check that a leader was elected within ``formation_max_ms`` of the first process start."""
     formed = formation_ms(case)
     values = [] if formed is None else [(1, formed)]
     return check_longest("formed", values, [1] if formed is None else [], case.plan.threshold("formation_max_ms"))
 
 
 def check_held(case: Case) -> Check:
-    """While leadership was held, all nodes named one leader in one term, all the time."""
+    """Check that all nodes reported one leader and one term throughout the hold period."""
     hold_s = case.plan.hold_s
     threshold = f"1 leader, 1 term for {hold_s:g} s"
     began = [event.at_ns for event in case.record.events if isinstance(event, HoldBegan)]

@@ -1,8 +1,8 @@
-"""quorum-recover: a majority is destroyed with its disks. One command makes a new cluster of the survivor.
+"""quorum-recover: a majority of the nodes is destroyed with its data, and one command rebuilds from the survivor.
 
-Nothing can bring back what only the destroyed nodes had. So the scenario asks for the honest thing: everything up to
-the revision at which the survivor begins is there, what was acknowledged above it is counted and listed, nothing is
-lost after that, and the cluster grows to its full size again.
+Writes that only the destroyed nodes held cannot be recovered. The scenario therefore requires that everything up to the
+survivor's revision is present, that acknowledged writes above it are counted and listed, that nothing is lost after the
+recovery, and that the cluster grows back to its full size.
 """
 
 import signal
@@ -41,10 +41,10 @@ QUIET_DEADLINE_S = 10.0
 
 
 class QuorumRecover(Scenario):
-    """Destruction of a majority, recovery from the survivor, growth to full size."""
+    """Destroys a majority, recovers from the survivor, and grows the cluster back to full size."""
 
     name = "quorum-recover"
-    must_hold = "a majority destroyed: one command restores service from the survivor; what could be missing is said"
+    must_hold = "a majority destroyed: one command restores service from the survivor; possible losses are listed"
     default_trials = 3
     thresholds: ClassVar[Mapping[str, float]] = {"recover_max_ms": 30_000, "rejoin_max_ms": 60_000}
 
@@ -62,7 +62,7 @@ class QuorumRecover(Scenario):
             rig.doing("waiting for writes to succeed again")
             if not await rig.resumed(began_ns):
                 raise WaitedTooLong("writes did not succeed after the recovery", hint=rig.watcher.describe())
-            rig.doing("growing again")
+            rig.doing("rejoining the destroyed nodes")
             async with Roster(rig) as roster:
                 await roster.join(victims, timeout=JOIN_DEADLINE_S)
             rig.workload.route(rig.cluster.names)
@@ -75,7 +75,7 @@ class QuorumRecover(Scenario):
         return [
             check_recovery(case),
             check_what_could_be_missing(case),
-            *data_checks(honest, contended=False),  # what was given up may have been seen before
+            *data_checks(honest, contended=False),  # Forfeited writes may have been read before.
             check_grown(case),
             check_fault_landed(case),
             check_traffic(case),
@@ -93,32 +93,32 @@ class QuorumRecover(Scenario):
 
 class _Nothing:
     async def undo(self, rig: Rig) -> None:
-        """The destroyed nodes have joined again already."""
+        """Do nothing: the destroyed nodes have already rejoined."""
 
 
 async def destroy(rig: Rig, victims: list[str]) -> None:
-    """Kill the nodes at the same instant and remove all that they had on disk."""
+    """Kill the nodes at the same instant and delete their data directories."""
     await EndProcess("kill-majority", signal.SIGKILL, victims).inject(rig)
     rig.record(FaultInjected, fault="destroy", nodes=tuple(victims))
     for name in victims:
         rig.cluster.wipe(name)
     left = [name for name in victims if rig.cluster[name].spec.data_dir.exists()]
-    evidence = f"data directories still there: {', '.join(left) or 'none'}"
+    evidence = f"data directories remaining: {', '.join(left) or 'none'}"
     rig.record(FaultProof, fault="destroy", landed=not left, evidence=evidence)
 
 
 async def recover(rig: Rig, survivor: str) -> int:
-    """Stop the survivor, do what its operator would do, and start it again; returns when the recovery began, in ns.
+    """Stop the survivor, run the operator's recovery steps, and restart it. Return the start time in ns.
 
-    Clients rest until the revision has been read at which the survivor begins: what they wrote before could not be
-    told from what they write afterwards.
+    The clients are paused until the survivor's initial revision has been read. Otherwise writes from before the
+    recovery could not be distinguished from later ones.
     """
     rig.doing(f"recovering from {survivor}")
     cluster, target = rig.cluster, rig.cluster.target
     spec = cluster[survivor].spec
     rig.workload.pause()
     if not await rig.workload.wait(lambda: not rig.workload.under_way.total(), timeout=QUIET_DEADLINE_S):
-        raise WaitedTooLong("writes to a cluster without a quorum did not end")
+        raise WaitedTooLong("in-flight writes did not finish after the loss of quorum")
     began_ns = time.monotonic_ns()
     await terminate(survivor).inject(rig)
     command, told = target.recovery_command(spec), ""
@@ -138,20 +138,20 @@ async def recover(rig: Rig, survivor: str) -> int:
 
 
 async def _revision(rig: Rig, node: str) -> int:
-    """The revision of a linearizable read."""
+    """Return the node's current revision, using a linearizable read."""
     address = rig.cluster[node].spec.client
     api = NodeApi(address.host, address.port)
     try:
         revision, _ = await api.read("lab/none", timeout=5.0)
     except AttemptFailed as error:
-        raise WaitedTooLong(f"the survivor does not answer a read: {error}") from error
+        raise WaitedTooLong(f"cannot read from the survivor: {error}") from error
     finally:
         await api.close()
     return revision
 
 
 async def run(command: list[str], output: Path) -> str:
-    """Run an operator's command to its end; returns what it printed. Raises `WaitedTooLong` unless it succeeded."""
+    """Run a recovery command and return its output. Raises `WaitedTooLong` if it fails or times out."""
     process = ManagedProcess("recover", command, log_path=output)
     process.start()
     try:
@@ -163,7 +163,7 @@ async def run(command: list[str], output: Path) -> str:
     told = _printed(output)
     if status != 0:
         last = " ".join(told.strip().splitlines()[-1:])
-        raise WaitedTooLong(f"{' '.join(command)} ended with status {status}: {last}")
+        raise WaitedTooLong(f"{' '.join(command)} exited with status {status}: {last}")
     return told
 
 
@@ -172,7 +172,7 @@ def _printed(output: Path) -> str:
 
 
 def forfeited(case: Case) -> list[Op]:
-    """Writes that were acknowledged before a recovery, at a revision that the survivor did not have."""
+    """Return the writes acknowledged before a recovery at a revision that the survivor did not have."""
     recoveries = [trial.recovered for trial in case.trials if trial.recovered is not None]
     return [
         op
@@ -183,7 +183,7 @@ def forfeited(case: Case) -> list[Op]:
 
 
 def without_forfeited(case: Case) -> Case:
-    """The same record, where writes that only destroyed nodes had may be there or not; all others must."""
+    """Return the case with the forfeited writes marked as unknown, so that they may be present or absent."""
     gone = {op.key for op in forfeited(case)}
     history = [
         msgspec.structs.replace(op, outcome=Outcome.INFO, revision=0) if op.key in gone else op
@@ -193,7 +193,7 @@ def without_forfeited(case: Case) -> Case:
 
 
 def recovery_ms(case: Case) -> list[tuple[int, float]]:
-    """From the beginning of the recovery (the survivor is told to stop) to the first acknowledged write."""
+    """Return, for each trial, the time from stopping the survivor to the first acknowledged write."""
     values = []
     for trial in case.trials:
         if trial.recovered is None:
@@ -205,7 +205,7 @@ def recovery_ms(case: Case) -> list[tuple[int, float]]:
 
 
 def growth_ms(case: Case) -> list[tuple[int, float]]:
-    """From the recovery until all nodes are there again and have everything."""
+    """Return, for each trial, the time from the recovery until all nodes had rejoined and caught up."""
     return [
         (trial.number, (trial.caught_up.at_ns - trial.recovered.at_ns) / 1e6)
         for trial in case.trials
@@ -214,14 +214,17 @@ def growth_ms(case: Case) -> list[tuple[int, float]]:
 
 
 def check_recovery(case: Case) -> Check:
-    """Service from the survivor, in time."""
+    """Check that the survivor resumed service within ``recover_max_ms``."""
     stuck = [t.number for t in case.trials if t.resumed is not None and not t.resumed.ok]
     return check_longest("recovered", recovery_ms(case), stuck, case.plan.threshold("recover_max_ms"))
 
 
 def check_what_could_be_missing(case: Case) -> Check:
-    """The revision from which on acknowledged writes could be missing, and which ones they are. Not a judgement of
-    the target: they were on destroyed disks. That nothing else is missing is for `rpo` to say."""
+    """List the acknowledged writes above the survivor's revision, which may be missing.
+
+    These do not count against the target, because their disks were destroyed. The `rpo` check verifies that nothing
+    else is missing.
+    """
     threshold = "counted and listed; nothing below the survivor's revision"
     recoveries = [(trial.number, trial.recovered) for trial in case.trials if trial.recovered is not None]
     if not recoveries:
@@ -233,7 +236,7 @@ def check_what_could_be_missing(case: Case) -> Check:
 
 
 def check_grown(case: Case) -> Check:
-    """All nodes are members with everything again, in time."""
+    """Check that all nodes rejoined and caught up within ``rejoin_max_ms``."""
     recovered = [trial for trial in case.trials if trial.recovered is not None]
     behind = [trial.number for trial in recovered if trial.caught_up is not None and not trial.caught_up.ok]
     return check_longest("grown-again", growth_ms(case), behind, case.plan.threshold("rejoin_max_ms"))

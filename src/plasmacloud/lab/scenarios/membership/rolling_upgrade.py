@@ -1,8 +1,8 @@
-"""rolling-upgrade: a cluster of the last release becomes one of today's program, one node after the other, under load.
+"""rolling-upgrade: a cluster is upgraded from the previous release to this version, node by node and under load.
 
-Before the last node is upgraded some go back to the release and up again: until then that has to be possible. Clients
-retry as in `rolling-restart`. All the time every node is asked which program it runs and which version its cluster has,
-which may only rise when the last node has been upgraded. What comes with it, leases, is tried at every node at the end.
+Before the last node is upgraded, some nodes are downgraded and upgraded again, which must be possible until then.
+Clients retry as in `rolling-restart`. Every node is polled for its program version and the cluster version, which may
+rise only after the last node is upgraded. At the end, leases, which the new version enables, are tested on every node.
 """
 
 import asyncio
@@ -34,12 +34,12 @@ _GONE_S = 15.0
 
 
 class RollingUpgrade(FailoverScenario):
-    """SIGTERM of one node at a time; it comes back with the other program. The order is drawn."""
+    """Stops one node at a time, in random order, and restarts it with the other version."""
 
     name = "rolling-upgrade"
     must_hold = (
-        "nodes of the last release replaced one at a time under load, some back and up again: every write succeeds, "
-        "the cluster's version rises only behind the last one, then there are leases"
+        "nodes of the previous release upgraded one at a time under load, some rolled back and upgraded again: every "
+        "write succeeds, the cluster version rises only after the last node, and then leases work"
     )
     default_trials = 7
     upgrades = True
@@ -50,7 +50,7 @@ class RollingUpgrade(FailoverScenario):
         specs = [cluster[name].spec for name in cluster.names]
         program = released_command(Path(named) if named else None, specs[0].data_dir.parent / "released")
         release = cluster.target.released_as(program)
-        assert release is not None, "planned for a target without a release"
+        assert release is not None, "the target has no previous release to upgrade from"
         argv = {UP: cluster.target.argv, BACK: release.argv}
         for spec in specs:
             cluster.prepare(spec.name, release.argv(spec, specs))
@@ -84,9 +84,9 @@ def _this(fault: Fault, _rig: Rig, _leadership: Leadership) -> Fault:
 
 
 def course(order: list[str], trials: int) -> list[tuple[str, str]]:
-    """What is done with whom: all but the last are upgraded; some go back and up again; the last one.
+    """Return the (step, node) pairs: upgrade all but the last node, roll some back and forward, upgrade the last.
 
-    What is left of the trials are restarts of upgraded nodes; with fewer than there are nodes, some stay as they are.
+    A leftover trial restarts an upgraded node. With fewer trials than nodes, some nodes are not upgraded.
     """
     *first, last = order
     steps = [(UP, name) for name in first]
@@ -98,7 +98,7 @@ def course(order: list[str], trials: int) -> list[tuple[str, str]]:
 
 
 async def _watch_versions(rig: Rig) -> None:
-    """Record what the nodes say of themselves, whenever it changes."""
+    """Record every change in the versions that the nodes report."""
     await asyncio.gather(*(_watch_node(rig, name) for name in rig.cluster.names))
 
 
@@ -111,7 +111,7 @@ async def _watch_node(rig: Rig, name: str) -> None:
             with suppress(AttemptFailed):
                 status = await api.status(timeout=1.0)
                 program = status.plasmacloudVersion or status.version.partition("+chainfire.")[2]
-                says = program, status.clusterVersion or 1  # the first release does not tell
+                says = program, status.clusterVersion or 1  # the first release reports no cluster version
                 if says != seen:
                     seen = says
                     rig.record(VersionSeen, node=name, program=program, cluster_version=says[1])
@@ -129,7 +129,7 @@ async def _try_leases(rig: Rig) -> None:
 
 
 async def _try_lease(endpoint: str, key: str, deadline: float) -> str:
-    """What does not work; empty: a key was there, and went when its lease was over."""
+    """Verify that a leased key is deleted when its lease expires. Return the problem, or an empty string."""
     async with Client([endpoint]) as client:
         while True:
             try:
@@ -146,13 +146,13 @@ async def _try_lease(endpoint: str, key: str, deadline: float) -> str:
                 if not (await client.get(key)).kvs:
                     return ""
             await asyncio.sleep(_LOOK_S)
-    return f"its key is still there after {_GONE_S:g} s"
+    return f"the leased key still exists after {_GONE_S:g} s"
 
 
 def check_version(case: Case) -> Check:
-    """The cluster's version is the old one as long as any node runs the release, and then rises everywhere."""
+    """Check that the cluster version stays unchanged while any node runs the old release, then rises everywhere."""
     released = {event.node for event in case.record.events if isinstance(event, NodeStarted)}
-    next_program = dict.fromkeys(released, BACK)  # by node: of its next start
+    next_program = dict.fromkeys(released, BACK)  # the version each node starts next
     versions: dict[str, int] = {}
     programs: dict[str, str] = {}
     findings: list[str] = []
@@ -172,7 +172,7 @@ def check_version(case: Case) -> Check:
                 versions[event.node], programs[event.node] = event.cluster_version, event.program
                 if event.cluster_version > first and released:
                     old = ", ".join(sorted(released))
-                    findings.append(f"{event.node} has version {event.cluster_version} while {old} runs the release")
+                    findings.append(f"{event.node} has version {event.cluster_version} while {old} is not upgraded")
                 if not rose_ns and len(versions) == case.plan.nodes and min(versions.values()) > first:
                     rose_ns = event.at_ns
             case _:
@@ -184,11 +184,11 @@ def check_version(case: Case) -> Check:
     elif verdict is Verdict.PASS and not (rose_ns and took_ms <= limit_ms):
         verdict, found = Verdict.FAIL, tuple(f"{n}: {programs[n]}, version {versions[n]}" for n in sorted(versions))
     measured = f"{first} to {max(versions.values())}, {took_ms:.0f} ms after the last start" if rose_ns else "no rise"
-    return Check("version-rises-last", verdict, measured, f"behind the last upgrade, <= {limit_ms:g} ms", found)
+    return Check("version-rises-last", verdict, measured, f"after the last upgrade, <= {limit_ms:g} ms", found)
 
 
 def check_leases(case: Case) -> Check:
-    """Every node grants leases when the version has risen, and a key goes with its lease."""
+    """Check that every node grants leases after the upgrade, and that a key expires with its lease."""
     tried = [event for event in case.record.events if isinstance(event, LeaseTried)]
     verdict, findings = bad_if(f"{event.node}: {event.problem}" for event in tried if event.problem)
     if verdict is Verdict.PASS and len(tried) < case.plan.nodes:
@@ -198,9 +198,9 @@ def check_leases(case: Case) -> Check:
 
 
 def check_went_back(case: Case) -> Check:
-    """Some nodes have gone back to the release and up again before the version rose."""
+    """Check that some nodes were rolled back and upgraded again, if the plan had enough trials."""
     faults = [trial.fault.fault for trial in case.trials if trial.fault]
     back, up = faults.count(BACK), faults.count(UP)
     planned = (case.plan.trials - case.plan.nodes) // 2 > 0
     verdict = Verdict.INCONCLUSIVE if planned and not back else Verdict.PASS
-    return Check("back-and-up", verdict, f"{up} upgrades, {back} times back", "some went back, if there is time for it")
+    return Check("back-and-up", verdict, f"{up} upgrades, {back} rollbacks", ">= 1 rollback, given enough trials")

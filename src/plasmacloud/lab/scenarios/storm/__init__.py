@@ -1,1 +1,1 @@
-"""Schedules of random faults for real processes: drawn, written down, carried out, and made shorter."""
+"""Storms: schedules of random faults for real processes, with their generation, file format and execution."""

@@ -1,4 +1,4 @@
-"""Draws the faults of a storm from a seed: never more at once than a cluster promises to survive. Pure."""
+"""Generation of a storm's faults from a seed, never affecting more nodes at once than the cluster tolerates."""
 
 import random
 from collections.abc import Sequence
@@ -7,26 +7,29 @@ from typing import Final
 from plasmacloud.lab.scenarios.storm.schedule import CUTS, LEADER, Kind, PlannedFault, numbered, problems, roles
 
 LEADER_SHARE: Final = 0.5
-"""How often the leader is among those that are hit: it is what most depends on."""
+"""The probability that a round hits the leader, on which the cluster depends most."""
 FAULTS_OF_A_NODE: Final = (1, 3)
 _BEGIN_S: Final = (0.0, 0.4)
 _SHORTEST_S: Final = 0.2
 _LONGEST_S: Final = 2.0
 _ELECTION_TIMEOUTS: Final = 3
-"""A silence that is to be noticed lasts longer than an election timeout."""
+"""A silent node is detected only if the silence lasts longer than an election timeout."""
 _PAUSE_S: Final = (0.1, 1.0)
 
 
 def survivable(nodes: int) -> int:
-    """How many nodes may be in trouble at once: fewer than half, and one where there are only two, or one."""
+    """Return how many nodes may be faulty at once: fewer than half, but at least one."""
     return max(1, (nodes - 1) // 2)
 
 
 def draw(
     seed: int, *, nodes: int, rounds: int, kinds: Sequence[Kind], election_timeout_s: float
 ) -> tuple[PlannedFault, ...]:
-    """The faults of all rounds. In each, at most `survivable` nodes are hit, each by up to three faults, of which one
-    of the process and one of the network may overlap."""
+    """Generate the faults of all rounds.
+
+    Each round hits at most `survivable` nodes with up to three faults each. A process fault and a network fault on the
+    same node may overlap.
+    """
     assert kinds
     rng = random.Random(f"{seed}/storm")
     longest_s = max(_LONGEST_S, _ELECTION_TIMEOUTS * election_timeout_s)
@@ -38,7 +41,7 @@ def draw(
 
 
 def _victims(rng: random.Random, nodes: int) -> list[str]:
-    """Who is hit in one round."""
+    """Pick the nodes that one round hits."""
     _, *followers = roles(nodes)
     count = rng.randint(1, survivable(nodes))
     if followers and rng.random() >= LEADER_SHARE:
@@ -49,9 +52,9 @@ def _victims(rng: random.Random, nodes: int) -> list[str]:
 def _course(
     rng: random.Random, number: int, node: str, nodes: int, kinds: Sequence[Kind], longest_s: float
 ) -> list[PlannedFault]:
-    """What happens to one node in one round."""
+    """Generate the faults of one node in one round."""
     faults: list[PlannedFault] = []
-    free_s = dict.fromkeys((True, False), rng.uniform(*_BEGIN_S))  # the cable, the process: from when on
+    free_s = dict.fromkeys((True, False), rng.uniform(*_BEGIN_S))  # next free time: network (True), process (False)
     possible = [kind for kind in kinds if kind is not Kind.CUT_FROM_LEADER or node != LEADER]
     for _ in range(rng.randint(*FAULTS_OF_A_NODE)):
         kind = rng.choice(possible)

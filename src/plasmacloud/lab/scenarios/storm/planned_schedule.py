@@ -1,4 +1,4 @@
-"""Which schedule a plan means: the one that it brings, or else the one that is drawn from its seed. Pure."""
+"""The schedule of a plan: the one embedded in it, or otherwise one generated from its seed."""
 
 from typing import Final
 
@@ -11,12 +11,14 @@ from plasmacloud.lab.scenarios.storm.schedule import CUTS, FILE, Header, Kind, S
 from plasmacloud.lab.targets.service.target import TEXT
 
 OPTION: Final = "schedule"
-"""The option of a plan that has the text of a schedule."""
+"""The plan option that holds the text of a schedule."""
 
 
 def possible_kinds(plan: ScenarioPlan) -> tuple[Kind, ...]:
-    """What can be done to the nodes of a target. Only a service that says after how long a silent leader is replaced
-    promises to survive a silent node."""
+    """Return the kinds of fault that apply to the plan's target.
+
+    A user-defined service is frozen only if it declares an election timeout, and thereby promises to survive that.
+    """
     silent = TEXT not in plan.options or plan.traits.election_timeout_ms > 0
     return tuple(
         kind for kind in Kind if (kind not in CUTS or UNCUT not in plan.options) and (kind is not Kind.FREEZE or silent)
@@ -24,7 +26,7 @@ def possible_kinds(plan: ScenarioPlan) -> tuple[Kind, ...]:
 
 
 def schedule_of(plan: ScenarioPlan) -> Schedule:
-    """The schedule. The same plan always has the same."""
+    """Return the plan's schedule. The same plan always gives the same schedule."""
     if OPTION in plan.options:
         return decode(plan.options[OPTION], FILE)
     faults = draw(
@@ -38,11 +40,11 @@ def schedule_of(plan: ScenarioPlan) -> Schedule:
 
 
 def with_schedule(plan: ScenarioPlan, schedule: Schedule) -> ScenarioPlan:
-    """The plan with another schedule. Raises `ConfigError` when it cannot be carried out."""
+    """Return the plan with the schedule embedded. Raises `ConfigError` if the target cannot run it."""
     if schedule.header.nodes != plan.nodes:
         raise ConfigError(f"the schedule is for {schedule.header.nodes} nodes, and {plan.target} has {plan.nodes}")
     cuts = sorted({fault.fault for fault in schedule.faults} & CUTS)
     if cuts and not CUTS & {*possible_kinds(plan)}:
-        raise ConfigError(f"{', '.join(cuts)} cannot be done to {plan.target}: {plan.options[UNCUT]}")
+        raise ConfigError(f"cannot inject {', '.join(cuts)} into {plan.target}: {plan.options[UNCUT]}")
     options = {**plan.options, OPTION: encode(schedule)}
     return msgspec.structs.replace(plan, trials=len(schedule.rounds), options=options)

@@ -1,7 +1,7 @@
-"""storm: faults of all kinds, drawn from a seed or read from a file, in rounds with a calm after each.
+"""storm: rounds of mixed faults, generated from a seed or read from a file, with a recovery after each round.
 
-Never more nodes are in trouble at once than the cluster promises to survive, so service has to go on in a round, too,
-after a short outage at most. In the calm every node must get everything.
+No more nodes are faulty at once than the cluster tolerates, so service must continue during a round, after at most a
+short outage. Every node must catch up between rounds.
 """
 
 from collections.abc import Mapping
@@ -30,12 +30,12 @@ from plasmacloud.verify.checks import Check
 
 
 class Storm(Scenario):
-    """Rounds of faults that may overlap."""
+    """Runs rounds of faults that may overlap."""
 
     name = "storm"
     must_hold = (
-        "nodes killed, restarted, frozen and cut off at random, never more than the cluster promises to survive: short "
-        "outages, nothing lost, and everything everywhere after each round"
+        "nodes killed, restarted, frozen and partitioned at random, never more than the cluster tolerates: short "
+        "outages, nothing lost, and every node catches up after each round"
     )
     default_trials = 5
     cuts = True
@@ -51,7 +51,7 @@ class Storm(Scenario):
         for number, faults in enumerate(schedule.rounds, start=1):
             leadership = await rig.begin_trial(number)
             over_ns = await carry_out(rig, faults, name_nodes(leadership.node, rig.cluster.names))
-            rig.doing("waiting for calm")
+            rig.doing("waiting for recovery")
             if not await rig.resumed(over_ns):
                 raise WaitedTooLong("writes did not succeed again after the faults", hint=rig.watcher.describe())
             await rig.aftermath()
@@ -60,7 +60,7 @@ class Storm(Scenario):
         await rig.finish(KEY_PREFIX)
 
     def after_round(self, rig: Rig) -> None:
-        """The cluster has recovered; the next round has not begun."""
+        """Hook that runs after the cluster has recovered from a round and before the next round begins."""
 
     def judge(self, case: Case) -> list[Check]:
         behind = [trial.number for trial in case.trials if trial.caught_up is not None and not trial.caught_up.ok]
@@ -83,7 +83,7 @@ class Storm(Scenario):
 
 
 def rejoin_ms(case: Case) -> list[tuple[int, float]]:
-    """From the end of a round's last fault until every node had everything."""
+    """Return, for each round, the time from the end of its last fault until every node had caught up."""
     return [
         (trial.number, (trial.caught_up.at_ns - trial.resumed.at_ns) / 1e6 + trial.resumed.waited_ms)
         for trial in case.trials

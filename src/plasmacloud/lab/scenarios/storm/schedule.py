@@ -1,8 +1,8 @@
-"""The schedule of a storm: when what is done to whom. A file of JSON lines that people can read and write.
+"""The schedule of a storm, stored as a JSON Lines file that users can read and edit.
 
-Faults come in rounds. Between two rounds the cluster must recover, however long that takes, so times are counted from
-the beginning of the round. Nodes are named by what they are at that moment: the same schedule then means the same in
-another run, in which another node leads.
+Faults are grouped in rounds. The cluster must recover between rounds, however long that takes, so times are relative to
+the start of the round. Nodes are named by their role at that time, so that a schedule means the same in a run with a
+different leader.
 """
 
 import json
@@ -25,7 +25,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Kind(StrEnum):
-    """What can be done to a node."""
+    """The kinds of fault in a schedule."""
 
     KILL = "kill"
     RESTART = "restart"
@@ -40,8 +40,7 @@ CUTS: Final = frozenset({Kind.CUT_OFF, Kind.DEAF, Kind.MUTE, Kind.CUT_FROM_LEADE
 
 
 class PlannedFault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One fault, and how long it lasts. ``at_s``: since the beginning of its round. ``node``: who it leads or follows
-    then, as `roles` has it."""
+    """One fault and its duration. ``at_s`` is relative to the start of the round, and ``node`` is one of `roles`."""
 
     round: int
     at_s: float
@@ -55,7 +54,7 @@ class PlannedFault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The first line: on what the schedule is run."""
+    """The first line of a schedule, which describes the cluster to run it on."""
 
     target: str
     nodes: int = 3
@@ -63,7 +62,7 @@ class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Schedule(msgspec.Struct, frozen=True):
-    """All faults, by round and time."""
+    """A header and all faults, sorted by round and time."""
 
     header: Header
     faults: tuple[PlannedFault, ...]
@@ -74,30 +73,30 @@ class Schedule(msgspec.Struct, frozen=True):
         return [tuple(faults) for _, faults in groupby(self.faults, key=lambda fault: fault.round)]
 
     def with_faults(self, faults: Iterable[PlannedFault]) -> "Schedule":
-        """The same with other faults, whose rounds are numbered anew."""
+        """Return a copy with different faults, renumbering their rounds."""
         return Schedule(self.header, numbered(faults))
 
 
 def numbered(faults: Iterable[PlannedFault]) -> tuple[PlannedFault, ...]:
-    """By round and time; the rounds that have faults are 1, 2, 3 and so on."""
+    """Sort the faults by round and time, and renumber the rounds consecutively from 1."""
     ordered = sorted(faults, key=lambda fault: (fault.round, fault.at_s, fault.node, fault.fault))
     rounds = {number: at for at, number in enumerate(dict.fromkeys(fault.round for fault in ordered), start=1)}
     return tuple(msgspec.structs.replace(fault, round=rounds[fault.round]) for fault in ordered)
 
 
 def roles(nodes: int) -> list[str]:
-    """What the nodes of a cluster are called in a schedule."""
+    """Return the role names that a schedule uses for the nodes of a cluster."""
     return [LEADER, *(f"{_FOLLOWER}{number}" for number in range(1, nodes))]
 
 
 def encode(schedule: Schedule) -> str:
-    """The text of the file."""
+    """Return the schedule as JSON Lines."""
     lines = (schedule.header, *schedule.faults)
     return "".join(json.dumps(msgspec.to_builtins(line)) + "\n" for line in lines)
 
 
 def open_schedule(file: Path) -> Schedule:
-    """Read a schedule. Raises `ConfigError`, for a mistake in it with its line."""
+    """Read a schedule file. Raises `ConfigError` if it is unreadable or invalid, with the line number."""
     try:
         return decode(decode_text(file.read_bytes()), str(file))
     except OSError as error:
@@ -105,10 +104,10 @@ def open_schedule(file: Path) -> Schedule:
 
 
 def decode(text: str, file: str) -> Schedule:
-    """The schedule in a text; empty lines and those that begin with # are passed over. Raises `ConfigError`."""
+    """Parse a schedule, skipping blank lines and # comments. Raises `ConfigError` if it is invalid."""
     lines = [(number, line) for number, line in enumerate(text.split("\n"), start=1) if _says_something(line)]
     if not lines:
-        raise ConfigError(f"{file}: there is nothing in it", hint=_EXAMPLE)
+        raise ConfigError(f"{file}: the schedule is empty", hint=_EXAMPLE)
     (first, said), *rest = lines
     header = _line(file, first, said, Header)
     if not 1 <= header.nodes <= 9:
@@ -120,36 +119,36 @@ def decode(text: str, file: str) -> Schedule:
             raise _mistake(file, number, problem)
         faults.append(fault)
     if not faults:
-        raise _mistake(file, first, "no faults follow")
+        raise _mistake(file, first, "the schedule has a header but no faults")
     return Schedule(header, numbered(faults))
 
 
 def problems(fault: PlannedFault, nodes: int, before: Sequence[PlannedFault]) -> Iterator[str]:
-    """Why a fault cannot be carried out, beside those that stand before it."""
+    """Yield the reasons why a fault is invalid or conflicts with the faults ``before`` it."""
     if fault.round < 1:
-        yield f"round: {fault.round} is not 1 or more"
+        yield f"round: must be at least 1, not {fault.round}"
     if not 0 <= fault.at_s <= LONGEST_S:
         yield f"at_s: {fault.at_s:g} is not between 0 and {LONGEST_S:g}"
     if not 0 < fault.for_s <= LONGEST_S:
-        yield f"for_s: {fault.for_s:g} is not more than 0 and at most {LONGEST_S:g}"
+        yield f"for_s: must be above 0 and at most {LONGEST_S:g}, not {fault.for_s:g}"
     if fault.node not in roles(nodes):
-        yield f"node: there is no {fault.node!r}; there are {', '.join(roles(nodes))}"
+        yield f"node: unknown node {fault.node!r}; use one of {', '.join(roles(nodes))}"
     if fault.fault is Kind.CUT_FROM_LEADER and fault.node == LEADER:
         yield "node: the leader cannot be cut off from itself"
     if fault.fault in CUTS and nodes == 1:
-        yield f"fault: {fault.fault}: there is nobody to be cut off from"
+        yield f"fault: {fault.fault} needs more than one node"
     for other in before:
         if _collide(fault, other):
-            yield f"{fault.node} still has the {other.fault} of {other.at_s:g} s to {other.end_s:g} s"
+            yield f"overlaps the {other.fault} of {fault.node} from {other.at_s:g} s to {other.end_s:g} s"
 
 
 def _collide(one: PlannedFault, other: PlannedFault) -> bool:
-    """Whether two faults are one process's, or one cable's, at the same time. A node that is cut off can be killed."""
+    """Return whether two process faults, or two network faults, overlap on one node."""
     same = (one.round, one.node, one.fault in CUTS) == (other.round, other.node, other.fault in CUTS)
     return same and one.at_s < other.end_s and other.at_s < one.end_s
 
 
-_EXAMPLE: Final = 'it begins with {"target": "chainfire", "nodes": 3}, and has a fault in each line after that'
+_EXAMPLE: Final = 'start with the line {"target": "chainfire", "nodes": 3}, followed by one fault per line'
 
 
 def _says_something(line: str) -> bool:
@@ -164,17 +163,17 @@ def _line(file: str, number: int, line: str, kind: type[T]) -> T:
 
 
 def _in_words(error: msgspec.DecodeError, kind: type[msgspec.Struct]) -> str:
-    """What is wrong, and what would be right."""
+    """Turn a decoding error into a message that says what is wrong and what is expected."""
     problem, _, place = str(error).partition(" - at `$.")
     if not isinstance(error, msgspec.ValidationError):
-        return f"this is no JSON: {problem}"
+        return f"invalid JSON: {problem}"
     place = place.rstrip("`")
     if place == "fault":
-        return f"fault: it is one of {', '.join(Kind)}"
+        return f"fault: must be one of {', '.join(Kind)}"
     if place:
         return f"{place}: {problem[:1].lower()}{problem[1:]}"
     problem = problem.removeprefix("Object ")
-    return f"{problem[:1].lower()}{problem[1:]}; a line has {', '.join(kind.__struct_fields__)}"
+    return f"{problem[:1].lower()}{problem[1:]}; expected the fields {', '.join(kind.__struct_fields__)}"
 
 
 def _mistake(file: str, number: int, what: str) -> ConfigError:

@@ -1,4 +1,4 @@
-"""soak: a storm that lasts for hours, and the question whether the cluster gets worse by it."""
+"""soak: a storm that lasts for hours, to detect gradual degradation of the cluster."""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -14,10 +14,10 @@ from plasmacloud.verify.events import MemoryUsed
 
 
 class Soak(Storm):
-    """A storm, with the memory of every node after each round."""
+    """A storm that also records the memory use of every node after each round."""
 
     name = "soak"
-    must_hold = "a storm for hours: the same, and neither memory nor the time of recoveries grows without end"
+    must_hold = "a storm for hours: all storm checks hold, and memory use and recovery time stay bounded"
     default_trials = 720
     thresholds: ClassVar[Mapping[str, float]] = {
         **Storm.thresholds,

@@ -1,4 +1,4 @@
-"""Carries out one round of a schedule on a rig."""
+"""Execution of one round of a storm schedule on a rig."""
 
 import asyncio
 import time
@@ -15,13 +15,13 @@ from plasmacloud.lab.scenarios.storm.schedule import CUTS, LEADER, Kind, Planned
 
 
 def name_nodes(leader: str, nodes: Sequence[str]) -> dict[str, str]:
-    """Which node is meant by each name in a schedule. ``leader``: empty where nobody can say who leads."""
+    """Map the role names of a schedule to nodes. ``leader`` is empty if the leader is unknown."""
     first = leader or nodes[0]
     return dict(zip(roles(len(nodes)), [first, *(node for node in nodes if node != first)], strict=True))
 
 
 def ways_of(kind: Kind, node: str, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
-    """What a cut stops. A node that is deaf is heard, one that is mute hears."""
+    """Return the links that a network fault cuts. A deaf node cannot receive, and a mute node cannot send."""
     match kind:
         case Kind.DEAF:
             return tuple(way for way in isolate(node, nodes) if way.dst == node)
@@ -34,10 +34,10 @@ def ways_of(kind: Kind, node: str, leader: str, nodes: Sequence[str]) -> tuple[W
 
 
 async def carry_out(rig: Rig, faults: Sequence[PlannedFault], named: Mapping[str, str]) -> int:
-    """Inject and undo all faults of a round, each at its time; returns when the last one was over, in ns.
+    """Inject and undo all faults of a round on schedule, and return the time in ns at which the last one ended.
 
-    What happens to one process, or to one cable, is done in order: a node that takes long to end is not killed again
-    before it has been started.
+    The process faults of one node run in sequence, as do its network faults, so a node that is slow to exit is not
+    killed again before its restart.
     """
     began = time.monotonic()
     present: list[frozenset[Way]] = []

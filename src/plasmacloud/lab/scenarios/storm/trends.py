@@ -1,4 +1,4 @@
-"""Whether a long run gets worse: more memory for the same work, and longer recoveries. Pure."""
+"""Checks for degradation during a long run: growing memory use and slower recoveries."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -10,21 +10,21 @@ from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import MemoryUsed
 
 ROUNDS_MIN: Final = 12
-"""Fewer say nothing about a trend."""
+"""The minimum number of rounds needed to detect a trend."""
 MEMORY_SPREAD_MIB: Final = 64
-"""Less growth is caches that fill."""
+"""Growth below this amount is attributed to caches filling up."""
 RECOVERY_SPREAD_MS: Final = 500
-"""Rounds have different faults, so recoveries differ by so much without a trend."""
+"""The normal variation of recovery times, because rounds have different faults."""
 
 
 def ends(values: Sequence[float]) -> tuple[float, float]:
-    """The medians of the first and of the last third."""
+    """Return the medians of the first and the last third of the values."""
     third = -(-len(values) // 3)
     return median(values[:third]), median(values[-third:])
 
 
 def memory_mib(case: Case) -> dict[str, list[float]]:
-    """By node, after each round."""
+    """Return the memory use of each node after each round."""
     found: dict[str, list[float]] = defaultdict(list)
     for event in case.record.events:
         if isinstance(event, MemoryUsed):
@@ -33,7 +33,7 @@ def memory_mib(case: Case) -> dict[str, list[float]]:
 
 
 def check_memory(case: Case) -> Check:
-    """Data takes memory, so growth is held against what was written: that of a leak does not stop where writes do."""
+    """Check the memory growth of each node relative to the number of writes, since stored data also uses memory."""
     limit_bytes = case.plan.threshold("memory_max_bytes_per_write")
     written = max(1, case.outcomes.ok * 2 // 3)  # between the middles of the first third and of the last
     findings, said = [], []
@@ -51,7 +51,7 @@ def check_memory(case: Case) -> Check:
 
 
 def check_recovery(case: Case, rejoin_ms: Sequence[tuple[int, float]]) -> Check:
-    """Late recoveries take no longer than early ones."""
+    """Check that late recoveries are not much slower than early ones."""
     factor = case.plan.threshold("recovery_max_growth")
     limit = f"<= {factor:g} x the first third"
     if len(rejoin_ms) < ROUNDS_MIN:
@@ -59,6 +59,6 @@ def check_recovery(case: Case, rejoin_ms: Sequence[tuple[int, float]]) -> Check:
             "recovery-trend", Verdict.INCONCLUSIVE, "not measured", limit, (f"fewer than {ROUNDS_MIN} rounds",)
         )
     first, last = ends([value for _, value in rejoin_ms])
-    worse = [f"recoveries took {first:.0f} ms at first and {last:.0f} ms at last"]
+    worse = [f"recoveries took {first:.0f} ms in the first third and {last:.0f} ms in the last"]
     verdict, found = bad_if(worse if last > factor * first + RECOVERY_SPREAD_MS else [])
     return Check("recovery-trend", verdict, f"p50 {first:.0f} ms, then {last:.0f} ms", limit, found)
