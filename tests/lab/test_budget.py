@@ -21,7 +21,7 @@ def test_every_scenario_has_a_cost() -> None:
 def test_little_time_goes_to_what_tells_most() -> None:
     kept, remarks = fit(PLANS, 15, {"shop": 0.5})
     assert trials(kept) == {"leader-kill": 1, "power-loss": 1}
-    assert remarks == ["does not fit into 15 s: shop/follower-kill, shop/restart-storm"]
+    assert remarks == ["skipped to fit the 15 s budget: shop/follower-kill, shop/restart-storm"]
     assert "as many trials as fit into 15 s" in kept[0].shortened
 
 
@@ -44,7 +44,7 @@ def test_a_service_that_starts_slowly_gets_fewer_trials() -> None:
 
 def test_a_storm_says_nothing_about_nodes_that_never_get_ready_in_it() -> None:
     assert too_slow("restart-storm", 1.0) is None
-    assert too_slow("restart-storm", 12.0) == "nodes are killed within 4 s there, and take 12 s to get ready"
+    assert too_slow("restart-storm", 12.0) == "the scenario kills nodes within 4 s, but they take 12 s to become ready"
     assert too_slow("leader-kill", 12.0) is None
 
 

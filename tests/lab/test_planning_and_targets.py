@@ -97,13 +97,13 @@ def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
         return [plan.scenario for plan in plans if plan.scenario == "rolling-upgrade"], remarks
 
     asked = {"scenarios": ("rolling-upgrade",), "targets": ("chainfire",)}
-    with pytest.raises(ConfigError, match="cannot run on canary: the lab knows of no earlier release"):
+    with pytest.raises(ConfigError, match="cannot run on canary: the target has no earlier release"):
         planned(scenarios=("rolling-upgrade",))
     monkeypatch.setattr(previous_release, "_COMMIT", "0" * 40)
     found, (remark,) = planned(targets=("chainfire",))
     assert not found
     assert "rolling-upgrade is not run: the history of plasmacloud" in remark
-    with pytest.raises(ConfigError, match="no program to upgrade from") as refused:
+    with pytest.raises(ConfigError, match="no release to upgrade from") as refused:
         planned(**asked)
     assert "--released names it" in str(refused.value.hint)
     with pytest.raises(ConfigError, match="neither a command nor a folder"):
@@ -131,7 +131,7 @@ def test_the_minutes_of_a_storm_become_rounds_and_long_ones_write_more_slowly() 
 def test_a_storm_says_when_no_network_can_be_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(targets_base, "namespaces_problem", lambda: "there is no nft")
     (plan,), remarks = make_plans(request(scenarios=("storm",)))
-    assert remarks == ["storm cuts no networks: no network namespaces: there is no nft"]
+    assert remarks == ["storm runs without network partitions: no network namespaces: there is no nft"]
     assert {fault.fault for fault in schedule_of(plan).faults} <= {Kind.KILL, Kind.RESTART, Kind.FREEZE}
     plans, remarks = make_plans(request())
     assert "partition is not run: no network namespaces: there is no nft" in remarks
@@ -260,7 +260,7 @@ def test_a_threshold_can_be_changed_for_one_scenario() -> None:
         ({"scenarios": ("leader-kil",)}, "no scenario 'leader-kil'"),
         ({"targets": ("redis",)}, "no target 'redis'"),
         ({"nodes": 4}, "4 nodes"),
-        ({"clients": 10}, "10 clients cannot keep 800 writes/s going"),
+        ({"clients": 10}, "10 clients cannot sustain 800 writes/s"),
         ({"thresholds": {"leader-kill.rto": 1}}, "no threshold 'leader-kill.rto'"),
     ],
 )
@@ -319,7 +319,7 @@ def test_the_canarys_file_is_behind_its_memory(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["run", "--quick", "--preset", "demo"], "exclude each other"),
+        (["run", "--quick", "--preset", "demo"], "mutually exclusive"),
         (["run", "--trials", "0"], "0 is not in the range"),
         (["run", "--rate", "1"], "1 is not in the range"),
         (["run", "--preset", "fast"], "'fast' is not one of"),

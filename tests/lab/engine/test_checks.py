@@ -125,7 +125,7 @@ def test_writes_that_never_succeed_again_fail_the_rto() -> None:
     history = [op for op in record.history if op.invoke_ns < 1010 * MS]
     check = judged(msgspec.structs.replace(record, history=history))["rto"]
     assert check.verdict is Verdict.FAIL
-    assert "trial 1: not within the deadline" in check.findings
+    assert "trial 1: did not recover within the deadline" in check.findings
 
 
 def test_an_unknown_outcome_is_no_acknowledgement_for_the_rto() -> None:

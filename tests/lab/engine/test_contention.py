@@ -71,7 +71,10 @@ def test_an_unknown_write_may_show_up_later_but_a_refused_one_may_not() -> None:
 def test_too_few_answers_prove_nothing() -> None:
     record = good_record()
     check = check_linearizable(Case(with_registers(record, record.registers[:10])))
-    assert (check.verdict, check.findings) == (Verdict.INCONCLUSIVE, ("only 10 answers about contended keys",))
+    assert (check.verdict, check.findings) == (
+        Verdict.INCONCLUSIVE,
+        ("only 10 operations on contended keys succeeded",),
+    )
     assert check_linearizable(Case(with_registers(record, []))).verdict is Verdict.INCONCLUSIVE
 
 

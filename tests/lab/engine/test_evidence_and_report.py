@@ -186,7 +186,7 @@ def test_the_text_shows_verdict_percentiles_loss_and_comparison(tmp_path: Path) 
     assert "2 of 2 scenarios passed, 4 faults injected, 120 acknowledged writes, 0 lost" in text
     assert "Side by side: p50 / max (ms)" in text
     assert "120 / 120" in text
-    assert "that the maximum of n trials bounds: of 2: 22%" in " ".join(text.split())
+    assert "the maximum of n trials bounds this share of such faults: of 2: 22%" in " ".join(text.split())
     assert max(map(len, text.splitlines())) <= 110
     assert "\x1b" not in text
 

@@ -71,7 +71,7 @@ def test_a_good_system_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     assert not (out / ".data").exists()
     again = report(out)
     assert again.returncode == 0, again.stdout
-    assert "judging it again gives the same report" in again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout
 
 
 @pytest.mark.extended
@@ -164,7 +164,7 @@ def test_the_canary_is_caught(tmp_path: Path) -> None:
     assert "lost lab/" in ran.stdout
     again = report(out)
     assert again.returncode == 1
-    assert "judging it again gives the same report" in again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout
 
 
 def test_a_store_that_writes_but_never_syncs_fails_a_power_cut(tmp_path: Path) -> None:
@@ -210,7 +210,7 @@ def test_a_store_whose_followers_read_from_memory_is_caught_without_any_fault(tm
     assert found["verdict"] == "FAIL"
     assert "no place for" in found["findings"][2]
     again = report(out)
-    assert "judging it again gives the same report" in again.stdout
+    assert "re-evaluating it gives the same report" in again.stdout
 
 
 @pytest.mark.extended

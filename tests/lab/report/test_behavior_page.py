@@ -52,5 +52,5 @@ def test_the_facts_are_enough_for_the_same_page(tmp_path: Path) -> None:
     assert render_page(read_report(kept)) == render_page(report)
     assert b"write_ms" not in kept.read_bytes()
     kept.write_text("[]")
-    with pytest.raises(UnreadableEvidence, match="no report of a run"):
+    with pytest.raises(UnreadableEvidence, match="not a lab report"):
         read_report(kept)

@@ -37,7 +37,7 @@ def test_a_browser_sees_the_run_grow(tmp_path: Path) -> None:
             return answer.read().decode(), answer.headers["Refresh"]
 
     try:
-        assert page() == ("The run begins.", "2")
+        assert page() == ("The run is starting.", "2")
         run = describe_run(["plasma"], 1, tmp_path, ["etcd/leader-kill", "etcd/pause"], "0")
         (tmp_path / RUN).write_bytes(msgspec.json.encode(run))
         write_record(tmp_path / "etcd/leader-kill", good_record())

@@ -190,7 +190,7 @@ def test_a_lost_write_is_shown_with_the_operation_behind_it(tmp_path: Path) -> N
     text = text_of((tmp_path / REPORT_HTML).read_text())
     assert "✕ FAIL" in text
     assert "1 of 60 acknowledged writes lost" in text
-    assert text.index("What did not pass") < text.index(lost.key) < text.index("the operations behind it")
+    assert text.index("What did not pass") < text.index(lost.key) < text.index("related operations")
 
 
 def test_an_interrupted_run_says_so_and_what_was_not_run(tmp_path: Path) -> None:
@@ -204,7 +204,7 @@ def test_an_interrupted_run_says_so_and_what_was_not_run(tmp_path: Path) -> None
 
 def test_a_run_in_which_nothing_was_begun_has_a_page(tmp_path: Path) -> None:
     evidence(tmp_path, {}, scenarios=[ONE])
-    assert "No scenario was begun" in (tmp_path / REPORT_HTML).read_text()
+    assert "No scenario was started" in (tmp_path / REPORT_HTML).read_text()
 
 
 def test_hostile_evidence_stays_text(tmp_path: Path) -> None:
@@ -268,12 +268,12 @@ def test_a_run_is_compared_with_an_earlier_one(tmp_path: Path) -> None:
     keep_baseline(new, read_baseline(tmp_path / "old"))
     report = evidence(new, {ONE: slower(25)}, commit="another")
     text = text_of((new / REPORT_HTML).read_text())
-    assert "Against an earlier run" in text
+    assert "Comparison with the baseline" in text
     assert "▲ slower" in text
     assert "120 ms · 120 ms (10) 145 ms · 145 ms (10) +21 %" in text
     assert "Only in the earlier run: etcd/leader-kill." in text
     assert "commit 0123456789 another" in text
-    assert "too few values to say" not in text.split("Against an earlier run")[1].split("Chance:")[0]
+    assert "too few values to say" not in text.split("Comparison with the baseline")[1].split("Chance:")[0]
     (tmp_path / "old").rename(tmp_path / "elsewhere")
     assert recheck(new).intact  # the earlier run is not needed any more
     assert report_page(new, report) == (new / REPORT_HTML).read_text()
@@ -299,13 +299,13 @@ def test_too_few_values_are_said_to_be_too_few(tmp_path: Path) -> None:
     text = text_of(report_page(tmp_path / "new", report, read_baseline(tmp_path / "old")))
     assert "too few values to say" in text
     assert "No verdict changed." in text
-    assert "Both runs are of the same commit, on the same machine and system." in text
+    assert "Both runs used the same commit, machine and system." in text
 
 
 def test_altered_evidence_is_no_baseline(tmp_path: Path) -> None:
     evidence(tmp_path, {ONE: good_record(target="chainfire")})
     (tmp_path / "report.json").write_text("{}")
-    with pytest.raises(UnreadableEvidence, match="is no baseline"):
+    with pytest.raises(UnreadableEvidence, match="cannot use .* as a baseline"):
         read_baseline(tmp_path)
 
 

@@ -134,7 +134,7 @@ def test_power_off_ends_everything_at_once_and_nothing_is_said(tmp_path: Path) -
             await until(lambda: "silent" in said.read_text(), "the caller still hears something")
             assert "closed" not in said.read_text()
             assert caller.running, said.read_text()
-            with pytest.raises(ProcessError, match="b has no power"):
+            with pytest.raises(ProcessError, match="b is already powered off"):
                 await made.power_off("b")
 
             await made.power_on("b")
@@ -290,7 +290,7 @@ def test_machines_end_with_the_process_that_made_them(root: bool, tmp_path: Path
 def test_a_port_that_is_taken_leaves_nothing_behind(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     made = Machines(("a", "b"), tmp_path, {"a": {port: 1}, "b": {port: 1}})
-    with pytest.raises(ConfigError, match="cannot make network namespaces"):
+    with pytest.raises(ConfigError, match="cannot create network namespaces"):
         made.open()
     assert not made.running("a")
 

@@ -92,7 +92,7 @@ def test_ways() -> None:
 
 
 def test_the_mechanism_is_chosen_by_trying(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert choose(PROXIES) == (PROXIES, "proxies were asked for")
+    assert choose(PROXIES) == (PROXIES, "proxies were requested")
     with pytest.raises(ConfigError, match="no network 'magic'"):
         choose("magic")
     monkeypatch.setattr(namespaces_module, "_tried", lambda: (None, "not on Tuesdays"))
@@ -281,7 +281,10 @@ async def reached(port: int) -> None:
 def test_a_port_that_is_taken_leaves_nothing_behind(tmp_path: Path) -> None:
     network, port = made(NAMESPACES, tmp_path)
 
-    with socket.create_server(("127.0.0.1", port)), pytest.raises(ConfigError, match="cannot make network namespaces"):
+    with (
+        socket.create_server(("127.0.0.1", port)),
+        pytest.raises(ConfigError, match="cannot create network namespaces"),
+    ):
         network.open()
     assert first_processes(tmp_path) == []
 

@@ -268,7 +268,7 @@ def test_spares_are_no_members_until_they_join(tmp_path: Path) -> None:
     assert cluster.outsiders() == ["n4", "n5"]
     cluster.members = ["n1", "n4"]
     assert cluster.others("n1") == ["n4"]
-    with pytest.raises(AssertionError, match="nobody has said how to start n5"):
+    with pytest.raises(AssertionError, match="no command line is set for node n5"):
         cluster["n5"].start()
     cluster["n4"].spec.data_dir.mkdir(parents=True)
     (cluster["n4"].spec.data_dir / "file").touch()

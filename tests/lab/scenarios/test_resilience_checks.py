@@ -108,7 +108,7 @@ def test_a_survivor_that_lets_clients_wait_for_their_deadline_fails_unless_the_l
     slow = Case(msgspec.structs.replace(case.record, events=events))
     check = quorum_loss.check_clean_failure(slow)
     assert check.verdict is Verdict.INCONCLUSIVE
-    assert "late by up to 200 ms" in check.findings[0]
+    assert "stalled for up to 200 ms" in check.findings[0]
 
 
 def woken(*reads: ReadOp, leader_then: int = 2, **facts: object) -> Case:

@@ -91,7 +91,7 @@ def test_only_what_a_target_can_take_is_drawn() -> None:
     uncut = msgspec.structs.replace(settings, options={UNCUT: "there is no nft"})
     assert not CUTS & {*possible_kinds(uncut)}
     deaf = decode(HEADER + line(fault=Kind.DEAF), "file")
-    with pytest.raises(ConfigError, match="deaf cannot be done to etcd: there is no nft"):
+    with pytest.raises(ConfigError, match="cannot inject deaf into etcd: there is no nft"):
         with_schedule(uncut, deaf)
     with pytest.raises(ConfigError, match="for 3 nodes, and etcd has 5"):
         with_schedule(msgspec.structs.replace(settings, nodes=5), deaf)
@@ -100,23 +100,26 @@ def test_only_what_a_target_can_take_is_drawn() -> None:
 @pytest.mark.parametrize(
     ("text", "what"),
     [
-        ("", "there is nothing in it"),
-        ("{", "line 1: this is no JSON"),
+        ("", "the schedule is empty"),
+        ("{", "line 1: invalid JSON"),
         ('{"nodes": 3}', "line 1: .*missing.*target"),
         ('{"target": "canary", "nodes": 0}', "line 1: nodes: 0 is not between"),
-        (HEADER, "line 1: no faults follow"),
-        (HEADER + "# a remark\n\n" + line(node="n1"), "line 4: node: there is no 'n1'; there are leader, follower-1"),
+        (HEADER, "line 1: the schedule has a header but no faults"),
+        (HEADER + "# a remark\n\n" + line(node="n1"), "line 4: node: unknown node 'n1'; use one of leader, follower-1"),
         (HEADER + line(at_s=-1), "line 2: at_s: -1 is not"),
         (HEADER + line(at_s=float("1e9")), "line 2: at_s"),
         (HEADER + line(for_s=0), "line 2: for_s: 0 is not"),
         (HEADER + line(round=0), "line 2: round: 0 is not"),
         (HEADER + line(fault=Kind.CUT_FROM_LEADER), "line 2: node: the leader cannot"),
-        (HEADER + line().replace("kill", "explode"), "line 2: fault: it is one of kill, restart"),
+        (HEADER + line().replace("kill", "explode"), "line 2: fault: must be one of kill, restart"),
         (
             HEADER + line().replace("for_s", "for"),
-            "line 2: contains unknown field `for`; a line has round, at_s, fault, node, for_s",
+            "line 2: contains unknown field `for`; expected the fields round, at_s, fault, node, for_s",
         ),
-        (HEADER + line() + "\n" + line(at_s=2.5, fault=Kind.FREEZE), "line 3: leader still has the kill of 1 s to 3 s"),
+        (
+            HEADER + line() + "\n" + line(at_s=2.5, fault=Kind.FREEZE),
+            "line 3: overlaps the kill of leader from 1 s to 3 s",
+        ),
     ],
 )
 def test_a_mistake_in_a_schedule_has_its_line(text: str, what: str) -> None:
@@ -155,7 +158,7 @@ def test_evidence_is_run_again_as_it_was_planned(tmp_path: Path, monkeypatch: py
     assert schedule_of(found) == schedule_of(settings)
     assert (found.trials, found.seed, found.rate_per_s) == (3, settings.seed, settings.rate_per_s)
     monkeypatch.setattr(targets_base, "namespaces_problem", lambda: "there is no nft")
-    with pytest.raises(ConfigError, match="cannot be done to canary: no network namespaces: there is no nft"):
+    with pytest.raises(ConfigError, match="cannot inject .* into canary: no network namespaces: there is no nft"):
         plan_again(tmp_path / "canary/storm")
 
 
