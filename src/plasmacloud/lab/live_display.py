@@ -51,7 +51,7 @@ def short_line(result: Judgement) -> str:
     return f"{lost}, {milliseconds(summary.p50)} ms (max {milliseconds(summary.maximum)})"
 
 
-def under_way(rig: AnyRig) -> str:
+def progress_line(rig: AnyRig) -> str:
     """Describe the progress of the running scenario."""
     trial = f"trial {rig.progress.trial}/{rig.plan.trials}  " if rig.plan.trials > 1 and rig.progress.trial else ""
     writes = f"{rig.workload.acknowledged:,} writes"
@@ -82,7 +82,7 @@ class PlainDisplay:
         now = time.monotonic()
         if now >= self._told + SIGN_OF_LIFE_S:
             self._told = now
-            self._print(f"      {now - self._began:.0f} s  {under_way(rig)}")
+            self._print(f"      {now - self._began:.0f} s  {progress_line(rig)}")
 
     def end(self, result: Judgement) -> None:
         """Report the result of a scenario."""
@@ -125,7 +125,7 @@ class LiveDisplay(PlainDisplay):
         self._draw()
 
     def tick(self, rig: AnyRig) -> None:
-        self._now = Text(f"{under_way(rig)}  {time.monotonic() - self._began:.0f} s", overflow="ellipsis")
+        self._now = Text(f"{progress_line(rig)}  {time.monotonic() - self._began:.0f} s", overflow="ellipsis")
         self._draw()
 
     def end(self, result: Judgement) -> None:

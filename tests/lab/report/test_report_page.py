@@ -305,7 +305,7 @@ def test_too_few_values_are_said_to_be_too_few(tmp_path: Path) -> None:
 def test_altered_evidence_is_no_baseline(tmp_path: Path) -> None:
     evidence(tmp_path, {ONE: good_record(target="chainfire")})
     (tmp_path / "report.json").write_text("{}")
-    with pytest.raises(UnreadableEvidence, match="cannot use .* as a baseline"):
+    with pytest.raises(UnreadableEvidence, match=r"cannot use .* as a baseline"):
         read_baseline(tmp_path)
 
 

@@ -16,10 +16,10 @@ from plasmacloud.lab.report.comparison import Change, compare_samples, rank_sum_
 from plasmacloud.lab.report.html.downsampling import Dot, thin
 from plasmacloud.lab.report.html.logs import LogLine, WallClock, around, time_in, timed_lines
 from plasmacloud.lab.report.html.scales import Linear, Log, duration, linear_ticks, log_around, tick_label
-from plasmacloud.lab.report.html.source import Attempt, Moment, Sample, Settings, View, load_view
+from plasmacloud.lab.report.html.source import Attempt, Sample, Settings, TimelineEvent, View, load_view
 from plasmacloud.lab.report.html.strips import Strip, draw_strips, drawn_values, standalone
 from plasmacloud.lab.report.html.tiles import interruptions_ms
-from plasmacloud.lab.report.html.timeline import CUT, describe, lives, reigns, rounds, windows
+from plasmacloud.lab.report.html.timeline import CUT, describe, leader_spans, process_spans, rounds, windows
 
 HOSTILE = "</pre><script>alert(1)</script><img src=x onerror=alert(2)>\"'&\x00\x1b[31m\u202egnp.exe\ud800"
 
@@ -206,12 +206,14 @@ def test_the_nearest_lines_of_all_logs_are_shown_in_order() -> None:
 # -- what happened when ------------------------------------------------------------------------------------------------
 
 
-def view(moments: list[Moment], attempts: list[Attempt] | None = None, samples: list[Sample] | None = None) -> View:
+def view(
+    moments: list[TimelineEvent], attempts: list[Attempt] | None = None, samples: list[Sample] | None = None
+) -> View:
     return View("target/scenario", Settings(), moments, attempts or [], samples or [], {})
 
 
-def moment(at_ms: int, kind: str, trial: int = 1, **facts: object) -> Moment:
-    return Moment(at_ms * MS, kind, trial, facts)
+def moment(at_ms: int, kind: str, trial: int = 1, **facts: object) -> TimelineEvent:
+    return TimelineEvent(at_ms * MS, kind, trial, facts)
 
 
 def test_a_fault_is_shaded_until_its_window_closes() -> None:
@@ -228,7 +230,7 @@ def test_a_fault_that_nothing_followed_is_shaded_to_the_end() -> None:
 
 
 def test_the_life_of_a_process_has_frozen_parts_and_ends() -> None:
-    spans = lives(
+    spans = process_spans(
         view([moment(0, "node-started", node="n1"), moment(50, "node-thawed", node="n1", frozen_ms=20.0),
               moment(80, "process-ended", node="n1"), moment(90, "node-restarted", node="n1"),
               moment(100, "note", text="x")])
@@ -241,7 +243,7 @@ def test_the_life_of_a_process_has_frozen_parts_and_ends() -> None:
 
 
 def test_a_cut_is_shown_beside_the_life_of_the_process() -> None:
-    spans = lives(
+    spans = process_spans(
         view([moment(0, "node-started", node="n1"), moment(50, "cut-ended", node="n1", fault="deaf", lasted_ms=20.0),
               moment(90, "note", text="x")])
     )  # fmt: skip
@@ -249,7 +251,7 @@ def test_a_cut_is_shown_beside_the_life_of_the_process() -> None:
 
 
 def test_the_leader_is_whom_the_highest_term_names() -> None:
-    found = reigns(
+    found = leader_spans(
         [
             Sample(0, "n1", 1, 1, 5),
             Sample(10 * MS, "n2", 2, 2, 6),

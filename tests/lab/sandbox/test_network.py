@@ -28,7 +28,7 @@ from plasmacloud.lab.sandbox.network import (
     make_network,
 )
 from plasmacloud.lab.sandbox.network import namespaces as namespaces_module
-from plasmacloud.lab.sandbox.network.impairment import Impairment, Line
+from plasmacloud.lab.sandbox.network.impairment import ImpairedLink, Impairment
 from plasmacloud.lab.sandbox.network.namespaces import namespaces_problem, read_counters
 from plasmacloud.lab.sandbox.network.proxies import ProxyNetwork
 
@@ -199,17 +199,17 @@ def test_cut_both_ways_heal_and_cut_one_way(mechanism: str, tmp_path: Path) -> N
 
 
 def test_a_line_delays_narrows_and_loses_and_nothing_overtakes() -> None:
-    slow = Line(Impairment(delay_ms=20, jitter_ms=15), random.Random(1))
+    slow = ImpairedLink(Impairment(delay_ms=20, jitter_ms=15), random.Random(1))
     arrivals = [slow.arrival_s(number / 1000, 100) for number in range(200)]
     assert arrivals == sorted(arrivals)
     assert all(number / 1000 + 0.005 <= each for number, each in enumerate(arrivals))
     assert max(each - number / 1000 for number, each in enumerate(arrivals)) <= 0.035 + 1e-9
 
-    narrow = Line(Impairment(bytes_per_s=1000), random.Random(1))
+    narrow = ImpairedLink(Impairment(bytes_per_s=1000), random.Random(1))
     assert [narrow.arrival_s(5.0, 500) for _ in range(3)] == [5.5, 6.0, 6.5]
     assert (narrow.loses(5.0), narrow.loses(5.6)) == (True, False)  # the buffer is full, and has room again
 
-    lossy = Line(Impairment(loss=0.1), random.Random(1))
+    lossy = ImpairedLink(Impairment(loss=0.1), random.Random(1))
     assert 50 < sum(lossy.loses(0.0) for _ in range(1000)) < 150
 
 

@@ -139,8 +139,8 @@ def test_a_learner_left_alone_has_to_be_cleared_away_in_time() -> None:
 
 
 def test_targets_without_a_policy_are_shown_no_strangers() -> None:
-    assert not cluster_join.cares_for_members(join_record())
-    assert cluster_join.cares_for_members(stranger_case())
+    assert not cluster_join.manages_members(join_record())
+    assert cluster_join.manages_members(stranger_case())
 
 
 @pytest.mark.parametrize(

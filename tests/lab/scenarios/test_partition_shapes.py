@@ -3,7 +3,7 @@
 import pytest
 
 from plasmacloud.lab.sandbox.network.base import Way
-from plasmacloud.lab.scenarios.partition import Shape, cut_ways, shapes, victim
+from plasmacloud.lab.scenarios.partition import Shape, links_to_cut, shapes, victim
 
 THREE = ("n1", "n2", "n3")
 FIVE = ("n1", "n2", "n3", "n4", "n5")
@@ -27,13 +27,13 @@ def reached(ways: tuple[Way, ...], nodes: tuple[str, ...]) -> dict[str, str]:
     ],
 )
 def test_three_nodes_of_which_the_second_leads(shape: Shape, left: dict[str, str]) -> None:
-    assert reached(cut_ways(shape, "n2", THREE), THREE) == left
+    assert reached(links_to_cut(shape, "n2", THREE), THREE) == left
 
 
 def test_five_nodes_in_halves_and_with_a_bridge() -> None:
-    halves = reached(cut_ways(Shape.HALVES, "n3", FIVE), FIVE)
+    halves = reached(links_to_cut(Shape.HALVES, "n3", FIVE), FIVE)
     assert halves == {"n1": "n3", "n2": "n4 n5", "n3": "n1", "n4": "n2 n5", "n5": "n2 n4"}
-    bridge = reached(cut_ways(Shape.BRIDGE, "n3", FIVE), FIVE)
+    bridge = reached(links_to_cut(Shape.BRIDGE, "n3", FIVE), FIVE)
     assert bridge == {"n1": "n3 n5", "n2": "n4 n5", "n3": "n1 n5", "n4": "n2 n5", "n5": "n1 n2 n3 n4"}
 
 

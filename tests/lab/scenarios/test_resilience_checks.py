@@ -71,7 +71,7 @@ def test_refusing_without_a_quorum_is_right() -> None:
     assert quorum_loss.check_nothing_acknowledged(case).verdict is Verdict.PASS
     check = quorum_loss.check_clean_failure(case)
     assert (check.verdict, check.measured) == (Verdict.PASS, "2 of 2 refused by survivors")
-    assert [value for each in quorum_loss.alone_times(case) for value in each.refusals_ms(case)] == [1, 1]
+    assert [value for each in quorum_loss.no_quorum_periods(case) for value in each.refusals_ms(case)] == [1, 1]
 
 
 def test_a_write_or_a_read_acknowledged_without_a_quorum_fails() -> None:

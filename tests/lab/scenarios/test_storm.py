@@ -17,9 +17,9 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.lab.engine import target as targets_base
 from plasmacloud.lab.engine.plan import UNCUT, Traits
 from plasmacloud.lab.engine.recorder import PLAN
-from plasmacloud.lab.faults.partition import CutWays
-from plasmacloud.lab.replay.plan import plan_again
-from plasmacloud.lab.replay.shrink import Tried, shrink
+from plasmacloud.lab.faults.partition import CutLinks
+from plasmacloud.lab.replay.plan import replay_plan
+from plasmacloud.lab.replay.shrink import CandidateResult, shrink
 from plasmacloud.lab.sandbox.network.base import Stopped, Way
 from plasmacloud.lab.sandbox.network.proxies import ProxyNetwork
 from plasmacloud.lab.scenarios.storm.generator import draw, survivable
@@ -36,7 +36,7 @@ from plasmacloud.lab.scenarios.storm.schedule import (
     problems,
     roles,
 )
-from plasmacloud.lab.scenarios.storm.steps import name_nodes, ways_of
+from plasmacloud.lab.scenarios.storm.steps import links_of, name_nodes
 from plasmacloud.lab.targets.service.target import TEXT
 
 HEADER = '{"target": "canary", "nodes": 3}\n'
@@ -137,11 +137,11 @@ def test_a_node_can_be_killed_while_it_is_cut_off_and_rounds_are_counted_anew() 
 def test_a_schedule_of_ones_own_becomes_a_plan(tmp_path: Path) -> None:
     file = tmp_path / "mine.jsonl"
     file.write_text(HEADER + line() + "\n" + line(round=2))
-    found = plan_again(file)
+    found = replay_plan(file)
     assert (found.target, found.scenario, found.trials, found.nodes) == ("canary", "storm", 2, 3)
-    assert plan_again(file, "canary-stale").target == "canary-stale"
+    assert replay_plan(file, "canary-stale").target == "canary-stale"
     with pytest.raises(ConfigError, match="there is no storm in"):
-        plan_again(tmp_path)
+        replay_plan(tmp_path)
 
 
 def test_evidence_is_run_again_as_it_was_planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,13 +153,13 @@ def test_evidence_is_run_again_as_it_was_planned(tmp_path: Path, monkeypatch: py
         (folder / PLAN).write_bytes(msgspec.json.encode(settings))
         (folder / FILE).write_text(encode(schedule_of(settings)))
     with pytest.raises(ConfigError, match="there are 2 storms in"):
-        plan_again(tmp_path)
-    found = plan_again(tmp_path / "canary/storm")
+        replay_plan(tmp_path)
+    found = replay_plan(tmp_path / "canary/storm")
     assert schedule_of(found) == schedule_of(settings)
     assert (found.trials, found.seed, found.rate_per_s) == (3, settings.seed, settings.rate_per_s)
     monkeypatch.setattr(targets_base, "namespaces_problem", lambda: "there is no nft")
-    with pytest.raises(ConfigError, match="cannot inject .* into canary: no network namespaces: there is no nft"):
-        plan_again(tmp_path / "canary/storm")
+    with pytest.raises(ConfigError, match=r"cannot inject .* into canary: no network namespaces: there is no nft"):
+        replay_plan(tmp_path / "canary/storm")
 
 
 def test_roles_are_those_at_the_beginning_of_a_round() -> None:
@@ -170,10 +170,10 @@ def test_roles_are_those_at_the_beginning_of_a_round() -> None:
 
 def test_the_shapes_of_a_cut() -> None:
     nodes = ("n1", "n2", "n3")
-    assert set(ways_of(Kind.DEAF, "n1", "n2", nodes)) == {Way("n2", "n1"), Way("n3", "n1")}
-    assert set(ways_of(Kind.MUTE, "n1", "n2", nodes)) == {Way("n1", "n2"), Way("n1", "n3")}
-    assert set(ways_of(Kind.CUT_FROM_LEADER, "n1", "n2", nodes)) == {Way("n1", "n2"), Way("n2", "n1")}
-    assert len(ways_of(Kind.CUT_OFF, "n1", "n2", nodes)) == 4
+    assert set(links_of(Kind.DEAF, "n1", "n2", nodes)) == {Way("n2", "n1"), Way("n3", "n1")}
+    assert set(links_of(Kind.MUTE, "n1", "n2", nodes)) == {Way("n1", "n2"), Way("n1", "n3")}
+    assert set(links_of(Kind.CUT_FROM_LEADER, "n1", "n2", nodes)) == {Way("n1", "n2"), Way("n2", "n1")}
+    assert len(links_of(Kind.CUT_OFF, "n1", "n2", nodes)) == 4
 
 
 class Cuts(ProxyNetwork):
@@ -195,14 +195,14 @@ def test_what_two_faults_have_cut_is_open_when_both_are_over() -> None:
     )
     present: list[frozenset[Way]] = []
     first, second = (
-        CutWays("cut-off", node, ways_of(Kind.CUT_OFF, node, "n3", nodes), 1.0, present) for node in ("n1", "n2")
+        CutLinks("cut-off", node, links_of(Kind.CUT_OFF, node, "n3", nodes), 1.0, present) for node in ("n1", "n2")
     )
 
     async def overlap() -> None:
         await first.inject(rig)
         await second.inject(rig)
         await first.undo(rig)
-        assert network.ways == {*ways_of(Kind.CUT_OFF, "n2", "n3", nodes)}
+        assert network.ways == {*links_of(Kind.CUT_OFF, "n2", "n3", nodes)}
         await second.undo(rig)
         assert not network.ways
 
@@ -217,7 +217,7 @@ class FailsWith:
         self.needed = {(fault.at_s, fault.node) for fault in needed}
         self.every = every
         self.runs = 0
-        self.told: list[Tried] = []
+        self.told: list[CandidateResult] = []
 
     def __call__(self, schedule: Schedule) -> bool:
         self.runs += 1
@@ -242,4 +242,4 @@ def test_what_never_fails_is_not_made_shorter() -> None:
     cluster = FailsWith([PlannedFault(1, 999, Kind.KILL, "leader", 1)])
     assert shrink(schedule, cluster, 4, cluster.told.append) is None
     assert cluster.runs == 4
-    assert cluster.told == [Tried(schedule, 4, 0)]
+    assert cluster.told == [CandidateResult(schedule, 4, 0)]

@@ -8,7 +8,7 @@ from lab_handmade import MS, NODES, plan
 
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.recorder import Record
-from plasmacloud.lab.scenarios.membership.rolling_upgrade import BACK, UP, check_leases, check_version, course
+from plasmacloud.lab.scenarios.membership.rolling_upgrade import BACK, UP, check_leases, check_version, upgrade_steps
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.events import AnyEvent, FaultInjected, LeaseTried, NodeStarted, ProcessEnded, VersionSeen
 
@@ -17,7 +17,7 @@ from plasmacloud.verify.events import AnyEvent, FaultInjected, LeaseTried, NodeS
 @pytest.mark.parametrize("nodes", [("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")])
 def test_the_last_node_is_upgraded_when_all_others_are(trials: int, nodes: tuple[str, ...]) -> None:
     upgraded: set[str] = set()
-    steps = course(list(nodes), trials)
+    steps = upgrade_steps(list(nodes), trials)
     assert len(steps) == trials
     for step, node in steps:
         if step == BACK:

@@ -152,8 +152,8 @@ def test_a_target_without_watches_cannot_run_them() -> None:
 
 
 def test_each_fault_of_the_course_befalls_a_leader_and_a_follower() -> None:
-    faults = {name for name, _ in watch_recovery.COURSE}
-    assert set(watch_recovery.COURSE) == {(name, leader) for name in faults for leader in (True, False)}
+    faults = {name for name, _ in watch_recovery.FAULT_SEQUENCE}
+    assert set(watch_recovery.FAULT_SEQUENCE) == {(name, leader) for name in faults for leader in (True, False)}
     assert max(lease_expiry.TTLS_S) < lease_expiry.FROZEN_S
 
 

@@ -11,7 +11,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.lab.commands import evidence_directory, lab_console, run_and_exit
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.replay.shrink import Tried
+    from plasmacloud.lab.replay.shrink import CandidateResult
 
 SHORTEST = "shortest.jsonl"
 
@@ -42,9 +42,9 @@ def replay(ctx: click.Context, source: Path, target: str | None, out: Path | Non
 
     The exit status is the same as for `plasma lab run`.
     """
-    from plasmacloud.lab.replay.plan import plan_again
+    from plasmacloud.lab.replay.plan import replay_plan
 
-    plan = plan_again(source, target)
+    plan = replay_plan(source, target)
     run_and_exit(ctx, [plan], evidence_directory(out), plan.seed)
 
 
@@ -74,21 +74,21 @@ def shrink(ctx: click.Context, source: Path, target: str | None, attempts: int, 
     """
     from plasmacloud.lab.evaluation import judge_directory
     from plasmacloud.lab.live_display import QuietDisplay
-    from plasmacloud.lab.replay.plan import find_storm, plan_again
-    from plasmacloud.lab.replay.runs import Interrupted, RealRuns, failed_checks
+    from plasmacloud.lab.replay.plan import find_storm, replay_plan
+    from plasmacloud.lab.replay.runs import Interrupted, ScheduleRunner, failed_checks
     from plasmacloud.lab.replay.shrink import shrink as make_shorter
     from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of
     from plasmacloud.lab.scenarios.storm.schedule import encode
 
-    plan = plan_again(source, target)
+    plan = replay_plan(source, target)
     wanted = failed_checks(judge_directory(find_storm(source))) if source.is_dir() and target is None else frozenset()
     if source.is_dir() and target is None and not wanted:
         raise ConfigError(f"the storm in {source} did not fail", hint="only a failing schedule can be shrunk")
     root = evidence_directory(out)
-    runs = RealRuns(plan, root, QuietDisplay(lab_console()), wanted)
+    runs = ScheduleRunner(plan, root, QuietDisplay(lab_console()), wanted)
     shortest = root / SHORTEST
 
-    def tell(tried: "Tried") -> None:
+    def tell(tried: "CandidateResult") -> None:
         click.echo(f"{runs.count:>4} runs  {tried}")
         if tried.failures:
             shortest.write_text(encode(tried.schedule), encoding="utf-8")

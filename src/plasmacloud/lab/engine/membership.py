@@ -29,7 +29,7 @@ _TOO_MANY_LEARNERS = "too many learner"
 Attempt = Callable[[NodeApi], Awaitable[None]]
 
 
-class Roster:
+class Membership:
     """Polls and changes the member list. Use it as an async context manager; polling stops on exit."""
 
     def __init__(self, rig: Rig) -> None:
@@ -38,7 +38,7 @@ class Roster:
         self._task: asyncio.Task[None] | None = None
         self.latest: MembersSample | None = None
 
-    async def __aenter__(self) -> "Roster":
+    async def __aenter__(self) -> "Membership":
         self._task = asyncio.create_task(self._watch())
         return self
 

@@ -121,7 +121,7 @@ RESILIENT = (
     "watch-recovery",
     "lease-expiry",
 )
-TROUBLES = (
+SUSTAINED_FAULTS = (
     "partition",
     "flapping",
     "delay",
@@ -274,12 +274,12 @@ RESILIENCE = Preset(
 
 FAULTS = Preset(
     "faults",
-    {name: 7 if name == "partition" else 2 for name in TROUBLES},
+    {name: 7 if name == "partition" else 2 for name in SUSTAINED_FAULTS},
     hold_s=6.0,
     load_s=3.0,
     storm_s=20.0,
     shortened="only two trials of each fault",
-    scenarios=TROUBLES,
+    scenarios=SUSTAINED_FAULTS,
 )
 
 BUDGETED = Preset(

@@ -18,7 +18,7 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.server_logs import last_words
-from plasmacloud.lab.engine.status_poller import CALM_S, WaitedTooLong, Watcher
+from plasmacloud.lab.engine.status_poller import CALM_S, StatusPoller, WaitedTooLong
 from plasmacloud.lab.engine.workload import Workload, trial_prefix
 from plasmacloud.verify.events import (
     CaughtUp,
@@ -60,7 +60,7 @@ class Rig(ObservedLoad):
         self.cluster = cluster
         self.rng = random.Random(f"{plan.seed}/{plan.target}/{plan.scenario}")
         self.workload: Workload = Workload(cluster, recorder, plan)
-        self.watcher = Watcher(cluster, recorder)
+        self.watcher = StatusPoller(cluster, recorder)
         self.ended_pids: set[int] = set()  # processes that a fault has terminated
         self._barriers = 0
         self._barrier_revision = 0

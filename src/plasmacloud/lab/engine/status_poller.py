@@ -26,7 +26,7 @@ class WaitedTooLong(PlasmaError):
     """The system under test did not reach the expected state before the deadline."""
 
 
-class Watcher:
+class StatusPoller:
     """Polls the status of all nodes. ``latest`` holds the latest response of each running node."""
 
     def __init__(self, cluster: Cluster, recorder: Recorder) -> None:

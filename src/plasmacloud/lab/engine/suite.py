@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.run_request import RunRequest
 
 
-class Writing(Protocol):
+class WorkloadProgress(Protocol):
     """The part of a workload that the live display shows."""
 
     acknowledged: int
@@ -36,7 +36,7 @@ class AnyRig(Protocol):
     progress: Progress
 
     @property
-    def workload(self) -> Writing: ...
+    def workload(self) -> WorkloadProgress: ...
 
     def record(self, make: Any, *, at_ns: int | None = None, **facts: object) -> AnyEvent: ...
 

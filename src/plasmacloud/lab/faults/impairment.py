@@ -23,7 +23,7 @@ _DOWN_S: Final = (0.1, 0.6)
 _UP_S: Final = (0.1, 0.6)
 
 
-class BadLines(Fault):
+class ImpairLinks(Fault):
     """Impairs all links between ``node`` and the other nodes, or all links if no node is given."""
 
     def __init__(self, name: str, impairment: Impairment, node: str = "") -> None:

@@ -13,7 +13,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.process import ManagedProcess, ProcessError, free_ports
 from plasmacloud.lab.engine.cluster import HOST
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
-from plasmacloud.lab.engine.membership import Roster
+from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
 from plasmacloud.lab.engine.target import NodeSpec
@@ -25,12 +25,12 @@ from plasmacloud.verify.events import FaultInjected, FaultProof, ProcessEnded
 REFUSED_ENDS_S = 15.0
 
 
-class LeftAlone(Fault):
+class AbandonedLearner(Fault):
     """Adds a learner that never starts, and waits for the target to remove it by its own policy."""
 
     name = "left-alone"
 
-    def __init__(self, roster: Roster, node: str, deadline_s: float) -> None:
+    def __init__(self, roster: Membership, node: str, deadline_s: float) -> None:
         self._roster = roster
         self.node = node
         self._deadline_s = deadline_s
@@ -58,7 +58,7 @@ class WrongDirectory(Fault):
 
     name = "wrong-directory"
 
-    def __init__(self, roster: Roster, node: str) -> None:
+    def __init__(self, roster: Membership, node: str) -> None:
         self._roster = roster
         self.node = node
 
@@ -86,7 +86,7 @@ class RolledBack(Fault):
 
     name = "rolled-back"
 
-    def __init__(self, roster: Roster, node: str) -> None:
+    def __init__(self, roster: Membership, node: str) -> None:
         self._roster = roster
         self.node = node
 

@@ -7,7 +7,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from plasmacloud.lab.engine.membership import Roster
+from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.process import kill
@@ -23,7 +23,7 @@ class Join(Fault):
 
     name = "join"
 
-    def __init__(self, roster: Roster, nodes: Sequence[str]) -> None:
+    def __init__(self, roster: Membership, nodes: Sequence[str]) -> None:
         assert nodes
         self._roster = roster
         self.nodes = tuple(nodes)
@@ -46,7 +46,7 @@ class NeverStarts(Fault):
 
     name = "never-starts"
 
-    def __init__(self, roster: Roster, node: str) -> None:
+    def __init__(self, roster: Membership, node: str) -> None:
         self._roster = roster
         self.node = node
 
@@ -71,7 +71,7 @@ class DiesHalfWay(Fault):
 
     name = "dies-half-way"
 
-    def __init__(self, roster: Roster, node: str) -> None:
+    def __init__(self, roster: Membership, node: str) -> None:
         self._roster = roster
         self.node = node
 

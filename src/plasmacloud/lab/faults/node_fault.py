@@ -5,7 +5,7 @@ from abc import abstractmethod
 
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.faults.process import start_again
+from plasmacloud.lab.faults.process import restart_if_exited
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 
@@ -37,5 +37,5 @@ class NodeTrouble(Fault):
     async def undo(self, rig: Rig) -> None:
         if self._pid is not None:
             await self.end(rig)
-            start_again(rig, self.node, self._pid)
+            restart_if_exited(rig, self.node, self._pid)
             self._pid = None

@@ -46,7 +46,7 @@ class CutOff(Fault):
             await rig.cluster.network.heal()
 
 
-class CutWays(Fault):
+class CutLinks(Fault):
     """Blocks some links to or from ``node``, possibly overlapping with other partitions.
 
     ``present`` lists the active cuts and is shared by all faults that may overlap. An idle link proves nothing, so

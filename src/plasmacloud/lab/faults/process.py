@@ -91,7 +91,7 @@ def terminate(*nodes: str) -> EndProcess:
     return EndProcess("terminate", signal.SIGTERM, nodes)
 
 
-def start_again(rig: Rig, node: str, old_pid: int) -> None:
+def restart_if_exited(rig: Rig, node: str, old_pid: int) -> None:
     """Restart a node that exited because of a fault. Do nothing if it is still running."""
     if not rig.cluster[node].running:
         rig.ended_pids.add(old_pid)

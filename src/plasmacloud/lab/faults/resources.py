@@ -39,7 +39,7 @@ class ShiftedClock:
         problem = "the process could not be paused"
         deadline = time.monotonic() + _STOP_S
         while not self._before and time.monotonic() < deadline:
-            async with standing_still(process) as pids:
+            async with paused(process) as pids:
                 try:
                     for pid in pids:
                         self._before[pid] = wall_clock.shift(pid, self._seconds)
@@ -54,7 +54,7 @@ class ShiftedClock:
     async def end(self, process: ManagedProcess) -> None:
         """Restore the correct time."""
         while self._before and process.running:
-            async with standing_still(process):
+            async with paused(process):
                 self._restore()
             await asyncio.sleep(_LOOK_S)
 
@@ -112,7 +112,7 @@ class CpuStarved(NodeTrouble):
     async def _starve(self, process: ManagedProcess) -> None:
         with contextlib.suppress(ProcessError):  # the process has exited
             while True:
-                async with standing_still(process):
+                async with paused(process):
                     await asyncio.sleep(_STANDS_S)
                     self._pauses += 1
                 if self._pauses >= _PROVEN_PAUSES:
@@ -159,7 +159,7 @@ def data_bytes(pid: int) -> int:
 
 
 @contextlib.asynccontextmanager
-async def standing_still(process: ManagedProcess) -> AsyncGenerator[list[int], None]:
+async def paused(process: ManagedProcess) -> AsyncGenerator[list[int], None]:
     """Keep all processes of a node stopped inside the block, and yield their PIDs.
 
     Raises `ProcessError` if the node has exited or does not stop.

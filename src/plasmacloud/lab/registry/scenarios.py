@@ -14,7 +14,7 @@ from plasmacloud.lab.scenarios.membership.cluster_join import ClusterJoin
 from plasmacloud.lab.scenarios.membership.formation import ClusterFormation
 from plasmacloud.lab.scenarios.membership.quorum_recover import QuorumRecover
 from plasmacloud.lab.scenarios.membership.rolling_upgrade import RollingUpgrade
-from plasmacloud.lab.scenarios.network_impairment import Delay, FlappingCable, Loss, Rate
+from plasmacloud.lab.scenarios.network_impairment import Delay, FlappingLink, Loss, Rate
 from plasmacloud.lab.scenarios.node_kill import NodeKill
 from plasmacloud.lab.scenarios.partition import Partition
 from plasmacloud.lab.scenarios.pause import Pause
@@ -49,7 +49,7 @@ _ALL: tuple[Scenario, ...] = (
     QuorumLoss(),
     Pause(),
     Partition(),
-    FlappingCable(),
+    FlappingLink(),
     Delay(),
     Loss(),
     Rate(),

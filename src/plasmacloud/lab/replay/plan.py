@@ -16,7 +16,7 @@ from plasmacloud.lab.scenarios.storm.schedule import FILE, Header, Schedule, ope
 from plasmacloud.lab.targets.service.target_file import described_target
 
 
-def plan_again(source: Path, target: str | None = None) -> ScenarioPlan:
+def replay_plan(source: Path, target: str | None = None) -> ScenarioPlan:
     """Return the plan that replays ``source``, which is an evidence directory or a schedule file.
 
     ``target`` overrides the target named in the schedule. Raises `ConfigError` if the replay cannot run.

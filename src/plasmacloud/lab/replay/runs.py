@@ -24,7 +24,7 @@ def failed_checks(result: Judgement) -> frozenset[str]:
     return frozenset(check.name for check in result.checks if check.verdict is Verdict.FAIL)
 
 
-class RealRuns:
+class ScheduleRunner:
     """Runs one plan with different schedules. A run counts as failed if it fails a check that the first failure did.
 
     ``wanted`` holds those checks, if they are already known. ``evidence`` is the directory of the last failure; older

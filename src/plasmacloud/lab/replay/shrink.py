@@ -15,7 +15,7 @@ RunOnce = Callable[[Schedule], bool]
 """A callback that runs a schedule and returns whether it reproduced the failure."""
 
 
-class Tried(msgspec.Struct, frozen=True):
+class CandidateResult(msgspec.Struct, frozen=True):
     """The result of running one candidate schedule."""
 
     schedule: Schedule
@@ -30,7 +30,9 @@ class Tried(msgspec.Struct, frozen=True):
         )
 
 
-def shrink(schedule: Schedule, run: RunOnce, attempts: int, tell: Callable[[Tried], None]) -> Tried | None:
+def shrink(
+    schedule: Schedule, run: RunOnce, attempts: int, tell: Callable[[CandidateResult], None]
+) -> CandidateResult | None:
     """Return the shortest failing schedule found and its failure count, or None if the full schedule never failed.
 
     A candidate is accepted as soon as it fails once, and rejected after ``attempts`` runs without a failure. The final
@@ -45,7 +47,7 @@ def shrink(schedule: Schedule, run: RunOnce, attempts: int, tell: Callable[[Trie
         while not failed and runs < attempts:
             failed = run(candidate)
             runs += 1
-        tell(Tried(candidate, runs, int(failed)))
+        tell(CandidateResult(candidate, runs, int(failed)))
         return failed
 
     if not try_out(schedule):
@@ -57,7 +59,7 @@ def shrink(schedule: Schedule, run: RunOnce, attempts: int, tell: Callable[[Trie
     rounds = fewest(schedule.rounds, fails)
     shorter = schedule.with_faults(_all(rounds))
     shorter = shorter.with_faults(fewest(shorter.faults, lambda faults: try_out(shorter.with_faults(faults))))
-    result = Tried(shorter, attempts, sum(run(shorter) for _ in range(attempts)))
+    result = CandidateResult(shorter, attempts, sum(run(shorter) for _ in range(attempts)))
     tell(result)
     return result
 

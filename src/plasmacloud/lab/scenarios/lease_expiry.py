@@ -30,7 +30,7 @@ from plasmacloud.lab.faults.process import kill
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.workloads.lease_holders import LeaseHolders
-from plasmacloud.lab.workloads.watchers import Habit, WatchReaders
+from plasmacloud.lab.workloads.watchers import WatcherMode, WatchReaders
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.leases import PREFIX, LeaseFault, LeaseResult, Step, check_leases, check_lock
@@ -61,7 +61,10 @@ class LeaseExpiry(Scenario):
 
     async def drive(self, rig: Rig) -> None:
         await start_under_load(rig)
-        async with WatchReaders(rig, PREFIX, (Habit.STEADY, Habit.STEADY)) as readers, LeaseHolders(rig) as holders:
+        async with (
+            WatchReaders(rig, PREFIX, (WatcherMode.STEADY, WatcherMode.STEADY)) as readers,
+            LeaseHolders(rig) as holders,
+        ):
             rig.doing("granting long-lived leases")
             for number in range(KEPT):
                 holders.start(TTLS_S[number % len(TTLS_S)], float("inf"))

@@ -4,7 +4,7 @@ from typing import Final
 
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.faults.impairment import BadLines, Flapping
+from plasmacloud.lab.faults.impairment import Flapping, ImpairLinks
 from plasmacloud.lab.sandbox.network.impairment import Impairment
 from plasmacloud.lab.scenarios.sustained_fault import HeldFaultScenario
 
@@ -13,7 +13,7 @@ LOSSY: Final = Impairment(loss=0.1)
 NARROW: Final = Impairment(bytes_per_s=125_000)
 
 
-class _BadLines(HeldFaultScenario):
+class _ImpairmentScenario(HeldFaultScenario):
     """Applies the same impairment to all links between the nodes."""
 
     impairment: Impairment
@@ -22,10 +22,10 @@ class _BadLines(HeldFaultScenario):
     rate_max_per_s = 200
 
     def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
-        return BadLines(self.name, self.impairment)
+        return ImpairLinks(self.name, self.impairment)
 
 
-class Delay(_BadLines):
+class Delay(_ImpairmentScenario):
     """Adds latency, as between two sites."""
 
     name = "delay"
@@ -33,7 +33,7 @@ class Delay(_BadLines):
     must_hold = "25 ms of delay with jitter between the nodes, in each direction: service continues, nothing is lost"
 
 
-class Loss(_BadLines):
+class Loss(_ImpairmentScenario):
     """Drops packets, as a faulty cable does."""
 
     name = "loss"
@@ -41,7 +41,7 @@ class Loss(_BadLines):
     must_hold = "10 % packet loss between the nodes: service continues, no acknowledged write is lost"
 
 
-class Rate(_BadLines):
+class Rate(_ImpairmentScenario):
     """Limits the bandwidth, as on a congested link."""
 
     name = "rate"
@@ -49,7 +49,7 @@ class Rate(_BadLines):
     must_hold = "1 Mbit/s between the nodes: service continues, nothing is lost"
 
 
-class FlappingCable(HeldFaultScenario):
+class FlappingLink(HeldFaultScenario):
     """Flaps the link of the leader and of a follower in alternate trials."""
 
     name = "flapping"

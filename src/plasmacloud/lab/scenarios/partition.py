@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.faults.partition import CutWays
+from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.sandbox.network.base import Way, both, isolate
 from plasmacloud.lab.scenarios.sustained_fault import HELD_S, HeldFaultScenario
 
@@ -38,7 +38,7 @@ def victim(shape: Shape, leader: str, nodes: Sequence[str]) -> str:
     return followers[0] if shape.startswith("follower") else leader
 
 
-def cut_ways(shape: Shape, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
+def links_to_cut(shape: Shape, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
     """Return the links that a shape cuts in a cluster of at least three nodes.
 
     The smaller half contains the leader. A bridge is one node that both halves can reach. A mute node cannot send, and
@@ -76,4 +76,4 @@ class Partition(HeldFaultScenario):
         leader = leadership.node or rig.rng.choice(nodes)
         possible = shapes(len(nodes))
         shape = possible[(trial - 1) % len(possible)]
-        return CutWays(shape.value, victim(shape, leader, nodes), cut_ways(shape, leader, nodes), HELD_S, [])
+        return CutLinks(shape.value, victim(shape, leader, nodes), links_to_cut(shape, leader, nodes), HELD_S, [])

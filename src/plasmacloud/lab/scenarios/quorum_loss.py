@@ -94,7 +94,7 @@ class QuorumLoss(Scenario):
     def distributions(self, case: Case) -> dict[str, list[float]]:
         values = {
             "resume_ms": [value for _, value in resumption_ms(case)],
-            "refusal_ms": [took for alone in alone_times(case) for took in alone.refusals_ms(case)],
+            "refusal_ms": [took for alone in no_quorum_periods(case) for took in alone.refusals_ms(case)],
             "rejoin_ms": [trial.rejoin_ms for trial in case.trials if trial.rejoin_ms is not None],
             "write_ms": write_latencies_ms(case),
         }
@@ -109,7 +109,7 @@ def draw_majority(rig: Rig, leadership: Leadership, number: int) -> list[str]:
     return [leadership.node, *followers[: size - 1]] if number % 2 else followers[:size]
 
 
-class Alone(msgspec.Struct, frozen=True):
+class NoQuorumPeriod(msgspec.Struct, frozen=True):
     """The period of one trial without quorum, from the proven death of a majority to the first restart.
 
     ``noticed_ns`` is the time by which the survivors should have noticed.
@@ -141,11 +141,11 @@ class Alone(msgspec.Struct, frozen=True):
         return [(each.return_ns - each.invoke_ns) / 1e6 for each in self.to_survivors(case) if refused(each)]
 
 
-def alone_times(case: Case) -> list[Alone]:
+def no_quorum_periods(case: Case) -> list[NoQuorumPeriod]:
     """Return the period without quorum of each trial that had one."""
     notice_ns = int(NOTICE_ELECTION_TIMEOUTS * case.plan.traits.election_timeout_ms * 1e6)
     return [
-        Alone(trial, trial.proof.at_ns, trial.proof.at_ns + notice_ns, trial.restarts[0].at_ns)
+        NoQuorumPeriod(trial, trial.proof.at_ns, trial.proof.at_ns + notice_ns, trial.restarts[0].at_ns)
         for trial in case.trials
         if trial.proof is not None and trial.proof.landed and trial.restarts
     ]
@@ -168,7 +168,7 @@ def check_nothing_acknowledged(case: Case) -> Check:
     threshold = "0 acknowledged without a quorum"
     findings: list[str] = []
     writes = reads = 0
-    for alone in alone_times(case):
+    for alone in no_quorum_periods(case):
         for each in alone.attempts(case):
             writes, reads = (writes + 1, reads) if isinstance(each, Op) else (writes, reads + 1)
             if each.outcome is Outcome.OK and each.return_ns < alone.end_ns:
@@ -193,7 +193,7 @@ def check_clean_failure(case: Case) -> Check:
     late: list[str] = []
     asked = 0
     unclear: list[str] = []
-    for alone in alone_times(case):
+    for alone in no_quorum_periods(case):
         for each in alone.attempts(case):
             took_ms = (each.return_ns - each.invoke_ns) / 1e6
             if took_ms > deadlines_ms[type(each)] + OVERRUN_MAX_MS + stall_ms:

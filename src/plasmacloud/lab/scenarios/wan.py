@@ -4,7 +4,7 @@ from typing import Final
 
 from plasmacloud.lab.engine.rig import Leadership, Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.faults.partition import CutWays
+from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.sandbox.network.base import isolate
 from plasmacloud.lab.sandbox.network.impairment import Impairment
 from plasmacloud.lab.scenarios.sustained_fault import HELD_S, HeldFaultScenario
@@ -13,7 +13,7 @@ FAR: Final = Impairment(delay_ms=50, jitter_ms=5, loss=0.01)
 """The impairment of a WAN link, in each direction."""
 
 
-class SiteCutOff(CutWays):
+class SiteCutOff(CutLinks):
     """A partition that counts as proven only if the remaining traffic crosses the impaired links."""
 
     async def proof(self, rig: Rig) -> tuple[bool, str]:

@@ -30,15 +30,29 @@ from plasmacloud.lab.faults.process import kill
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.workloads.watched_range import WatchedRange
-from plasmacloud.lab.workloads.watchers import Habit, WatchReaders
+from plasmacloud.lab.workloads.watchers import WatcherMode, WatchReaders
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import Note, WatcherStarted
 from plasmacloud.verify.history import Outcome
 from plasmacloud.verify.watches import PREFIX, Said, WatchResult, check_watches, longest_silence_ms
 
-HABITS = (Habit.STEADY, Habit.STEADY, Habit.STEADY, Habit.RESTLESS, Habit.RESTLESS, Habit.SLEEPER)
+HABITS = (
+    WatcherMode.STEADY,
+    WatcherMode.STEADY,
+    WatcherMode.STEADY,
+    WatcherMode.RESTLESS,
+    WatcherMode.RESTLESS,
+    WatcherMode.SLEEPER,
+)
 """The three steady watchers start on three different nodes."""
-COURSE = (("kill", True), ("freeze", True), ("cut-off", True), ("kill", False), ("cut-off", False), ("freeze", False))
+FAULT_SEQUENCE = (
+    ("kill", True),
+    ("freeze", True),
+    ("cut-off", True),
+    ("kill", False),
+    ("cut-off", False),
+    ("freeze", False),
+)
 """The fault of each trial and whether it hits the leader. The sequence repeats."""
 SILENT_MIN_S = 1.0
 SILENT_ELECTION_TIMEOUTS = 3
@@ -101,7 +115,7 @@ class WatchRecovery(Scenario):
         found = judge_watches(case)
         return [
             check_every_event(found),
-            check_news(case),
+            check_event_gap(case),
             check_recovered(case, found),
             check_transactions(case),
             *data_checks(case),
@@ -121,8 +135,8 @@ class WatchRecovery(Scenario):
 
 
 def choose_fault(rig: Rig, number: int, leadership: Leadership) -> Fault:
-    """Return the fault that `COURSE` specifies for this trial, on the leader or a random follower."""
-    name, leader = COURSE[(number - 1) % len(COURSE)]
+    """Return the fault that `FAULT_SEQUENCE` specifies for this trial, on the leader or a random follower."""
+    name, leader = FAULT_SEQUENCE[(number - 1) % len(FAULT_SEQUENCE)]
     node = leadership.node if leader else rig.rng.choice(rig.cluster.others(leadership.node))
     if name == "kill":
         return kill(node)
@@ -156,7 +170,7 @@ def silences_ms(case: Case) -> list[tuple[int, float]]:
     return found
 
 
-def check_news(case: Case) -> Check:
+def check_event_gap(case: Case) -> Check:
     """Check the longest time without events, which covers the write outage and the watcher's reconnection."""
     return check_longest("without-news", silences_ms(case), [], case.plan.threshold("news_max_ms"))
 

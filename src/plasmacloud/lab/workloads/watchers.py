@@ -37,7 +37,7 @@ _LOOK_S = 0.1
 _LEFT, _READ_ANEW = "left", "read the state instead"
 
 
-class Habit(Enum):
+class WatcherMode(Enum):
     """The behavior of a watcher.
 
     ``STEADY`` stays on its node until that fails. ``RESTLESS`` switches nodes at random times. ``SLEEPER`` watches
@@ -52,7 +52,7 @@ class Habit(Enum):
 class WatchReader:
     """A watcher of all keys under ``prefix``, starting at the first revision."""
 
-    def __init__(self, readers: "WatchReaders", number: int, habit: Habit) -> None:
+    def __init__(self, readers: "WatchReaders", number: int, habit: WatcherMode) -> None:
         self.number = number
         self.habit = habit
         self.last = 0
@@ -67,7 +67,9 @@ class WatchReader:
 
     async def run(self) -> None:
         """Watch until cancelled."""
-        self._rig.record(WatcherStarted, watcher=self.number, node=self._node(), sleeps=self.habit is Habit.SLEEPER)
+        self._rig.record(
+            WatcherStarted, watcher=self.number, node=self._node(), sleeps=self.habit is WatcherMode.SLEEPER
+        )
         while True:
             node = self._node()
             try:
@@ -76,7 +78,7 @@ class WatchReader:
                 problem = str(error)
             self._say(node, Said.ENDED, problem=problem)
             self._at += 1
-            if problem == _LEFT and self.habit is Habit.SLEEPER:
+            if problem == _LEFT and self.habit is WatcherMode.SLEEPER:
                 await self._sleep()
             await asyncio.sleep(_PAUSE_S)
 
@@ -115,7 +117,11 @@ class WatchReader:
         self._say(node, Said.OPENED, revision=start)
         loop = asyncio.get_running_loop()
         self._leave_at = loop.time() + (
-            self._rng.uniform(0.5, 3.0) if self.habit is Habit.RESTLESS else 1.0 if self.habit is Habit.SLEEPER else 1e9
+            self._rng.uniform(0.5, 3.0)
+            if self.habit is WatcherMode.RESTLESS
+            else 1.0
+            if self.habit is WatcherMode.SLEEPER
+            else 1e9
         )
         return await self._compacted(node, answer)
 
@@ -172,7 +178,9 @@ class WatchReader:
 class WatchReaders:
     """All watchers of a key range, as an async context manager. ``oldest`` returns the oldest retained revision."""
 
-    def __init__(self, rig: Rig, prefix: str, habits: Sequence[Habit], oldest: Callable[[], int] = lambda: 0) -> None:
+    def __init__(
+        self, rig: Rig, prefix: str, habits: Sequence[WatcherMode], oldest: Callable[[], int] = lambda: 0
+    ) -> None:
         self.rig = rig
         self.prefix = prefix
         self.oldest = oldest
@@ -203,7 +211,7 @@ class WatchReaders:
 
     async def sleepers_came_late(self, *, timeout: float) -> bool:
         """Wait until every sleeper has resumed at a compacted revision once. Return False on timeout."""
-        sleepers = [reader for reader in self.readers if reader.habit is Habit.SLEEPER]
+        sleepers = [reader for reader in self.readers if reader.habit is WatcherMode.SLEEPER]
         return await self.changes.until(lambda: all(reader.came_late for reader in sleepers), timeout=timeout)
 
     async def all_heard(self, revision: int, *, timeout: float) -> bool:

@@ -11,11 +11,11 @@ import msgspec
 
 from plasmacloud.base.markup import Markup, el, number
 from plasmacloud.lab.report.html.downsampling import Dot, Thinned, thin
-from plasmacloud.lab.report.html.frame import CHARACTER_PX, LANE, WIDTH, Frame, Scene, Stretch
+from plasmacloud.lab.report.html.frame import CHARACTER_PX, LANE, WIDTH, Frame, Scene, TimeRange
 from plasmacloud.lab.report.html.lanes import leader_lane, linked, node_lane
 from plasmacloud.lab.report.html.scales import Linear, Log, duration, log_around, tick_label
 from plasmacloud.lab.report.html.source import Attempt
-from plasmacloud.lab.report.html.timeline import Round, Window
+from plasmacloud.lab.report.html.timeline import TrialSpan, Window
 
 _LEAST_LEFT, _MOST_LEFT = 66.0, 132.0
 _MARGIN = 20.0
@@ -41,7 +41,7 @@ class Chart(msgspec.Struct, frozen=True):
 
 def draw(
     scene: Scene,
-    stretch: Stretch,
+    stretch: TimeRange,
     *,
     name: str,
     summary: str,
@@ -87,7 +87,7 @@ def draw(
     return Chart(svg, dots, len(attempts))
 
 
-def _within(attempts: list[Attempt], stretch: Stretch) -> list[Attempt]:
+def _within(attempts: list[Attempt], stretch: TimeRange) -> list[Attempt]:
     first = bisect_left(attempts, stretch.begin_ns, key=lambda attempt: attempt.invoke_ns)
     return attempts[first : bisect_right(attempts, stretch.end_ns, key=lambda attempt: attempt.invoke_ns)]
 
@@ -138,7 +138,7 @@ def _window_labels(windows: list[Window], frame: Frame, links: Mapping[int, str]
         yield linked(label, links.get(window.trial))
 
 
-def _outage(frame: Frame, shown: Round) -> Iterable[Markup]:
+def _outage(frame: Frame, shown: TrialSpan) -> Iterable[Markup]:
     """Draw the fault's name and, below it, a bracket over the time without an acknowledged write."""
     row = frame.top - _BRACKET - 8
     yield el("text", shown.label, class_="wl", x=frame.at(shown.fault_ns), y=row)

@@ -46,7 +46,7 @@ def _linked(finding: str, name: str, detailed: set[int]) -> Iterator[Child]:
     yield finding[at:]
 
 
-def wrong(
+def failed_checks_section(
     results: Sequence[Judgement],
     scenes: Mapping[str, Scene],
     detailed: Mapping[str, set[int]],

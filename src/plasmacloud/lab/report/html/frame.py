@@ -7,7 +7,7 @@ import msgspec
 
 from plasmacloud.lab.report.html.scales import Linear
 from plasmacloud.lab.report.html.source import View
-from plasmacloud.lab.report.html.timeline import Reign, Round, Span, Window
+from plasmacloud.lab.report.html.timeline import LeaderSpan, Span, TrialSpan, Window
 
 WIDTH = 960.0
 NARROW = 388.0
@@ -16,7 +16,7 @@ LANE = 19.0
 CHARACTER_PX = 6.6
 """A generous estimate of the average character width in the chart font."""
 
-Shown = TypeVar("Shown", Reign, Span, Window)
+Shown = TypeVar("Shown", LeaderSpan, Span, Window)
 
 
 class Scene(msgspec.Struct, frozen=True):
@@ -25,17 +25,17 @@ class Scene(msgspec.Struct, frozen=True):
     view: View
     windows: list[Window]
     lives: dict[str, list[Span]]
-    reigns: list[Reign]
-    rounds: list[Round]
+    reigns: list[LeaderSpan]
+    rounds: list[TrialSpan]
 
 
-class Stretch(msgspec.Struct, frozen=True):
+class TimeRange(msgspec.Struct, frozen=True):
     """A range of the time axis with its zero at ``origin_ns``. ``gap_of`` is the trial whose outage is marked."""
 
     begin_ns: int
     end_ns: int
     origin_ns: int
-    gap_of: Round | None = None
+    gap_of: TrialSpan | None = None
 
     def ms(self, at_ns: int) -> float:
         """Return the milliseconds since the origin."""
@@ -45,7 +45,7 @@ class Stretch(msgspec.Struct, frozen=True):
 class Frame(msgspec.Struct, frozen=True):
     """The shared time axis and the edges of a chart's panels."""
 
-    stretch: Stretch
+    stretch: TimeRange
     x: Linear
     top: float
     bottom: float

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Mapping
 from plasmacloud.base.markup import Markup, el, number
 from plasmacloud.lab.report.html.frame import CHARACTER_PX, LANE, Frame, Scene
 from plasmacloud.lab.report.html.scales import duration
-from plasmacloud.lab.report.html.source import Moment
-from plasmacloud.lab.report.html.timeline import CUT, Reign, describe
+from plasmacloud.lab.report.html.source import TimelineEvent
+from plasmacloud.lab.report.html.timeline import CUT, LeaderSpan, describe
 
 _LEAST_ROOM = 5
 _MARKED = {
@@ -20,7 +20,7 @@ _MARKED = {
 }
 
 
-def leader_lane(reigns: list[Reign], frame: Frame, top: float) -> Iterable[Markup]:
+def leader_lane(reigns: list[LeaderSpan], frame: Frame, top: float) -> Iterable[Markup]:
     """Draw the leader and term that the nodes reported."""
     yield el("text", "leader", class_="p", x="0", y=top + 13)
     shown = frame.visible(reigns)
@@ -76,7 +76,7 @@ def node_lane(node: str, scene: Scene, frame: Frame, top: float, links: Mapping[
             yield _mark(moment, frame.at(moment.at_ns), middle, links)
 
 
-def _mark(moment: Moment, left: float, middle: float, links: Mapping[int, str]) -> Markup:
+def _mark(moment: TimelineEvent, left: float, middle: float, links: Mapping[int, str]) -> Markup:
     shape = el(
         "path",
         el("title", describe(moment)),

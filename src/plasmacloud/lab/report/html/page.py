@@ -17,18 +17,18 @@ from plasmacloud.lab.report.comparison import Comparison
 from plasmacloud.lab.report.html.comparison import baseline as baseline_section
 from plasmacloud.lab.report.html.comparison import side_by_side
 from plasmacloud.lab.report.html.counterexample import counterexample
-from plasmacloud.lab.report.html.findings import wrong
+from plasmacloud.lab.report.html.findings import failed_checks_section
 from plasmacloud.lab.report.html.frame import Scene
 from plasmacloud.lab.report.html.labels import anchor, drawing, name_of, sign
 from plasmacloud.lab.report.html.limits import limit_ms
 from plasmacloud.lab.report.html.matrix import matrix
 from plasmacloud.lab.report.html.scenario import (
-    Told,
+    TrialDetail,
     detailed_numbers,
     in_order_of_interest,
+    render_trial,
     scene_of,
     section,
-    tell_trial,
 )
 from plasmacloud.lab.report.html.source import load_view
 from plasmacloud.lab.report.html.strips import Strip, draw_strips, standalone
@@ -59,7 +59,7 @@ class Facts(msgspec.Struct, frozen=True):
 def render_page(root: Path, facts: Facts) -> str:
     """Render the complete HTML document."""
     scenes = load_scenes(root, facts.run, facts.results)
-    trials = tell_trials(facts.results, scenes)
+    trials = render_trials(facts.results, scenes)
     pictures = {name_of(r): counterexample(directory_of(root, r), r) for r in facts.results}
     counterexamples = {name: picture for name, picture in pictures.items() if picture is not None}
     body = [
@@ -109,15 +109,15 @@ def render_figure(root: Path, run: RunInfo, results: Sequence[Judgement]) -> str
     return standalone(strips, title="Longest time without an acknowledged write around each fault", subtitle=subtitle)
 
 
-def tell_trials(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> dict[str, list[Told]]:
+def render_trials(results: Sequence[Judgement], scenes: Mapping[str, Scene]) -> dict[str, list[TrialDetail]]:
     """Render as many trial details as fit the size limit, starting with each scenario's most interesting."""
     waiting = {name_of(r): in_order_of_interest(scenes[name_of(r)], r)[:MOST_TRIALS] for r in results}
-    told: dict[str, list[Told]] = {name: [] for name in waiting}
+    told: dict[str, list[TrialDetail]] = {name: [] for name in waiting}
     room = TRIAL_BYTES
     for turn in range(MOST_TRIALS):
         for name, shown in waiting.items():
             if turn < len(shown):
-                trial = tell_trial(scenes[name], shown[turn])
+                trial = render_trial(scenes[name], shown[turn])
                 room -= len(trial.html.encode())
                 if room < 0:
                     return told
@@ -169,7 +169,7 @@ def _banner(facts: Facts) -> Markup:
 def _main(
     facts: Facts,
     scenes: Mapping[str, Scene],
-    trials: Mapping[str, Sequence[Told]],
+    trials: Mapping[str, Sequence[TrialDetail]],
     counterexamples: Mapping[str, Markup],
 ) -> list[Child]:
     if not facts.results:
@@ -177,7 +177,7 @@ def _main(
         return [el("p", nothing, class_="empty")]
     detailed = detailed_numbers(trials)
     parts: list[Child] = [el("h2", "Summary", class_="vh"), tiles(facts.results, scenes), _remarks(facts)]
-    problems = wrong([r for r in facts.results if not r.reference], scenes, detailed, counterexamples)
+    problems = failed_checks_section([r for r in facts.results if not r.reference], scenes, detailed, counterexamples)
     if problems is not None:
         parts += [el("h2", "What did not pass"), problems]
     parts += [el("h2", "Outages"), _outages(facts.results, scenes)]
@@ -185,7 +185,7 @@ def _main(
     beside = side_by_side(facts.results)
     if beside is not None:
         parts += [el("h2", "Targets side by side"), beside]
-    others = wrong([r for r in facts.results if r.reference], scenes, detailed, counterexamples)
+    others = failed_checks_section([r for r in facts.results if r.reference], scenes, detailed, counterexamples)
     if others is not None:
         parts += [el("h2", "What did not pass in the reference systems"), others]
     if facts.comparison is not None:

@@ -8,13 +8,13 @@ from plasmacloud.base.markup import Child, Markup, el, join, trusted
 from plasmacloud.lab.engine.result import Judgement
 from plasmacloud.lab.report.html.chart import Chart, draw
 from plasmacloud.lab.report.html.findings import finding_list, trials_named
-from plasmacloud.lab.report.html.frame import NARROW, WIDTH, Scene, Stretch
+from plasmacloud.lab.report.html.frame import NARROW, WIDTH, Scene, TimeRange
 from plasmacloud.lab.report.html.labels import anchor, badge, drawing, name_of, table
 from plasmacloud.lab.report.html.limits import limit_ms
 from plasmacloud.lab.report.html.scales import duration
 from plasmacloud.lab.report.html.source import View
-from plasmacloud.lab.report.html.timeline import Round, lives, reigns, rounds, telling, windows
-from plasmacloud.lab.report.html.trial_events import expandable, moment_anchor, told
+from plasmacloud.lab.report.html.timeline import TrialSpan, leader_spans, notable_events, process_spans, rounds, windows
+from plasmacloud.lab.report.html.trial_events import event_list, expandable, moment_anchor
 from plasmacloud.lab.report.metrics import in_order, metric_words
 from plasmacloud.lab.report.power_cuts import summary as power_cut_summary
 from plasmacloud.verify.checks import Check, Verdict
@@ -26,17 +26,17 @@ TRIAL_DOTS = 900
 
 def scene_of(view: View) -> Scene:
     """Derive the timeline that the charts need."""
-    return Scene(view, windows(view), lives(view), reigns(view.samples), rounds(view))
+    return Scene(view, windows(view), process_spans(view), leader_spans(view.samples), rounds(view))
 
 
-class Told(msgspec.Struct, frozen=True):
+class TrialDetail(msgspec.Struct, frozen=True):
     """The rendered detail view of one trial."""
 
     number: int
     html: Markup
 
 
-def in_order_of_interest(scene: Scene, result: Judgement) -> list[Round]:
+def in_order_of_interest(scene: Scene, result: Judgement) -> list[TrialSpan]:
     """Order the trials: those mentioned in findings, the longest, median and shortest outage, then the rest."""
     named = {trial for check in result.checks if check.verdict is not Verdict.PASS for trial in trials_named(check)}
     by_length = sorted(scene.rounds, key=lambda shown: (shown.gap.length_ms if shown.gap else 0.0, shown.number))
@@ -46,14 +46,14 @@ def in_order_of_interest(scene: Scene, result: Judgement) -> list[Round]:
     return list({shown.number: shown for shown in [*first, *scene.rounds]}.values())
 
 
-def tell_trial(scene: Scene, shown: Round) -> Told:
+def render_trial(scene: Scene, shown: TrialSpan) -> TrialDetail:
     """Render the chart and the event list of one trial."""
     name = scene.view.name
-    links = {m.at_ns: moment_anchor(scene, m) for m in telling(shown.moments) if expandable(m)}
+    links = {m.at_ns: moment_anchor(scene, m) for m in notable_events(shown.moments) if expandable(m)}
     outage = _outage(shown)
     chart, narrow = _both_widths(
         scene,
-        Stretch(shown.begin_ns, shown.end_ns, shown.fault_ns, shown),
+        TimeRange(shown.begin_ns, shown.end_ns, shown.fault_ns, shown),
         name=f"{name}, trial {shown.number}",
         summary=f"{shown.label}; longest time without an acknowledged write: {outage}.",
         ok_limit=TRIAL_DOTS,
@@ -63,17 +63,17 @@ def tell_trial(scene: Scene, shown: Round) -> Told:
     caption = "Zero is the moment of the fault. " + _caption(chart)
     figure = el("figure", drawing(chart.svg, narrow.svg, f"Chart of trial {shown.number}"), el("figcaption", caption))
     # The ID is on the inner element, so that following a link opens the section even without JavaScript.
-    body = el("div", figure, told(scene, shown), id=anchor("t", name, shown.number))
-    return Told(shown.number, el("details", summary, body))
+    body = el("div", figure, event_list(scene, shown), id=anchor("t", name, shown.number))
+    return TrialDetail(shown.number, el("details", summary, body))
 
 
-def _outage(shown: Round) -> str:
+def _outage(shown: TrialSpan) -> str:
     if shown.gap is None:
         return "not measured"
     return ("≥ " if shown.gap.open else "") + duration(shown.gap.length_ms)
 
 
-def _line(shown: Round) -> list[Markup]:
+def _line(shown: TrialSpan) -> list[Markup]:
     return [
         el("span", f"Trial {shown.number}"),
         el("span", shown.label, class_="what soft"),
@@ -81,12 +81,12 @@ def _line(shown: Round) -> list[Markup]:
     ]
 
 
-def _untold(shown: Round) -> Markup:
+def _untold(shown: TrialSpan) -> Markup:
     """Render the summary line of a trial that has no detail view."""
     return el("div", _line(shown), class_="untold")
 
 
-def section(result: Judgement, scene: Scene | None, trials: Sequence[Told]) -> Markup:
+def section(result: Judgement, scene: Scene | None, trials: Sequence[TrialDetail]) -> Markup:
     """Render the section of one scenario."""
     name = name_of(result)
     detailed = {trial.number for trial in trials}
@@ -187,7 +187,7 @@ def _overview(scene: Scene, detailed: set[int]) -> Markup:
     faults = sum(window.fault for window in scene.windows)
     chart, narrow = _both_widths(
         scene,
-        Stretch(begin_ns, end_ns, begin_ns),
+        TimeRange(begin_ns, end_ns, begin_ns),
         name=f"{name} over time",
         summary=f"{len(scene.view.attempts):,} operations in {duration((end_ns - begin_ns) / 1e6)}, {faults} faults.",
         ok_limit=OVERVIEW_DOTS,
@@ -200,7 +200,7 @@ def _overview(scene: Scene, detailed: set[int]) -> Markup:
 
 
 def _both_widths(
-    scene: Scene, stretch: Stretch, *, name: str, summary: str, ok_limit: int, links: Mapping[int, str]
+    scene: Scene, stretch: TimeRange, *, name: str, summary: str, ok_limit: int, links: Mapping[int, str]
 ) -> tuple[Chart, Chart]:
     """Draw a chart for wide screens, and one with fewer dots for phones."""
     fewer = round(ok_limit * NARROW / WIDTH)
@@ -228,7 +228,7 @@ def _caption(chart: Chart) -> str:
     return text + "."
 
 
-def _trials(scene: Scene, trials: Sequence[Told]) -> Markup | None:
+def _trials(scene: Scene, trials: Sequence[TrialDetail]) -> Markup | None:
     if not scene.rounds:
         return None
     missing = len(scene.rounds) - len(trials)
@@ -285,6 +285,6 @@ def _legend() -> Markup:
 LEGEND = _legend()
 
 
-def detailed_numbers(told_by_scenario: Mapping[str, Sequence[Told]]) -> dict[str, set[int]]:
+def detailed_numbers(told_by_scenario: Mapping[str, Sequence[TrialDetail]]) -> dict[str, set[int]]:
     """Return, for each scenario, the numbers of the trials that have a detail view."""
     return {name: {trial.number for trial in trials} for name, trials in told_by_scenario.items()}

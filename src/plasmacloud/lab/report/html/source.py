@@ -52,7 +52,7 @@ class Sample(msgspec.Struct, frozen=True):
     error: str = ""
 
 
-class Moment(msgspec.Struct, frozen=True):
+class TimelineEvent(msgspec.Struct, frozen=True):
     """An event of any kind, with its fields as recorded."""
 
     at_ns: int
@@ -92,7 +92,7 @@ class View(msgspec.Struct, frozen=True):
 
     name: str
     settings: Settings
-    moments: list[Moment]
+    moments: list[TimelineEvent]
     attempts: list[Attempt]
     samples: list[Sample]
     logs: dict[str, list[LogLine]]
@@ -133,12 +133,12 @@ def _attempts(path: Path) -> list[Attempt]:
     return [msgspec.structs.replace(attempt, kind=kind) for attempt in _lines(path, Attempt)]
 
 
-def _moments(path: Path) -> list[Moment]:
+def _moments(path: Path) -> list[TimelineEvent]:
     moments = []
     for facts in _lines(path, dict[str, Any]):
         at_ns, kind, trial = facts.pop("at_ns", None), facts.pop("event", None), facts.pop("trial", 0)
         if isinstance(at_ns, int) and isinstance(kind, str) and isinstance(trial, int):
-            moments.append(Moment(at_ns, kind, trial, facts))
+            moments.append(TimelineEvent(at_ns, kind, trial, facts))
     return sorted(moments, key=lambda moment: moment.at_ns)
 
 

@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import msgspec
 
-from plasmacloud.lab.report.html.source import Attempt, Moment, Sample, View
+from plasmacloud.lab.report.html.source import Attempt, Sample, TimelineEvent, View
 from plasmacloud.lab.sandbox.disks.power_cuts import describe as describe_dropped
 from plasmacloud.lab.sandbox.disks.protocol import Dropped
 from plasmacloud.verify.availability import Gap, longest_gap
@@ -39,7 +39,7 @@ class Span(msgspec.Struct, frozen=True):
     state: str
 
 
-class Reign(msgspec.Struct, frozen=True):
+class LeaderSpan(msgspec.Struct, frozen=True):
     """An interval in which the nodes reported one leader and term. ``leader`` is the node's name, if known."""
 
     begin_ns: int
@@ -48,7 +48,7 @@ class Reign(msgspec.Struct, frozen=True):
     term: int
 
 
-class Round(msgspec.Struct, frozen=True):
+class TrialSpan(msgspec.Struct, frozen=True):
     """One trial, with the time of its first fault and the range of the time axis that shows it."""
 
     number: int
@@ -57,10 +57,10 @@ class Round(msgspec.Struct, frozen=True):
     begin_ns: int
     end_ns: int
     gap: Gap | None
-    moments: list[Moment]
+    moments: list[TimelineEvent]
 
 
-def describe_fault(moment: Moment) -> str:
+def describe_fault(moment: TimelineEvent) -> str:
     """Return a short label such as ``kill n2``."""
     name = str(moment.facts.get("fault", "fault"))
     nodes = moment.nodes
@@ -71,7 +71,7 @@ def windows(view: View) -> list[Window]:
     """Return the fault windows and the hold periods."""
     end_ns = view.span_ns[1]
     found: list[Window] = []
-    hold: Moment | None = None
+    hold: TimelineEvent | None = None
     for index, moment in enumerate(view.moments):
         if moment.kind == "fault-injected":
             later = view.moments[index + 1 :]
@@ -87,7 +87,7 @@ def windows(view: View) -> list[Window]:
     return found
 
 
-def lives(view: View) -> dict[str, list[Span]]:
+def process_spans(view: View) -> dict[str, list[Span]]:
     """Return, for each node, the intervals in which it was running, frozen or partitioned."""
     end_ns = view.span_ns[1]
     spans: dict[str, list[Span]] = {}
@@ -112,7 +112,7 @@ def lives(view: View) -> dict[str, list[Span]]:
     return {node: sorted(spans[node], key=lambda span: (span.begin_ns, span.state)) for node in sorted(spans)}
 
 
-def reigns(samples: Sequence[Sample]) -> list[Reign]:
+def leader_spans(samples: Sequence[Sample]) -> list[LeaderSpan]:
     """Return the leader over time, as last reported by the node with the highest term. Omit leaderless periods."""
     names = {sample.member: sample.node for sample in samples if sample.member}
     latest: dict[str, Sample] = {}
@@ -129,7 +129,7 @@ def reigns(samples: Sequence[Sample]) -> list[Reign]:
     if samples:
         changes.append((samples[-1].at_ns, 0, 0))
     return [
-        Reign(begin, end, names.get(leader, f"{leader:x}"), term)
+        LeaderSpan(begin, end, names.get(leader, f"{leader:x}"), term)
         for (begin, leader, term), (end, *_) in pairwise(changes)
         if leader and end > begin
     ]
@@ -140,9 +140,9 @@ def acknowledged_ns(attempts: Sequence[Attempt]) -> list[int]:
     return sorted(a.return_ns for a in attempts if a.outcome == "ok" and a.kind == "write")
 
 
-def rounds(view: View) -> list[Round]:
+def rounds(view: View) -> list[TrialSpan]:
     """Return all trials in which a fault was injected, in order."""
-    by_trial: dict[int, list[Moment]] = {}
+    by_trial: dict[int, list[TimelineEvent]] = {}
     for moment in view.moments:
         if moment.trial:
             by_trial.setdefault(moment.trial, []).append(moment)
@@ -159,11 +159,11 @@ def rounds(view: View) -> list[Round]:
         end_ns = max(last_ns, gap.end_ns if gap else 0, begin_ns + 10_000_000)
         margin_ns = (end_ns - begin_ns) // 12
         label = describe_fault(faults[0]) + (f" and {len(faults) - 1} more" if len(faults) > 1 else "")
-        found.append(Round(number, label, begin_ns, begin_ns - margin_ns, end_ns + margin_ns // 2, gap, moments))
+        found.append(TrialSpan(number, label, begin_ns, begin_ns - margin_ns, end_ns + margin_ns // 2, gap, moments))
     return found
 
 
-def telling(moments: Sequence[Moment]) -> list[Moment]:
+def notable_events(moments: Sequence[TimelineEvent]) -> list[TimelineEvent]:
     """Return the events to list, omitting those that are already shown elsewhere."""
     started_again = {m.facts.get("new_pid") for m in moments if m.kind == "node-restarted"}
     return [
@@ -195,7 +195,7 @@ _SAYS = {
 _SIGNALS = {-1: "SIGHUP", -2: "SIGINT", -6: "SIGABRT", -9: "SIGKILL", -11: "SIGSEGV", -15: "SIGTERM"}
 
 
-def describe(moment: Moment) -> str:
+def describe(moment: TimelineEvent) -> str:
     """Describe an event in one line. An event of an unknown kind is shown with its raw fields."""
     facts = dict(moment.facts)
     status = facts.get("status")

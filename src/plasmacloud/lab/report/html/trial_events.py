@@ -8,8 +8,8 @@ from plasmacloud.lab.report.html.frame import Scene
 from plasmacloud.lab.report.html.labels import anchor, table
 from plasmacloud.lab.report.html.logs import around
 from plasmacloud.lab.report.html.scales import duration
-from plasmacloud.lab.report.html.source import Attempt, Moment
-from plasmacloud.lab.report.html.timeline import Round, describe, telling
+from plasmacloud.lab.report.html.source import Attempt, TimelineEvent
+from plasmacloud.lab.report.html.timeline import TrialSpan, describe, notable_events
 
 _PLAIN = (
     "unsynced-dropped",
@@ -28,22 +28,22 @@ _OUTCOMES = {"ok": "acknowledged", "fail": "not executed", "info": "unknown"}
 _MAX_ERROR = 110
 
 
-def told(scene: Scene, shown: Round) -> Markup:
+def event_list(scene: Scene, shown: TrialSpan) -> Markup:
     """Render the event list of a trial."""
-    return el("ol", [_moment(scene, shown, moment) for moment in telling(shown.moments)], class_="told")
+    return el("ol", [_moment(scene, shown, moment) for moment in notable_events(shown.moments)], class_="told")
 
 
-def moment_anchor(scene: Scene, moment: Moment) -> str:
+def moment_anchor(scene: Scene, moment: TimelineEvent) -> str:
     """Return the anchor of an event's details."""
     return anchor("m", scene.view.name, moment.trial, moment.at_ns)
 
 
-def expandable(moment: Moment) -> bool:
+def expandable(moment: TimelineEvent) -> bool:
     """Return whether an event expands to show operations and log lines."""
     return moment.kind not in _PLAIN
 
 
-def _moment(scene: Scene, shown: Round, moment: Moment) -> Markup:
+def _moment(scene: Scene, shown: TrialSpan, moment: TimelineEvent) -> Markup:
     line = [
         el("span", relative(moment.at_ns, shown.fault_ns), class_="when"),
         el("span", describe(moment), class_="fault" if moment.kind == "fault-injected" else None),
@@ -62,7 +62,7 @@ def relative(at_ns: int, origin_ns: int) -> str:
     return f"{'−' if ms < 0 else '+'}{duration(abs(ms))}"
 
 
-def _excerpt(scene: Scene, shown: Round, moment: Moment) -> Iterator[Markup]:
+def _excerpt(scene: Scene, shown: TrialSpan, moment: TimelineEvent) -> Iterator[Markup]:
     attempts, in_flight = nearby(scene.view.attempts, moment.at_ns)
     if attempts:
         caption = f"Operations around this moment; in flight: {in_flight:,}"

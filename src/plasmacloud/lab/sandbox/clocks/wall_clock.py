@@ -34,7 +34,7 @@ def library(pid: int) -> Library:
     raise OSError(f"process {pid} has no vDSO")
 
 
-def places(pid: int) -> list[int]:
+def instruction_pointers(pid: int) -> list[int]:
     """Return the instruction pointer of each thread of a stopped process."""
     found = []
     for file in Path(f"/proc/{pid}/task").glob("*/syscall"):
@@ -49,7 +49,7 @@ def write(pid: int, wanted: dict[int, bytes]) -> bool:
     """Patch the vDSO of a stopped process. Return False, without writing, if a thread is inside the affected code."""
     at, _ = library(pid)
     spans = [range(at + place, at + place + len(code)) for place, code in wanted.items()]
-    if any(place in span for place in places(pid) for span in spans):
+    if any(place in span for place in instruction_pointers(pid) for span in spans):
         return False
     with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
         for place, code in wanted.items():

@@ -42,7 +42,7 @@ class Dropped(msgspec.Struct, frozen=True):
     problem: str = ""
 
 
-class Order(msgspec.Struct, frozen=True):
+class SyncRequest(msgspec.Struct, frozen=True):
     """A request to the supervisor about the disk of one node."""
 
     node: str

@@ -21,7 +21,7 @@ import msgspec
 
 from plasmacloud.lab.sandbox.disks import dirty_pages
 from plasmacloud.lab.sandbox.disks.calls import Call, receive, switch_directly
-from plasmacloud.lab.sandbox.disks.protocol import Do, Order, Registration, Syncs
+from plasmacloud.lab.sandbox.disks.protocol import Do, Registration, SyncRequest, Syncs
 from plasmacloud.lab.sandbox.disks.unsynced import SECTOR_BYTES, Content, Patch, changed, lost_pages, torn
 from plasmacloud.lab.sandbox.disks.write_tracker import WriteTracker
 
@@ -69,7 +69,7 @@ class Node:
 
     def __init__(self) -> None:
         self.listeners: set[int] = set()
-        self.order = Order("", Do.PASS)
+        self.order = SyncRequest("", Do.PASS)
         self.syncs = Syncs()
         self.files: dict[tuple[int, int], File] = {}
         self.waiting: list[tuple[float, Call]] = []  # delayed syncs, each with the time at which it is due
@@ -217,7 +217,7 @@ class Supervisor:
         said = self._control.recv(1 << 16)
         if not said:
             return False
-        order = msgspec.json.decode(said, type=Order)
+        order = msgspec.json.decode(said, type=SyncRequest)
         node = self._nodes.setdefault(order.node, Node())
         if order.do is Do.POWER_OFF:
             node.power_off()

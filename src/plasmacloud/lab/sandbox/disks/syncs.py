@@ -15,7 +15,7 @@ import msgspec
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.lab.sandbox.disks.launch import NO_IO_URING, SEPARATE_SYNCS, TRACK_WRITES
-from plasmacloud.lab.sandbox.disks.protocol import Do, Order, Registration, Syncs
+from plasmacloud.lab.sandbox.disks.protocol import Do, Registration, SyncRequest, Syncs
 
 _LAUNCH: Final = Path(__file__).with_name("launch.py")
 _ANSWER_S: Final = 20.0
@@ -67,7 +67,7 @@ class SupervisedSyncs:
         """Send a request to the supervisor, and return the node's sync counters."""
         loop = asyncio.get_running_loop()
         async with self._turn, asyncio.timeout(_ANSWER_S):
-            await loop.sock_sendall(self._control, msgspec.json.encode(Order(node, do, delay_ms)))
+            await loop.sock_sendall(self._control, msgspec.json.encode(SyncRequest(node, do, delay_ms)))
             return msgspec.json.decode(await loop.sock_recv(self._control, 1 << 16), type=Syncs)
 
     def close(self) -> None:

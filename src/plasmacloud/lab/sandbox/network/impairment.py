@@ -37,7 +37,7 @@ class Carried(msgspec.Struct):
     lost: int = 0
 
 
-class Lines(msgspec.Struct, frozen=True):
+class RelayConfig(msgspec.Struct, frozen=True):
     """The configuration of a `relay`.
 
     ``ports`` maps host numbers to switch ports. ``ways`` maps links, written with host numbers as ``1>2``, to
@@ -48,7 +48,7 @@ class Lines(msgspec.Struct, frozen=True):
     ways: dict[str, Impairment]
 
 
-class Line:
+class ImpairedLink:
     """The transmission state of one impaired link. Packets are never reordered."""
 
     def __init__(self, impairment: Impairment, rng: random.Random) -> None:
@@ -76,10 +76,12 @@ class Line:
         return self._last_s
 
 
-def lines_for(wanted: Mapping[K, Impairment], present: Mapping[K, Line], rng: random.Random) -> dict[K, Line]:
+def impaired_links(
+    wanted: Mapping[K, Impairment], present: Mapping[K, ImpairedLink], rng: random.Random
+) -> dict[K, ImpairedLink]:
     """Return the state for each link, keeping the existing state where the impairment is unchanged."""
     found = {}
     for way, impairment in wanted.items():
         line = present.get(way)
-        found[way] = line if line is not None and line.impairment == impairment else Line(impairment, rng)
+        found[way] = line if line is not None and line.impairment == impairment else ImpairedLink(impairment, rng)
     return found

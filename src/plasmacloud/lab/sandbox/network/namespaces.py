@@ -21,7 +21,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.lab.sandbox.network.base import LOOPBACK, Network, Stopped, Way
-from plasmacloud.lab.sandbox.network.impairment import Carried, Lines
+from plasmacloud.lab.sandbox.network.impairment import Carried, RelayConfig
 
 SUBNET = "10.77.0"
 SWITCH = "switch"
@@ -212,7 +212,7 @@ class NamespaceNetwork(Network):
         names = {f"{numbers[way.src]}>{numbers[way.dst]}": way for way in self.impaired if way not in self.ways}
         ends = {host for way in self.impaired for host in (way.src, way.dst)}
         ports = {numbers[host]: self._port(host) for host in ends}
-        lines = Lines(ports, {name: self.impaired[way] for name, way in names.items()})
+        lines = RelayConfig(ports, {name: self.impaired[way] for name, way in names.items()})
         self._relay.stdin.write(msgspec.json.encode(lines))
         async with asyncio.timeout(COMMAND_S):
             answer = await self._relay.stdout.readline()

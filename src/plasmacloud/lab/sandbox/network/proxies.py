@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.lab.sandbox.network.base import LOOPBACK, Network, Stopped, Way
-from plasmacloud.lab.sandbox.network.impairment import Carried, Line, lines_for
+from plasmacloud.lab.sandbox.network.impairment import Carried, ImpairedLink, impaired_links
 
 _CHUNK_BYTES = 65_536
 _EARLY_BYTES = 1 << 20
@@ -41,7 +41,7 @@ class ProxyNetwork(Network):
         self._carrying: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._held: dict[Way, list[int]] = defaultdict(lambda: [0, 0])
-        self._lines: dict[Way, Line] = {}
+        self._lines: dict[Way, ImpairedLink] = {}
         self._rng = random.Random()
 
     def open(self) -> None:
@@ -69,7 +69,7 @@ class ProxyNetwork(Network):
 
     async def _apply(self) -> None:
         self._held.clear()
-        self._lines = lines_for(self.impaired, self._lines, self._rng)
+        self._lines = impaired_links(self.impaired, self._lines, self._rng)
         self._changed.set()
         self._changed = asyncio.Event()
 

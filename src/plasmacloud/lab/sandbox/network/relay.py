@@ -3,7 +3,7 @@
 The bridge drops frames on an impaired link as if it were cut. This process captures each frame first, and sends it to
 the receiver's port when it is due. No kernel module such as netem is needed.
 
-Each line on standard input is a `Lines` message with all impaired links, and is answered with their counters. The
+Each line on standard input is a `RelayConfig` message with all impaired links, and is answered with their counters. The
 process exits when the lab closes its standard input.
 """
 
@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.lab.sandbox.network.impairment import Line, Lines, lines_for
+from plasmacloud.lab.sandbox.network.impairment import ImpairedLink, RelayConfig, impaired_links
 
 SOL_PACKET: Final = 263
 PACKET_VNET_HDR: Final = 15
@@ -44,7 +44,7 @@ class Relay:
 
     def __init__(self) -> None:
         self._sockets: dict[int, socket.socket] = {}
-        self._lines: dict[tuple[int, int], Line] = {}
+        self._lines: dict[tuple[int, int], ImpairedLink] = {}
         self._due: list[tuple[float, int, int, bytes]] = []
         self._order = itertools.count()
         self._rng = random.Random()
@@ -58,18 +58,18 @@ class Relay:
                 said = os.read(0, 1 << 16)
                 if not said:
                     return
-                self._set(msgspec.json.decode(said, type=Lines))
+                self._set(msgspec.json.decode(said, type=RelayConfig))
             for number, each in self._sockets.items():
                 if each.fileno() in ready:
                     self._take(number, each)
             self._deliver()
 
-    def _set(self, wanted: Lines) -> None:
+    def _set(self, wanted: RelayConfig) -> None:
         for number, port in wanted.ports.items():
             if number not in self._sockets:
                 self._sockets[number] = _open(port)
         ways = {(int(name.split(">")[0]), int(name.split(">")[1])): each for name, each in wanted.ways.items()}
-        self._lines = lines_for(ways, self._lines, self._rng)
+        self._lines = impaired_links(ways, self._lines, self._rng)
         carried = {f"{src}>{dst}": line.carried for (src, dst), line in self._lines.items()}
         sys.stdout.buffer.write(msgspec.json.encode(carried) + b"\n")
         sys.stdout.buffer.flush()

@@ -20,7 +20,7 @@ from plasmacloud.lab.engine.checks import (
     outage_distributions,
     write_latencies_ms,
 )
-from plasmacloud.lab.engine.membership import REMOVED_ENDS_S, Roster
+from plasmacloud.lab.engine.membership import REMOVED_ENDS_S, Membership
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
 from plasmacloud.lab.engine.workload import KEY_PREFIX
@@ -48,7 +48,7 @@ class MembershipChurn(Scenario):
 
     async def drive(self, rig: Rig) -> None:
         await start_under_load(rig)
-        async with Roster(rig) as roster:
+        async with Membership(rig) as roster:
             for number in range(1, rig.plan.trials + 1):
                 leadership = await rig.begin_trial(number)
                 joining = rig.rng.choice(rig.cluster.outsiders())

@@ -23,13 +23,13 @@ from plasmacloud.lab.engine.checks import (
     outage_distributions,
     write_latencies_ms,
 )
-from plasmacloud.lab.engine.membership import Roster
+from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
 from plasmacloud.lab.engine.trials import Trial
 from plasmacloud.lab.engine.workload import KEY_PREFIX
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.faults.invalid_members import REFUSED_ENDS_S, LeftAlone, RolledBack, WrongDirectory
+from plasmacloud.lab.faults.invalid_members import REFUSED_ENDS_S, AbandonedLearner, RolledBack, WrongDirectory
 from plasmacloud.lab.faults.membership import DiesHalfWay, Join, NeverStarts
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.verify.checks import Check, Verdict
@@ -62,7 +62,7 @@ class ClusterJoin(Scenario):
         await rig.start()
         await rig.stable(timeout=START_DEADLINE_S)
         rig.workload.start()
-        async with Roster(rig) as roster:
+        async with Membership(rig) as roster:
             for number in range(1, rig.plan.trials + 1):
                 if number > 1:
                     rig.doing("shrinking to one node again")
@@ -74,12 +74,12 @@ class ClusterJoin(Scenario):
             await self._dead_weight(rig, rig.plan.trials + 2, roster, DiesHalfWay(roster, one), two)
             if cleanup_ms := rig.plan.threshold("cleanup_max_ms"):
                 number = rig.plan.trials + 1 + len(DEAD_WEIGHT)
-                await disturb(rig, number, LeftAlone(roster, two, 2 * cleanup_ms / 1000))
+                await disturb(rig, number, AbandonedLearner(roster, two, 2 * cleanup_ms / 1000))
                 await self._dead_weight(rig, number + 1, roster, WrongDirectory(roster, two), one)
                 await disturb(rig, number + 2, RolledBack(roster, others[-1]))
         await rig.finish(KEY_PREFIX)
 
-    async def _dead_weight(self, rig: Rig, number: int, roster: Roster, fault: Fault, healthy: str) -> None:
+    async def _dead_weight(self, rig: Rig, number: int, roster: Membership, fault: Fault, healthy: str) -> None:
         """Join ``healthy`` while ``fault`` is active, then undo the fault and remove the node again."""
         await disturb(rig, number, fault, Join(roster, [healthy]))
         await roster.dismiss(healthy)
@@ -90,12 +90,12 @@ class ClusterJoin(Scenario):
             check_voters_in_time(case),
             check_rto(case, "writes-go-on"),
             check_dead_weight(case),
-            *(check_strangers(case) if cares_for_members(case) else []),
+            *(check_invalid_members(case) if manages_members(case) else []),
             *data_checks(case),
             check_fault_landed(case),
             check_traffic(case),
             check_completed(
-                case, case.plan.trials + len(DEAD_WEIGHT) + (1 + len(REFUSED) if cares_for_members(case) else 0)
+                case, case.plan.trials + len(DEAD_WEIGHT) + (1 + len(REFUSED) if manages_members(case) else 0)
             ),
         ]
 
@@ -182,19 +182,19 @@ def check_dead_weight(case: Case) -> Check:
     return Check("dead-learners-block-nothing", verdict, measured, "every other join succeeds", found)
 
 
-def cares_for_members(case: Case) -> bool:
+def manages_members(case: Case) -> bool:
     """Return whether the scenario tested the target with invalid members."""
     return case.plan.threshold("cleanup_max_ms") > 0
 
 
-def check_strangers(case: Case) -> list[Check]:
+def check_invalid_members(case: Case) -> list[Check]:
     """Return the checks on how the target handled invalid members."""
     return [check_cleanup(case), check_refused(case)]
 
 
 def check_cleanup(case: Case) -> Check:
     """Check that the target automatically removed the learner that never started, within the threshold."""
-    trials = [trial for trial in case.trials if trial.fault is not None and trial.fault.fault == LeftAlone.name]
+    trials = [trial for trial in case.trials if trial.fault is not None and trial.fault.fault == AbandonedLearner.name]
     values, missing = [], []
     for trial in trials:
         dead = dead_members(case, trial)

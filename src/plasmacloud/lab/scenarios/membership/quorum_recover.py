@@ -24,7 +24,7 @@ from plasmacloud.lab.engine.checks import (
     write_latencies_ms,
 )
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
-from plasmacloud.lab.engine.membership import Roster
+from plasmacloud.lab.engine.membership import Membership
 from plasmacloud.lab.engine.rig import START_DEADLINE_S, Rig
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
 from plasmacloud.lab.engine.workload import KEY_PREFIX
@@ -63,7 +63,7 @@ class QuorumRecover(Scenario):
             if not await rig.resumed(began_ns):
                 raise WaitedTooLong("writes did not succeed after the recovery", hint=rig.watcher.describe())
             rig.doing("rejoining the destroyed nodes")
-            async with Roster(rig) as roster:
+            async with Membership(rig) as roster:
                 await roster.join(victims, timeout=JOIN_DEADLINE_S)
             rig.workload.route(rig.cluster.names)
             await rig.aftermath()

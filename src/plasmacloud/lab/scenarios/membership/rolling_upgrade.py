@@ -60,7 +60,7 @@ class RollingUpgrade(FailoverScenario):
             await start_under_load(rig)
             order = cluster.names
             rig.rng.shuffle(order)
-            for number, (step, name) in enumerate(course(order, rig.plan.trials), 1):
+            for number, (step, name) in enumerate(upgrade_steps(order, rig.plan.trials), 1):
                 fault = ReplaceProgram(step, name, argv[step](cluster[name].spec, specs))
                 await one_trial(rig, number, partial(_this, fault))
             await _try_leases(rig)
@@ -83,7 +83,7 @@ def _this(fault: Fault, _rig: Rig, _leadership: Leadership) -> Fault:
     return fault
 
 
-def course(order: list[str], trials: int) -> list[tuple[str, str]]:
+def upgrade_steps(order: list[str], trials: int) -> list[tuple[str, str]]:
     """Return the (step, node) pairs: upgrade all but the last node, roll some back and forward, upgrade the last.
 
     A leftover trial restarts an upgraded node. With fewer trials than nodes, some nodes are not upgraded.

@@ -36,7 +36,7 @@ def draw(
     faults: list[PlannedFault] = []
     for number in range(1, rounds + 1):
         for node in _victims(rng, nodes):
-            faults += _course(rng, number, node, nodes, kinds, longest_s)
+            faults += _node_faults(rng, number, node, nodes, kinds, longest_s)
     return numbered(faults)
 
 
@@ -49,12 +49,12 @@ def _victims(rng: random.Random, nodes: int) -> list[str]:
     return [LEADER, *rng.sample(followers, count - 1)]
 
 
-def _course(
+def _node_faults(
     rng: random.Random, number: int, node: str, nodes: int, kinds: Sequence[Kind], longest_s: float
 ) -> list[PlannedFault]:
     """Generate the faults of one node in one round."""
     faults: list[PlannedFault] = []
-    free_s = dict.fromkeys((True, False), rng.uniform(*_BEGIN_S))  # next free time: network (True), process (False)
+    free_s = dict.fromkeys((True, False), rng.uniform(*_BEGIN_S))  # next free time, keyed by "is a cut"
     possible = [kind for kind in kinds if kind is not Kind.CUT_FROM_LEADER or node != LEADER]
     for _ in range(rng.randint(*FAULTS_OF_A_NODE)):
         kind = rng.choice(possible)

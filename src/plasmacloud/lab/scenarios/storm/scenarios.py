@@ -25,7 +25,7 @@ from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.lab.scenarios.failover import start_under_load
 from plasmacloud.lab.scenarios.storm.planned_schedule import schedule_of
 from plasmacloud.lab.scenarios.storm.schedule import FILE, encode
-from plasmacloud.lab.scenarios.storm.steps import carry_out, name_nodes
+from plasmacloud.lab.scenarios.storm.steps import name_nodes, run_round
 from plasmacloud.verify.checks import Check
 
 
@@ -50,7 +50,7 @@ class Storm(Scenario):
         await start_under_load(rig)
         for number, faults in enumerate(schedule.rounds, start=1):
             leadership = await rig.begin_trial(number)
-            over_ns = await carry_out(rig, faults, name_nodes(leadership.node, rig.cluster.names))
+            over_ns = await run_round(rig, faults, name_nodes(leadership.node, rig.cluster.names))
             rig.doing("waiting for recovery")
             if not await rig.resumed(over_ns):
                 raise WaitedTooLong("writes did not succeed again after the faults", hint=rig.watcher.describe())

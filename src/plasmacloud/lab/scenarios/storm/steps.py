@@ -7,7 +7,7 @@ from itertools import groupby
 
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
-from plasmacloud.lab.faults.partition import CutWays
+from plasmacloud.lab.faults.partition import CutLinks
 from plasmacloud.lab.faults.pause import Freeze
 from plasmacloud.lab.faults.process import kill, terminate
 from plasmacloud.lab.sandbox.network.base import Way, both, isolate
@@ -20,7 +20,7 @@ def name_nodes(leader: str, nodes: Sequence[str]) -> dict[str, str]:
     return dict(zip(roles(len(nodes)), [first, *(node for node in nodes if node != first)], strict=True))
 
 
-def ways_of(kind: Kind, node: str, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
+def links_of(kind: Kind, node: str, leader: str, nodes: Sequence[str]) -> tuple[Way, ...]:
     """Return the links that a network fault cuts. A deaf node cannot receive, and a mute node cannot send."""
     match kind:
         case Kind.DEAF:
@@ -33,7 +33,7 @@ def ways_of(kind: Kind, node: str, leader: str, nodes: Sequence[str]) -> tuple[W
             return isolate(node, nodes)
 
 
-async def carry_out(rig: Rig, faults: Sequence[PlannedFault], named: Mapping[str, str]) -> int:
+async def run_round(rig: Rig, faults: Sequence[PlannedFault], named: Mapping[str, str]) -> int:
     """Inject and undo all faults of a round on schedule, and return the time in ns at which the last one ended.
 
     The process faults of one node run in sequence, as do its network faults, so a node that is slow to exit is not
@@ -74,5 +74,5 @@ def _fault(rig: Rig, planned: PlannedFault, named: Mapping[str, str], present: l
         case Kind.FREEZE:
             return Freeze(node)
         case kind:
-            ways = ways_of(kind, node, named[LEADER], rig.cluster.names)
-            return CutWays(kind.value, node, ways, planned.for_s, present)
+            ways = links_of(kind, node, named[LEADER], rig.cluster.names)
+            return CutLinks(kind.value, node, ways, planned.for_s, present)
