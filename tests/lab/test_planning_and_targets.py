@@ -257,11 +257,11 @@ def test_a_threshold_can_be_changed_for_one_scenario() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"scenarios": ("leader-kil",)}, "no scenario 'leader-kil'"),
-        ({"targets": ("redis",)}, "no target 'redis'"),
+        ({"scenarios": ("leader-kil",)}, "unknown scenario 'leader-kil'"),
+        ({"targets": ("redis",)}, "unknown target 'redis'"),
         ({"nodes": 4}, "4 nodes"),
         ({"clients": 10}, "10 clients cannot sustain 800 writes/s"),
-        ({"thresholds": {"leader-kill.rto": 1}}, "no threshold 'leader-kill.rto'"),
+        ({"thresholds": {"leader-kill.rto": 1}}, "unknown threshold 'leader-kill.rto'"),
     ],
 )
 def test_what_cannot_be_run_is_refused_with_a_hint(changes: dict[str, object], message: str) -> None:

@@ -28,7 +28,7 @@ def later(record: Record, kind: Kind, **facts: object) -> RegisterOp:
 def test_a_good_record_passes_and_says_what_it_stands_on() -> None:
     check = check_linearizable(Case(good_record()))
     assert check.verdict is Verdict.PASS
-    assert check.measured == "0 of 1 contended keys not linearizable; 40 answers, 0 unknown outcomes"
+    assert check.measured == "0 of 1 contended keys not linearizable; 40 responses, 0 unknown outcomes"
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def test_a_browser_sees_the_run_grow(tmp_path: Path) -> None:
         write_record(tmp_path / "etcd/leader-kill", good_record())
         text, again = page()
         assert "PASS so far" in text
-        assert "Under way: etcd/leader-kill, 2 of 2 trials. To come: etcd/pause." in text
+        assert "In progress: etcd/leader-kill, 2 of 2 trials. Remaining: etcd/pause." in text
         assert again == "10"
         with pytest.raises(urllib.error.HTTPError, match="404"):
             urllib.request.urlopen(f"{url}run.json", timeout=30)

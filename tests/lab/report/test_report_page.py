@@ -242,7 +242,7 @@ def test_the_page_stays_small_when_the_run_is_long(tmp_path: Path) -> None:
     evidence(tmp_path, {ONE: record})
     page = (tmp_path / REPORT_HTML).read_text()
     assert len(page.encode()) < 3_000_000
-    assert "of 60 cannot be opened, to keep this file small" in page
+    assert "of 60 trials cannot be opened, to keep this file small" in page
     assert page.count('class="untold"') == 60 - len(re.findall(r'id="t-chainfire-leader-kill-\d+"', page))
 
 

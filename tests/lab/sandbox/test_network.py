@@ -93,7 +93,7 @@ def test_ways() -> None:
 
 def test_the_mechanism_is_chosen_by_trying(monkeypatch: pytest.MonkeyPatch) -> None:
     assert choose(PROXIES) == (PROXIES, "proxies were requested")
-    with pytest.raises(ConfigError, match="no network 'magic'"):
+    with pytest.raises(ConfigError, match="unknown network mechanism 'magic'"):
         choose("magic")
     monkeypatch.setattr(namespaces_module, "_tried", lambda: (None, "not on Tuesdays"))
     assert choose(None) == (PROXIES, "no network namespaces: not on Tuesdays")

@@ -256,7 +256,7 @@ def test_etcd_joins_what_exists_and_forces_a_new_cluster_once(monkeypatch: pytes
 
 def test_a_target_without_membership_says_so(tmp_path: Path) -> None:
     one, two, _ = specs(tmp_path)
-    with pytest.raises(ConfigError, match="members of canary cannot change"):
+    with pytest.raises(ConfigError, match="canary does not support membership changes"):
         find_target("canary").join_argv(two, {}, [one])
     with pytest.raises(ConfigError, match="cannot be recovered"):
         find_target("canary").recovered_argv(one, "")

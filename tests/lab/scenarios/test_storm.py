@@ -108,8 +108,8 @@ def test_only_what_a_target_can_take_is_drawn() -> None:
         (HEADER + "# a remark\n\n" + line(node="n1"), "line 4: node: unknown node 'n1'; use one of leader, follower-1"),
         (HEADER + line(at_s=-1), "line 2: at_s: -1 is not"),
         (HEADER + line(at_s=float("1e9")), "line 2: at_s"),
-        (HEADER + line(for_s=0), "line 2: for_s: 0 is not"),
-        (HEADER + line(round=0), "line 2: round: 0 is not"),
+        (HEADER + line(for_s=0), "line 2: for_s: must be above 0 and at most 600, not 0"),
+        (HEADER + line(round=0), "line 2: round: must be at least 1, not 0"),
         (HEADER + line(fault=Kind.CUT_FROM_LEADER), "line 2: node: the leader cannot"),
         (HEADER + line().replace("kill", "explode"), "line 2: fault: must be one of kill, restart"),
         (

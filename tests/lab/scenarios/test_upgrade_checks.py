@@ -63,8 +63,12 @@ def test_a_version_that_rises_behind_the_last_upgrade_passes() -> None:
 @pytest.mark.parametrize(
     ("events", "verdict", "words"),
     [
-        ([*TWO, says("n1", "0.2.0", 2, 30), *RISEN[len(TWO) :]], Verdict.FAIL, "n1 has version 2 while n3 runs"),
-        ([*TWO, *replaced(BACK, "n2", 40), says("n1", "0.2.0", 2, 45)], Verdict.FAIL, "while n2, n3 runs"),
+        (
+            [*TWO, says("n1", "0.2.0", 2, 30), *RISEN[len(TWO) :]],
+            Verdict.FAIL,
+            "n1 has version 2 before the upgrade of n3",
+        ),
+        ([*TWO, *replaced(BACK, "n2", 40), says("n1", "0.2.0", 2, 45)], Verdict.FAIL, "before the upgrade of n2, n3"),
         (ALL, Verdict.FAIL, "n3: 0.1.0, version 1"),
         (RISEN[:-1], Verdict.FAIL, "n1: 0.2.0, version 2"),
         ([*RISEN[:-1], says("n3", "0.2.0", 2, 60_000)], Verdict.FAIL, "n3: 0.2.0, version 2"),

@@ -147,7 +147,7 @@ def asked(*scenarios: str, target: str) -> RunRequest:
 
 
 def test_a_target_without_watches_cannot_run_them() -> None:
-    with pytest.raises(ConfigError, match="cannot run on canary: it has no watches"):
+    with pytest.raises(ConfigError, match="cannot run on canary: the target has no watches"):
         make_plans(asked("watch-recovery", target="canary"))
 
 

@@ -172,7 +172,7 @@ def check_version(case: Case) -> Check:
                 versions[event.node], programs[event.node] = event.cluster_version, event.program
                 if event.cluster_version > first and released:
                     old = ", ".join(sorted(released))
-                    findings.append(f"{event.node} has version {event.cluster_version} while {old} is not upgraded")
+                    findings.append(f"{event.node} has version {event.cluster_version} before the upgrade of {old}")
                 if not rose_ns and len(versions) == case.plan.nodes and min(versions.values()) > first:
                     rose_ns = event.at_ns
             case _:
