@@ -102,7 +102,7 @@ def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
     monkeypatch.setattr(previous_release, "_COMMIT", "0" * 40)
     found, (remark,) = planned(targets=("chainfire",))
     assert not found
-    assert "rolling-upgrade is not run: the history of plasmacloud" in remark
+    assert "rolling-upgrade is not run: the Git history of plasmacloud" in remark
     with pytest.raises(ConfigError, match="no release to upgrade from") as refused:
         planned(**asked)
     assert "--released names it" in str(refused.value.hint)
