@@ -30,3 +30,14 @@ def test_the_readme_names_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
     for page in (ROOT / "docs").glob("*.md"):
         assert f"docs/{page.name}" in readme or any(f"]({page.name}" in other.read_text() for other in PAGES), page.name
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "CHANGELOG.md"], ids=lambda page: page.name)
+def test_source_paths_exist(page: Path) -> None:
+    """A path may be relative to any folder of the source, since pages leave out the package that they describe."""
+    known = [
+        f"/{path.relative_to(ROOT)}" for top in ("src", "tests", "bench", "tools") for path in (ROOT / top).rglob("*")
+    ]
+    packages = "|".join(path.name for path in (ROOT / "src" / "plasmacloud").iterdir() if path.is_dir())
+    for name in re.findall(rf"`([\w/]+/\w+\.py|(?:{packages}|tests)/[\w/]+?)/?`", page.read_text()):
+        assert any(path.endswith(f"/{name}") for path in known), f"{page.name} names {name}"
