@@ -7,13 +7,13 @@ import msgspec
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.engine.plan import ScenarioPlan, Traits
 from plasmacloud.lab.engine.recorder import Record
+from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.names import NODE1, NODE2
 from plasmacloud.lab.targets.election.val13x.observations import (
     AnyFact,
     AuditRow,
     CommandResult,
-    EpochRow,
     Evidence,
     Followed,
     PoolerAttempt,

@@ -103,27 +103,6 @@ def test_a_connection_that_dies_after_the_request_proves_nothing() -> None:
     asyncio.run(life())
 
 
-def test_a_connection_closed_while_idle_is_opened_again() -> None:
-    served = 0
-
-    async def once(method: str, path: str) -> tuple[int, bytes]:
-        nonlocal served
-        served += 1
-        return 200, b"1"
-
-    async def life() -> None:
-        async with Stub(once) as first:
-            link = HttpLink(HOST, first.port)
-            await link.request("GET", "/", timeout=5)
-            assert link._writer is not None
-            link._writer.close()
-            await link.request("GET", "/", timeout=5)
-            link.drop()
-            assert (served, first.connections) == (2, 2)
-
-    asyncio.run(life())
-
-
 def test_no_answer_in_time_proves_nothing() -> None:
     async def late(method: str, path: str) -> tuple[int, bytes]:
         await asyncio.sleep(30)

@@ -17,11 +17,11 @@ from plasmacloud.lab.targets.election.checks import (
     check_fence,
     check_one_leader_per_epoch,
 )
+from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.val13 import names
 from plasmacloud.lab.targets.election.val13.checks import failover_times, ten_checks
 from plasmacloud.lab.targets.election.val13.names import NODE1, NODE2
 from plasmacloud.lab.targets.election.val13.report import make_report, report_text
-from plasmacloud.lab.targets.election.val13.steps import EpochRow
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.events import FaultProof, ProcessEnded
 from plasmacloud.verify.files import encode_lines

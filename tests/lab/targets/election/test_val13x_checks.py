@@ -26,6 +26,7 @@ from plasmacloud.lab.engine.recorder import Record
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.registry.suites import suite_reports_differ, write_suite_reports
 from plasmacloud.lab.targets.election.checks import check_fence
+from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.guarded_sql import FENCE
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.checks import backwards, scenario_checks, step_down_ms, takeover_ms
@@ -37,7 +38,6 @@ from plasmacloud.lab.targets.election.val13x.epoch_rule import (
 from plasmacloud.lab.targets.election.val13x.observations import (
     AnyFact,
     CommandResult,
-    EpochRow,
     Evidence,
     Followed,
     PoolerAttempt,

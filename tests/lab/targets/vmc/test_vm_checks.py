@@ -105,7 +105,15 @@ def test_a_start_without_any_proof_fails(tmp_path: Path) -> None:
     assert check(story.judge(tmp_path / "x"), "fenced-first").verdict is Verdict.FAIL
 
 
-def test_a_proof_that_does_not_name_the_old_way_to_the_disk_fails(tmp_path: Path) -> None:
+def test_a_vm_with_two_findings_counts_once(tmp_path: Path) -> None:
+    story = Story()
+    story.exports[1] = (25, *story.exports[1][1:])
+    story.exports[1][2]["closed"] = []
+    result = check(story.judge(tmp_path / "x"), "fenced-first")
+    assert (len(result.findings), result.measured) == (2, "0 of 1 fenced before the restart")
+
+
+def test_a_proof_that_does_not_name_the_old_export_fails(tmp_path: Path) -> None:
     story = Story()
     story.exports[1][2]["closed"] = []
     assert check(story.judge(tmp_path / "x"), "fenced-first").verdict is Verdict.FAIL

@@ -11,7 +11,7 @@ import msgspec
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.lab.engine.base_rig import ObservedLoad
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.http_connection import HttpLink
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
@@ -31,6 +31,7 @@ from plasmacloud.lab.targets.iam.observations import (
     State,
 )
 from plasmacloud.lab.targets.iam.servers import Login
+from plasmacloud.lab.targets.stores import find_leader
 from plasmacloud.verify.events import LeaderSeen, NodeRestarted, NodeStarted, UnexpectedExit
 from plasmacloud.verify.files import encode_lines
 from plasmacloud.verify.history import Outcome
@@ -252,20 +253,10 @@ class IamRig(ObservedLoad):
 
         async def led() -> bool:
             nonlocal found
-            for name in self.site.store.running():
-                address = self.site.store[name].spec.client
-                api = NodeApi(address.host, address.port)
-                try:
-                    status = await api.status(timeout=1.0)
-                except AttemptFailed:
-                    continue
-                finally:
-                    await api.close()
-                if status.leader and status.leader == status.header.member_id:
-                    found = name
-                    self.record(LeaderSeen, node=name, member=status.leader, term=status.raftTerm)
-                    return True
-            return False
+            if leader := await find_leader(self.site.store):
+                found, status = leader
+                self.record(LeaderSeen, node=found, member=status.leader, term=status.raftTerm)
+            return leader is not None
 
         await self.poll(led, what="the store has a leader")
         return found

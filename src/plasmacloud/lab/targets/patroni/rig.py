@@ -12,7 +12,6 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.lab.engine.base_rig import ObservedLoad
 from plasmacloud.lab.engine.cluster import Cluster
-from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
@@ -21,7 +20,7 @@ from plasmacloud.lab.targets.patroni.node import HOST, SCOPE, NodePlan, PatroniN
 from plasmacloud.lab.targets.patroni.observations import Primaries
 from plasmacloud.lab.targets.patroni.programs import INSTALL, find_patroni
 from plasmacloud.lab.targets.patroni.workload import CREATE, KEY_PREFIX, READ, RowWriters
-from plasmacloud.lab.targets.stores import STORES
+from plasmacloud.lab.targets.stores import STORES, find_leader
 from plasmacloud.postgres import find_usable
 from plasmacloud.postgres.errors import PostgresError
 from plasmacloud.postgres.sessions import ask, command, open_session
@@ -137,17 +136,8 @@ class PatroniRig(ObservedLoad):
         """Wait for the store to have a leader and return its name. Raises `WaitedTooLong`."""
         deadline = time.monotonic() + _STORE_S
         while time.monotonic() < deadline:
-            for name in self.store.running():
-                address = self.store[name].spec.client
-                api = NodeApi(address.host, address.port)
-                try:
-                    status = await api.status(timeout=1.0)
-                    if status.leader and status.leader == status.header.member_id:
-                        return name
-                except AttemptFailed:
-                    pass
-                finally:
-                    await api.close()
+            if leader := await find_leader(self.store):
+                return leader[0]
             await asyncio.sleep(_POLL_S)
         raise WaitedTooLong(f"the store did not elect a leader within {_STORE_S:g} s")
 

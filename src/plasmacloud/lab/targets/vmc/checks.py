@@ -65,7 +65,8 @@ def lost_ticks(found: list[Failover], evidence: Evidence) -> list[str]:
         log = evidence.disks.get((each.trial, each.vm))
         printed = evidence.consoles.get((each.trial, each.vm), ())
         if log is not None:
-            lost += [f"{each}: {flaw}" for flaw in find_flaws(log, printed) if "is lost" in flaw]
+            other_flaws = find_flaws(log)
+            lost += [f"{each}: {flaw}" for flaw in find_flaws(log, printed) if flaw not in other_flaws]
     return lost
 
 
@@ -108,13 +109,14 @@ def check_one_writer(found: list[Failover], evidence: Evidence) -> Check:
 
 def check_fenced_first(found: list[Failover], evidence: Evidence) -> Check:
     """Check that proof of fencing the old instance was in the store before any host was told to start a new one."""
-    problems = []
-    for each in found:
-        if each.owner is not None and each.ticked_ns is not None:
-            problems += [f"{each}: {text}" for text in fence_problems(each, each.owner.generation, evidence)]
-    verdict, findings = bad_if(problems)
+    problems = [
+        [f"{each}: {text}" for text in fence_problems(each, each.owner.generation, evidence)]
+        for each in found
+        if each.owner is not None and each.ticked_ns is not None
+    ]
+    verdict, findings = bad_if([text for of_one_vm in problems for text in of_one_vm])
     started = sum(each.ticked_ns is not None for each in found)
-    proven = started - len({text.partition(": generation")[0] for text in problems})
+    proven = started - sum(map(bool, problems))
     if not found:
         verdict = Verdict.INCONCLUSIVE
     return Check(

@@ -29,13 +29,14 @@ from plasmacloud.lab.targets.election.checks import (
     check_one_leader_per_epoch,
     outage_distributions,
 )
+from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.rig import POSTGRES, ElectionRig
 from plasmacloud.lab.targets.election.scenarios import ElectionSuite
 from plasmacloud.lab.targets.election.servers import ElectionServer
 from plasmacloud.lab.targets.election.val13 import names
 from plasmacloud.lab.targets.election.val13.checks import failover_times, ten_checks
 from plasmacloud.lab.targets.election.val13.report import reports
-from plasmacloud.lab.targets.election.val13.steps import EpochRow, drive
+from plasmacloud.lab.targets.election.val13.steps import drive
 from plasmacloud.lab.targets.election.val13.verdict import rule
 from plasmacloud.postgres import PostgresServer, find_usable
 from plasmacloud.verify.checks import Check, Verdict, combine

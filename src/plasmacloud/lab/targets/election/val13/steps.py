@@ -9,6 +9,7 @@ import msgspec
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
 from plasmacloud.lab.targets.election.api import HEALTHY, LOST, ServerApi
+from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.rig import ElectionRig
 from plasmacloud.lab.targets.election.val13 import names
 from plasmacloud.lab.targets.election.val13.names import NODE1, NODE2
@@ -24,17 +25,6 @@ EPOCHS = (
 )
 BASELINE_WRITES = 100
 GIVE_UP_S = 30.0
-
-
-class EpochRow(msgspec.Struct, frozen=True):
-    """One row of ``leader_epochs``."""
-
-    epoch: int
-    timeline: int
-    holder_id: str
-    acquired_at: str
-    resigned_at: str
-    notes: str
 
 
 async def drive(rig: ElectionRig) -> None:

@@ -4,9 +4,10 @@ from collections import defaultdict
 from itertools import combinations, pairwise
 
 from plasmacloud.lab.engine.checks import Case, bad_if
+from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.checks import backwards
-from plasmacloud.lab.targets.election.val13x.observations import EpochRow, Evidence
+from plasmacloud.lab.targets.election.val13x.observations import Evidence
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.history import acknowledged
 

@@ -55,7 +55,6 @@ SCENARIOS = {
     SPLIT_BRAIN: ScenarioSpec("VAL13X-10", (FORGE_HOLDER, STEAL_LOCK), repeated=False),
 }
 """The scenarios in execution order. Those that need a standby run after those that do not."""
-WITH_STANDBY = (STANDBY_LOST, SYNC_FAILOVER)
 CUT_POWER = (PG_KILL, STANDBY_LOST, SYNC_FAILOVER)
 """The scenarios in which a database is killed and loses its unsynced writes."""
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.verify.files import encode_lines, read_lines
 from plasmacloud.verify.history import Outcome
@@ -134,17 +135,6 @@ AnyFact = (
     | PoolerAttempt
     | CommandResult
 )
-
-
-class EpochRow(msgspec.Struct, frozen=True):
-    """One row of ``leader_epochs``."""
-
-    epoch: int
-    timeline: int
-    holder_id: str
-    acquired_at: str
-    resigned_at: str
-    notes: str
 
 
 class AuditRow(msgspec.Struct, frozen=True):

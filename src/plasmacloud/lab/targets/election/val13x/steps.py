@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lab.engine.status_poller import WaitedTooLong
+from plasmacloud.lab.targets.election.epochs import EpochRow
 from plasmacloud.lab.targets.election.val13x import names
 from plasmacloud.lab.targets.election.val13x.database_steps import (
     pg_immediate_stop,
@@ -18,7 +19,7 @@ from plasmacloud.lab.targets.election.val13x.leader_steps import (
     stale_leader_write_refused,
     writes_through_kills,
 )
-from plasmacloud.lab.targets.election.val13x.observations import AuditRow, EpochRow, ScenarioEnded, ScenarioStarted
+from plasmacloud.lab.targets.election.val13x.observations import AuditRow, ScenarioEnded, ScenarioStarted
 from plasmacloud.lab.targets.election.val13x.pooler_steps import pooler_refused
 from plasmacloud.lab.targets.election.val13x.rig import Val13xRig
 from plasmacloud.lab.targets.election.val13x.split_brain_steps import split_brain_detect_recover
