@@ -105,7 +105,7 @@ def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
     assert "rolling-upgrade is not run: the Git history of plasmacloud" in remark
     with pytest.raises(ConfigError, match="no release to upgrade from") as refused:
         planned(**asked)
-    assert "--released names it" in str(refused.value.hint)
+    assert "pass --released with" in str(refused.value.hint)
     with pytest.raises(ConfigError, match="neither a command nor a folder"):
         planned(**asked, released=tmp_path)
     (tmp_path / "src/plasmacloud").mkdir(parents=True)
