@@ -1,4 +1,4 @@
-"""Network addresses as flags and files name them."""
+"""Parsing and formatting of ``host:port`` addresses."""
 
 import ipaddress
 from typing import NamedTuple
@@ -17,18 +17,18 @@ class Address(NamedTuple):
 
     @property
     def url(self) -> str:
-        """The address as etcd clients write it."""
+        """The address as an ``http://`` URL."""
         return self.url_with("http")
 
     def url_with(self, scheme: str) -> str:
-        """The same behind another scheme: ``https``."""
+        """Return the address as a URL with the given scheme."""
         return f"{scheme}://{self}"
 
 
 def parse_address(text: str, *, what: str = "address") -> Address:
-    """Read ``host:port`` or ``[v6]:port``, also behind ``http://``, ``https://`` or ``tcp://``.
+    """Parse ``host:port`` or ``[v6]:port``, with an optional ``http://``, ``https://`` or ``tcp://`` prefix.
 
-    Raises `ConfigError` naming ``what``.
+    Raises `ConfigError`; its message calls the value ``what``.
     """
     rest = text.strip()
     for scheme in ("http://", "https://", "tcp://"):
@@ -43,12 +43,12 @@ def parse_address(text: str, *, what: str = "address") -> Address:
         raise ConfigError(f"{what} {text!r} is not of the form host:port", hint="for example 127.0.0.1:2379")
     port = int(port_text)
     if not 0 < port < 65536:
-        raise ConfigError(f"{what} {text!r} has an impossible port", hint="ports go from 1 to 65535")
+        raise ConfigError(f"{what} {text!r} has an invalid port", hint="ports go from 1 to 65535")
     return Address(host, port)
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach it."""
+    """Return whether ``host`` is a loopback address or ``localhost``."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -1,4 +1,4 @@
-"""Group commit: what is asked for while one batch is at work makes up the next one."""
+"""Group commit: items submitted while one batch is running form the next batch."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
@@ -9,9 +9,10 @@ Result = TypeVar("Result")
 
 
 class Batcher(Generic[Item, Result]):
-    """``work`` gets up to ``most`` items, and has a result or an exception for each.
+    """Runs ``work`` on batches of up to ``most`` items; ``work`` returns a result or an exception for each item.
 
-    What it raises goes to all who wait, also for a later batch: nobody sits out one timeout after another.
+    If ``work`` raises, all waiters get the exception, including those queued for later batches, so that they do not
+    wait through one timeout after another.
     """
 
     def __init__(self, work: Callable[[list[Item]], Awaitable[Sequence[Result | Exception]]], most: int) -> None:
@@ -21,10 +22,10 @@ class Batcher(Generic[Item, Result]):
         self._task: asyncio.Task[None] | None = None
 
     def submit(self, item: Item) -> asyncio.Future[Result]:
-        """Its batch begins after this call."""
+        """Queue an item for a batch that starts after this call, and return the future of its result."""
         if self._task is None:
             self._task = asyncio.create_task(self._run())
-        future: asyncio.Future[Result] = self._task.get_loop().create_future()  # to ask for the loop is a system call
+        future: asyncio.Future[Result] = self._task.get_loop().create_future()  # get_running_loop makes a syscall
         self._waiting.append((item, future))
         return future
 
@@ -33,7 +34,7 @@ class Batcher(Generic[Item, Result]):
             batch, self._waiting = self._waiting[: self._most], self._waiting[self._most :]
             try:
                 results = await self._work([item for item, _ in batch])
-            except Exception as error:  # noqa: BLE001 - handed on
+            except Exception as error:  # noqa: BLE001 - passed to the waiters
                 batch, self._waiting = batch + self._waiting, []
                 results = [error] * len(batch)
             for (_, future), result in zip(batch, results, strict=True):

@@ -1,7 +1,7 @@
-"""CRC-32 as zlib, gzip and Ethernet have it (polynomial 0xEDB88320), computed with the processor's vector instructions.
+"""Vectorized CRC-32 (polynomial 0xEDB88320, as in zlib, gzip and Ethernet).
 
-zlib-ng's, because the one of the system's zlib is table-driven: a record of 100 bytes takes it 150 ns and one of 4 KiB
-900 ns, this one 40 and 140, and every record is summed several times on its way.
+It comes from zlib-ng because the system's zlib is table-driven: 150 ns for 100 bytes and 900 ns for 4 KiB, against 40
+and 140 ns here. Every record is checksummed several times.
 """
 
 from zlib_ng.zlib_ng import crc32

@@ -1,13 +1,12 @@
-"""Hot modules as machine code, made by mypyc from the very sources that run without it.
+"""Optional mypyc builds of the hot modules.
 
-The Python sources are the only ones. ``./dev compile`` (`tools/compile_modules.py`) compiles those named in `MODULES`
-into a directory whose name ends with a hash of all sources that can have an influence; a process uses that directory
-only if the hash of the sources it finds is the same. So a changed source is never run as an old binary, and whoever
-compiles nothing notices nothing.
+``./dev compile`` (`tools/compile_modules.py`) compiles the modules in `MODULES` into a directory whose name ends with a
+hash of all sources that can affect them. A process uses that directory only if its own sources have the same hash, so a
+stale binary never runs. Without a build, the Python sources run.
 
-Node processes ask for the compiled modules, before they import any of them (`use_compiled`). Everything else runs the
-Python sources: tests and the simulator derive classes from them, which compiled ones would refuse. The environment
-variable ``PLASMA_COMPILED`` decides otherwise: 0, never; 1, or not at all.
+Node processes call `use_compiled` before importing any of these modules. Everything else runs the Python sources,
+because tests and the simulator subclass them and compiled classes do not allow that. ``PLASMA_COMPILED=0`` disables
+compiled modules; ``PLASMA_COMPILED=1`` requires them.
 """
 
 import importlib.util
@@ -23,38 +22,38 @@ from plasmacloud.base.errors import ConfigError
 VARIABLE = "PLASMA_COMPILED"
 
 MODULES: Mapping[str, str] = {
-    # name: why it is here
-    "plasmacloud.chainfire.replica.admission": "asked for every write",
+    # module: why it is compiled
+    "plasmacloud.chainfire.replica.admission": "checks every write",
     "plasmacloud.chainfire.replica.applier": "answers every write",
     "plasmacloud.chainfire.state.commands": "encodes and decodes every write, on every member",
     "plasmacloud.chainfire.replica.frames": "begins every message between members",
-    "plasmacloud.chainfire.replica.batching": "asked in every turn of the pump",
+    "plasmacloud.chainfire.replica.batching": "runs in every iteration of the replica loop",
     "plasmacloud.chainfire.replica.session_queue": "carries every write",
     "plasmacloud.chainfire.services.linearizable": "one object for every linearizable read",
     "plasmacloud.chainfire.mvcc.encoding": "encodes every record and every reply",
-    "plasmacloud.chainfire.mvcc.watch_index": "asked about every change, while anybody watches",
+    "plasmacloud.chainfire.mvcc.watch_index": "looked up for every change while there are watchers",
     "plasmacloud.chainfire.mvcc.key_index": "looked up by every read, changed by every write",
-    "plasmacloud.chainfire.mvcc.plain_txn": "takes most transactions apart, on every member",
+    "plasmacloud.chainfire.mvcc.plain_txn": "parses most transactions, on every member",
     "plasmacloud.chainfire.mvcc.range_query": "answers ranges",
     "plasmacloud.chainfire.mvcc.records": "holds every record",
     "plasmacloud.chainfire.mvcc.sharded_map": "holds the key index",
     "plasmacloud.chainfire.mvcc.store": "executes every request",
     "plasmacloud.chainfire.mvcc.txn": "executes transactions",
     "plasmacloud.chainfire.replica.proposals": "queues every write",
-    "plasmacloud.chainfire.replica.proposer": "makes entries of the writes",
+    "plasmacloud.chainfire.replica.proposer": "turns writes into log entries",
     "plasmacloud.chainfire.replica.reads": "queues every linearizable read",
-    "plasmacloud.chainfire.replica.replica": "the pump",
+    "plasmacloud.chainfire.replica.replica": "the replica loop",
     "plasmacloud.chainfire.services.kv": "the handlers of the requests",
     "plasmacloud.chainfire.state.state_machine": "executes every write, on every member",
-    "plasmacloud.chainfire.services.validate": "looks at every request",
-    "plasmacloud.chainfire.replica.waiters": "imported by the above: the types of who waits",
+    "plasmacloud.chainfire.services.validate": "validates every request",
+    "plasmacloud.chainfire.replica.waiters": "imported by the above: the waiter types",
     "plasmacloud.raft.codec": "every message between members",
-    "plasmacloud.raft.core": "every turn of the pump, as all of the consensus core",
+    "plasmacloud.raft.core": "every iteration of the replica loop",
     "plasmacloud.raft.election": "a base of `Raft`: a compiled class has compiled bases",
     "plasmacloud.raft.log": "every entry",
     "plasmacloud.raft.progress": "every append and its answer",
     "plasmacloud.raft.quorum": "every commit",
-    "plasmacloud.raft.raft": "every turn of the pump",
+    "plasmacloud.raft.raft": "every iteration of the replica loop",
     "plasmacloud.raft.reads": "every round of reads; a base of `Raft`",
     "plasmacloud.raft.replication": "every append; a base of `Raft`",
     "plasmacloud.raft.tracker": "every commit",
@@ -76,7 +75,7 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.rpc.server.request": "encodes every answer",
     "plasmacloud.rpc.server.connection": "begins every request",
     "plasmacloud.rpc.server.service": "one object for every request",
-    "plasmacloud.rpc.server.read_scheduler": "asked at every read of a socket",
+    "plasmacloud.rpc.server.read_scheduler": "consulted for every socket read",
     "plasmacloud.rpc.server.web_call": "derived from `Stream`, which is compiled",
     "plasmacloud.storage.entry_codec": "every entry, on every member",
     "plasmacloud.storage.record_store": "the types of the store",
@@ -85,8 +84,11 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.storage.wal_index": "every entry",
     "plasmacloud.storage.wal_writer": "every write of the log",
 }
-"""What is compiled. Not here: modules with `msgspec.Struct` classes (mypyc drops the keywords of a class statement),
-and what does not run once per request, per message or per entry."""
+"""The modules to compile.
+
+Modules with `msgspec.Struct` classes are excluded (mypyc drops class keywords), as is code that does not run once per
+request, message or entry.
+"""
 
 PACKAGES = ("base", "chainfire", "client", "raft", "rpc", "storage")
 """Packages that compiled modules import from: types and constants of theirs become part of the machine code."""
@@ -95,8 +97,8 @@ _ROOT = Path(__file__).parents[1]
 
 
 def sources_digest(root: Path = _ROOT) -> str:
-    """A hash over the sources that compiled modules are made from. ``root``: the directory of ``plasmacloud``."""
-    import hashlib  # not for processes that find nothing compiled
+    """Return a hash of the sources that affect compiled modules. ``root`` is the ``plasmacloud`` package directory."""
+    import hashlib  # imported late: unneeded when nothing is compiled
 
     digest = hashlib.sha256()
     files = [root / "__init__.py"]
@@ -110,17 +112,17 @@ def sources_digest(root: Path = _ROOT) -> str:
 
 
 def build_directory(root: Path = _ROOT) -> Path:
-    """Where the compiled modules of all versions of this source tree are."""
+    """Return the directory that holds all builds of this source tree."""
     return root.parents[1] / "build" / "compiled"
 
 
 def binary_directory(root: Path = _ROOT) -> Path:
-    """Where the compiled modules of the sources as they are now would be, for this interpreter."""
+    """Return the build directory for the current sources and interpreter."""
     return build_directory(root) / f"{sysconfig.get_config_var('SOABI')}-{sources_digest(root)}"
 
 
 def find_binaries(root: Path = _ROOT) -> dict[str, Path] | None:
-    """The file of each compiled module, and of the library that they share; None: not built, or not all of it."""
+    """Return the file of each compiled module and of their shared library, or None if the build is incomplete."""
     if not build_directory(root).is_dir():
         return None
     directory = binary_directory(root)
@@ -147,18 +149,19 @@ class _Finder:
 
 
 def will_compiled_be_used(environment: Mapping[str, str]) -> bool:
-    """Whether a node that is started in this environment uses compiled modules."""
+    """Return whether a node started with this environment will use compiled modules."""
     return environment.get(VARIABLE) != "0" and find_binaries() is not None
 
 
 def use_compiled(wanted: str | None, root: Path = _ROOT) -> bool:
-    """From now on import compiled modules where there are any; whether there are. Call before the first is imported.
+    """Import compiled modules from now on if they are built, and return whether they are.
 
-    ``wanted`` is the value of `VARIABLE`. Raises `ConfigError` when it asks for what there is not, or says nonsense.
-    All of them or none: a compiled module takes objects of others apart, and must be sure how they are put together.
+    Call this before any of them is imported. ``wanted`` is the value of `VARIABLE`; raises `ConfigError` if it is
+    invalid or requires a missing build. Either all modules are compiled or none, because each relies on the memory
+    layout of the others' objects.
     """
     if wanted not in (None, "", "0", "1"):
-        raise ConfigError(f"{VARIABLE} is {wanted!r}", hint="0: never use compiled modules; 1: always; unset: if built")
+        raise ConfigError(f"invalid {VARIABLE}: {wanted!r}", hint="use 0 (never), 1 (always) or unset it (if built)")
     if wanted == "0":
         return False
     loaded = sorted(MODULES.keys() & sys.modules.keys())

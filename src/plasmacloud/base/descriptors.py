@@ -1,13 +1,13 @@
-"""How many files and connections this process may have open.
+"""The limit on this process's open files and connections.
 
-Whoever uses the last descriptor of a member takes it from the member's log and from the other members. So the limit is
-raised as far as that is allowed, and clients get what is left beside a reserve.
+If clients used up a member's file descriptors, it could not write its log or reach its peers. So the limit is raised to
+the maximum, and clients get what remains after a reserve.
 """
 
 import resource
 
 _RESERVE = 256
-"""For the log, the state, the other members, snapshots, and connections that are being refused."""
+"""Descriptors reserved for the log, the state, peers, snapshots, and connections that are being refused."""
 
 
 def raise_descriptor_limit() -> int:
@@ -22,5 +22,5 @@ def raise_descriptor_limit() -> int:
 
 
 def connections_within(descriptors: int, wanted: int) -> int:
-    """How many connections of clients, at most ``wanted``, leave the process enough of so many descriptors."""
+    """Return how many client connections, at most ``wanted``, fit within a limit of ``descriptors``."""
     return max(1, min(wanted, descriptors - min(_RESERVE, descriptors // 2)))

@@ -17,8 +17,8 @@ class ExitCode(IntEnum):
     UNAVAILABLE = 5  # no endpoint answers, or the cluster has no quorum
     CONFIG = 6  # configuration or data directory refused
     STORAGE = 7  # disk full, failed fsync, corruption
-    UNREADABLE = 8  # a file that was given is not what it should be, or has nothing to judge
-    INCOMPLETE = 9  # done as far as possible; what is left is as it was
+    UNREADABLE = 8  # an input file is malformed, or contains nothing to check
+    INCOMPLETE = 9  # partly done; the rest is unchanged
     INTERRUPTED = 130  # stopped by the user
 
 
@@ -39,6 +39,6 @@ class ConfigError(PlasmaError):
 
 
 class StorageError(PlasmaError):
-    """The disk refused, or what it returned is not what was written."""
+    """A disk operation failed, or the data read back is corrupt."""
 
     exit_code = ExitCode.STORAGE

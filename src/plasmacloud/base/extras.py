@@ -1,4 +1,4 @@
-"""Parts of the distribution whose libraries are installed only when they are asked for."""
+"""Checks for optional dependencies (package extras)."""
 
 from importlib.util import find_spec
 
@@ -8,12 +8,12 @@ FLAREDB_MODULES = ("cramjam", "duckdb", "numba", "numpy", "opentelemetry", "prom
 
 
 def flaredb_problem() -> str | None:
-    """Why FlareDB cannot run here; None: it can."""
+    """Return why FlareDB cannot run in this environment, or None if it can."""
     missing = [name for name in FLAREDB_MODULES if find_spec(name) is None]
-    return f"FlareDB needs {missing[0]} and the rest of its extra" if missing else None
+    return f"FlareDB needs {missing[0]} and its other optional dependencies" if missing else None
 
 
 def need_flaredb() -> None:
-    """Raises `ConfigError` if it cannot."""
+    """Raise `ConfigError` unless FlareDB's dependencies are installed."""
     if problem := flaredb_problem():
         raise ConfigError(problem, hint="in a checkout: pip install '.[flaredb]'")

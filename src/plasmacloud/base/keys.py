@@ -8,37 +8,38 @@ Key = bytes | str
 """A key or a value: text is encoded as UTF-8."""
 
 TO_THE_END = b"\0"
-"""The range end that means: no end."""
+"""The range end that means "through the last key"."""
 
 FIRST_KEY = b"\0"
 """The smallest key there can be: keys are not empty."""
 
 
 def encode(text: Key) -> bytes:
-    """Bytes of a key or value."""
+    """Return a key or value as bytes."""
     return text.encode() if isinstance(text, str) else text
 
 
 def prefix_end(prefix: Key) -> bytes:
-    """End of the range of all keys that start with ``prefix``; `TO_THE_END` when no key lies behind them.
+    """Return the end of the range of keys that start with ``prefix``, or `TO_THE_END` if no key follows them.
 
-    It is the prefix with its last byte that is not 0xff raised by one, and cut there.
+    The end is the prefix cut after its last byte that is not 0xff, with that byte incremented.
     """
     head = encode(prefix).rstrip(b"\xff")
     return head[:-1] + bytes((head[-1] + 1,)) if head else TO_THE_END
 
 
 def after(key: bytes) -> bytes:
-    """The smallest key greater than ``key``."""
+    """Return the smallest key greater than ``key``."""
     return key + b"\0"
 
 
 def key_range(
     key: Key, *, range_end: Key | None = None, prefix: bool = False, from_key: bool = False
 ) -> tuple[bytes, bytes]:
-    """(start, end) in the encoding of the API. Give at most one of the three; none of them: the one key.
+    """Return (start, end) in the etcd API's encoding.
 
-    An empty prefix, or an empty key with ``from_key``, is the whole key space.
+    Pass at most one of ``range_end``, ``prefix`` and ``from_key``; with none, the range is the single key. An empty
+    prefix, or an empty key with ``from_key``, selects the whole key space.
     """
     if (range_end is not None) + prefix + from_key > 1:
         raise ValueError("range_end, prefix and from_key exclude each other")

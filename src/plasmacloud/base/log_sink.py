@@ -1,10 +1,10 @@
-"""Where log lines go: a place that may be full, closed, gone, or not read by anybody.
+"""Non-blocking log output to a destination that may be full, closed or unread.
 
-A line that cannot be written at once is lost and counted. Nothing waits for it and nothing is raised, since a server
-that serves matters more than its log. When lines can be written again, the first one says how many are missing.
+A line that cannot be written immediately is dropped and counted. Writing never blocks or raises, because serving
+requests matters more than logging. When output resumes, the first line reports how many were dropped.
 
-Waiting is avoided by a description of our own of the same pipe or terminal, opened anew without blocking: the flag of
-an inherited one would change it for everybody who shares it.
+A pipe or terminal is reopened with O_NONBLOCK, since setting that flag on the inherited file description would affect
+every process that shares it.
 """
 
 import io
@@ -17,31 +17,30 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol, TextIO
 
-_AT_ONCE_BYTES = select.PIPE_BUF  # of a pipe that can be written to: so much does not block
+_AT_ONCE_BYTES = select.PIPE_BUF  # a writable pipe accepts this much without blocking
 
 
 class Lines(Protocol):
-    """Takes finished lines, without their line break."""
+    """A sink for complete log lines, given without a line break."""
 
     def write_line(self, line: str) -> None:
-        """Write it, or lose it. Raises nothing, and does not wait."""
+        """Write the line or drop it. Never blocks or raises."""
 
 
 class StreamLines:
-    """Lines to a text stream of this process, such as a file that the lab has opened."""
+    """Writes log lines to a text stream, such as a file that the lab has opened."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
 
     def write_line(self, line: str) -> None:
-        """See `Lines.write_line`."""
         with suppress(OSError, ValueError):  # ValueError: it was closed
             self._stream.write(f"{line}\n")
             self._stream.flush()
 
 
 class DescriptorLines:
-    """Lines to a file descriptor. ``missing``: makes the line that tells how many were lost before it."""
+    """Writes log lines to a file descriptor. ``missing`` builds the line that reports dropped lines."""
 
     def __init__(self, descriptor: int, missing: Callable[[int], str]) -> None:
         self._missing = missing
@@ -50,7 +49,6 @@ class DescriptorLines:
         self._write = _writer(descriptor)
 
     def write_line(self, line: str) -> None:
-        """See `Lines.write_line`."""
         if self._lost and self._put(self._missing(self._lost)):
             self._lost = 0
         if self._lost or not self._put(line):
@@ -70,8 +68,7 @@ class DescriptorLines:
 
 
 class _StandardError(io.TextIOBase):
-    """In place of ``sys.stderr``: what others write there, such as a traceback or the last message of a command, goes
-    the way of the log, and holds nothing up either."""
+    """A replacement for ``sys.stderr`` that sends other output, such as tracebacks, through the non-blocking log."""
 
     def __init__(self, lines: Lines, replaced: TextIO) -> None:
         super().__init__()
@@ -96,9 +93,9 @@ class _StandardError(io.TextIOBase):
 
 
 def standard_error(missing: Callable[[int], str]) -> Lines:
-    """The log of a server. Whatever stands in for the descriptor in this process (a test's stream) is respected."""
+    """Return the log sink for a server's stderr, honoring a replaced ``sys.stderr`` such as a test's stream."""
     _occupy_standard_descriptors()
-    if sys.stderr is None:  # it was closed at the start, and leads nowhere now
+    if sys.stderr is None:  # closed at startup; now points to /dev/null
         sys.stderr = open(2, "w", closefd=False)  # noqa: SIM115 - as long as the process lives
     try:
         descriptor = sys.stderr.fileno()
@@ -110,7 +107,7 @@ def standard_error(missing: Callable[[int], str]) -> Lines:
 
 
 def _occupy_standard_descriptors() -> None:
-    """A process that was started with them closed would give their numbers to its next files, and log into one."""
+    """Open /dev/null on closed descriptors 0 to 2, so that the log cannot end up in a file opened later."""
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)
@@ -119,9 +116,9 @@ def _occupy_standard_descriptors() -> None:
 
 
 def _writer(descriptor: int) -> Callable[[bytes], int]:
-    """What writes some of the bytes and returns how many. Raises OSError at once where it would have to wait."""
+    """Return a non-blocking write function for the descriptor. It raises `OSError` instead of waiting."""
     mode = os.fstat(descriptor).st_mode
-    if stat.S_ISSOCK(mode):  # as systemd gives it
+    if stat.S_ISSOCK(mode):  # systemd's journal
         channel = socket.socket(fileno=os.dup(descriptor))
         return lambda data: channel.send(data, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
     if not stat.S_ISFIFO(mode) and not os.isatty(descriptor):

@@ -1,8 +1,7 @@
-"""Structured logs: an event in words, and its facts as keys.
+"""Structured logging: an event message with key-value fields.
 
-A server logs to stderr, one event a line, as ``text`` for people or ``json`` for machines. Times are wall-clock UTC
-with microseconds: they are evidence, nothing decides on them. A line that cannot be written is lost, and nothing else
-(`log_sink`).
+A server logs to stderr, one event per line, as ``text`` or ``json``. Timestamps are wall-clock UTC with microseconds;
+no decision depends on them. A line that cannot be written is dropped (`log_sink`).
 """
 
 import sys
@@ -22,7 +21,7 @@ Facts = dict[str, Any]
 
 
 class _Log:
-    """Where the events of this process go. Until it is configured: warnings, to standard error as it is then."""
+    """The process-wide log configuration. By default, warnings and errors go to the current ``sys.stderr``."""
 
     def __init__(self) -> None:
         self.least = LEVELS["warning"]
@@ -55,18 +54,18 @@ def configure_logging(level: str = "info", format: str = "text", stream: TextIO 
 
 
 def on_memory_error(call: Callable[[], None]) -> None:
-    """Whoever catches any exception logs it: so this hears of a `MemoryError` that would be taken for a defect."""
+    """Register a callback for any logged `MemoryError`, which a catch-all handler would otherwise treat as a bug."""
     _log.out_of_memory = call
 
 
 def silence_logging() -> None:
-    """From now on this process says nothing: what runs in it is simulated."""
+    """Disable all logging in this process, for simulation runs."""
     _log.least = _NOTHING
 
 
 @contextmanager
 def kept_events() -> Iterator[list[Facts]]:
-    """Everything that is logged meanwhile, in a list and nowhere else; then it is as before."""
+    """Capture all log events in a list instead of writing them, for the duration of the block."""
     before = _log.least, _log.take
     events: list[Facts] = []
     _log.least, _log.take = 0, events.append
@@ -83,19 +82,19 @@ class Logger:
         self._component = component
 
     def debug(self, event: str, **facts: object) -> None:
-        """For whoever looks for a defect."""
+        """Log a detail for debugging."""
         self._write("debug", event, facts)
 
     def info(self, event: str, **facts: object) -> None:
-        """What an operator wants to read afterwards."""
+        """Log an event of interest to operators."""
         self._write("info", event, facts)
 
     def warning(self, event: str, **facts: object) -> None:
-        """Something is not as it should be, and the process copes."""
+        """Log a problem that the process can handle."""
         self._write("warning", event, facts)
 
     def error(self, event: str, **facts: object) -> None:
-        """Something failed for good. ``exc_info`` adds a traceback."""
+        """Log a permanent failure. ``exc_info`` adds a traceback."""
         self._write("error", event, facts)
 
     def _write(self, level: str, event: str, facts: Facts) -> None:
@@ -106,12 +105,12 @@ class Logger:
             if trace:
                 facts["exception"] = trace
             _log.take(_timed({"component": self._component, **facts, "event": event}, level))
-        except MemoryError:  # the line is lost, and not what its writer does next
+        except MemoryError:  # drop the line, but let the caller continue
             _log.out_of_memory()
 
 
 def get_logger(component: str) -> Logger:
-    """A logger whose lines name their component."""
+    """Return a logger that labels its lines with ``component``."""
     return Logger(component)
 
 
@@ -121,7 +120,7 @@ def _timed(facts: Facts, level: str) -> Facts:
 
 
 def _traceback(error: object) -> str:
-    """Of an exception, or of the one that is being handled where ``error`` is True."""
+    """Format the traceback of ``error``, or of the current exception if ``error`` is True."""
     if error is True:
         error = sys.exc_info()[1]
     elif isinstance(error, tuple):
@@ -161,7 +160,7 @@ def _text_value(value: object) -> str:
 
 
 def _escaped(character: str) -> str:
-    """As between quotation marks: what controls a terminal, or ends the line, is written out."""
+    """Escape a character for a quoted value, including control characters and line breaks."""
     if character in '\\"':
         return f"\\{character}"
     return character if character.isprintable() else character.encode("unicode_escape").decode()

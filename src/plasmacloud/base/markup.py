@@ -1,11 +1,10 @@
-"""HTML and SVG from Python calls: every text is escaped, because it is not marked as anything else.
+"""An HTML and SVG builder that escapes text by default.
 
-`el` returns `Markup`; whatever is a plain string when it becomes a child or an attribute is data, and is escaped. So
-text that a server wrote into its log can be shown as it is and never becomes part of the page. Concatenating `Markup`
-with a string gives a plain string again: a mistake shows as visible tags, not as a hole.
+`el` returns `Markup`; any plain string used as a child or attribute is escaped, so server log text can be shown safely.
+Concatenating `Markup` with a string gives a plain string, so a mistake shows as visible tags instead of allowing
+injection.
 
-Characters that a reader cannot see, or that change what a reader sees (controls, direction overrides), are replaced by
-visible ones.
+Invisible and misleading characters (controls, direction overrides) are replaced by visible ones.
 """
 
 import html
@@ -32,29 +31,32 @@ Child = Any
 
 
 def trusted(text: str) -> Markup:
-    """Our own constant text, taken as it is. Never for anything that was observed."""
+    """Mark a constant as markup without escaping it. Never use this for external data."""
     return Markup(text)
 
 
 def visible(text: str) -> str:
-    """The text with everything that cannot be seen made visible."""
+    """Replace invisible characters with visible ones."""
     return _SURROGATE.sub("\ufffd", text.translate(_VISIBLE))
 
 
 def escape(text: str) -> Markup:
-    """Data as text, safe in an element and in a quoted attribute."""
+    """Escape text for use in an element or a quoted attribute."""
     return Markup(html.escape(visible(text), quote=True))
 
 
 def number(value: float) -> str:
-    """A coordinate: one decimal is a tenth of a pixel."""
+    """Format a pixel coordinate with at most one decimal."""
     text = f"{value:.1f}"
     return "0" if text == "-0.0" else text.removesuffix(".0")
 
 
 def el(tag: str, *children: Child, **attributes: object) -> Markup:
-    """One element. A trailing underscore of an attribute's name is dropped, others become hyphens; None and False leave
-    the attribute out."""
+    """Build an element.
+
+    In attribute names, a trailing underscore is dropped and other underscores become hyphens. A value of None or False
+    omits the attribute.
+    """
     assert _NAME.fullmatch(tag), tag
     parts = [f"<{tag}"]
     for raw, value in attributes.items():
@@ -79,7 +81,7 @@ def _attribute(value: object) -> str:
 
 
 def join(children: Child, between: str = "") -> Markup:
-    """All children one after the other."""
+    """Concatenate the children, escaping plain text."""
     return Markup(escape(between).join(_flatten(children)))
 
 
@@ -98,5 +100,5 @@ def _flatten(child: Child) -> Iterable[str]:
 
 
 def hidden(text: str) -> Markup:
-    """Text for those who listen to the page."""
+    """Return text that only screen readers present."""
     return el("span", text, class_="vh")

@@ -1,8 +1,8 @@
-"""Numbers for Prometheus: histograms cheap enough for a hot path, and everything else read when somebody asks.
+"""Prometheus metrics, collected at scrape time.
 
-Counters and gauges live where they are made, as plain attributes; a *collector* turns them into metric families at the
-moment of the scrape. So measuring costs an addition, and nothing is counted twice. Text format and process metrics are
-the `prometheus_client` library's, which is loaded for the first scrape: a member that starts has other things to do.
+Counters and gauges are plain attributes of the objects that update them; a *collector* turns them into metric families
+during a scrape, so recording costs one addition. `prometheus_client` provides the text format and process metrics, and
+is imported at the first scrape to keep startup fast.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def latency_family(name: str, documentation: str, latencies: LatencyHistogram) -> Metric:
-    """A histogram as a metric family."""
+    """Convert a histogram to a Prometheus metric family."""
     from prometheus_client.core import HistogramMetricFamily
 
     return HistogramMetricFamily(name, documentation, buckets=latencies.buckets(), sum_value=latencies.sum_s)
 
 
 class _Collected:
-    """What the library calls a collector."""
+    """Adapts a function to the collector interface of `prometheus_client`."""
 
     def __init__(self, collect: Callable[[], Iterable[Metric]]) -> None:
         self.collect = collect
 
 
 class Metrics:
-    """What one process shows: its own numbers and those of the collectors."""
+    """The metrics that one process exports: process metrics and those of its collectors."""
 
     def __init__(self, *collectors: Callable[[], Iterable[Metric]]) -> None:
         """Each collector is called at every scrape, on the thread that renders."""
@@ -42,18 +42,18 @@ class Metrics:
         self._registry: CollectorRegistry | None = None
 
     def render(self) -> bytes:
-        """The text of this moment; its type is `CONTENT_TYPE`."""
+        """Return the current metrics in the text format `CONTENT_TYPE`."""
         from prometheus_client import generate_latest
 
         return generate_latest(self._registry or self.load())
 
     @property
     def loaded(self) -> bool:
-        """Whether `render` has nothing to load any more."""
+        """Whether the registry has been built."""
         return self._registry is not None
 
     def load(self) -> CollectorRegistry:
-        """What the first scrape needs: some 30 ms, which a server spends on another thread than its own."""
+        """Build the registry. This takes about 30 ms, so servers call it off the event loop's thread."""
         from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector
 
         registry = CollectorRegistry(auto_describe=False)

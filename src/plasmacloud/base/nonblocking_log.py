@@ -12,7 +12,7 @@ _MAX_WAITING = 10_000
 
 
 class NonBlockingLog:
-    """Give it to `configure_logging` in place of the stream."""
+    """A stream wrapper for `configure_logging` that writes on a background thread."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -22,7 +22,7 @@ class NonBlockingLog:
         self._thread.start()
 
     def write(self, text: str) -> int:
-        """Never blocks, never fails."""
+        """Queue the text, or drop it if the queue is full."""
         try:
             self._waiting.put_nowait(text)
         except queue.Full:
@@ -30,10 +30,10 @@ class NonBlockingLog:
         return len(text)
 
     def flush(self) -> None:
-        """Nothing: every line is flushed when it is written."""
+        """Do nothing: the writer thread flushes every line."""
 
     def close(self, timeout_s: float = 1.0) -> None:
-        """Write what is waiting, as far as that goes."""
+        """Try to write the queued lines, waiting up to ``timeout_s`` per step."""
         try:
             self._waiting.put(None, timeout=timeout_s)
         except queue.Full:

@@ -1,12 +1,12 @@
-"""A cluster's own certificate authority: small enough to read, and enough for mutual TLS between its machines.
+"""A minimal certificate authority (CA) for mutual TLS within a cluster.
 
-One directory holds everything: ``ca.crt`` and ``ca.key``, and for every holder ``NAME.crt`` and ``NAME.key``. The
-authority's key signs certificates and nothing else, so that directory belongs on one safe machine; a member needs
-``ca.crt`` and its own two files. Keys are ECDSA on P-256, written once with mode 0600, never printed.
+One directory holds ``ca.crt`` and ``ca.key``, and ``NAME.crt`` and ``NAME.key`` for each subject. The CA key only signs
+certificates, so that directory belongs on one secure machine; a member needs only ``ca.crt`` and its own two files.
+Keys are ECDSA P-256, written once with mode 0600, and never printed.
 
-A certificate names its holder twice: as the subject's common name, by which servers and operators know it, and as
-subject alternative names, which are the addresses that clients dial (RFC 9525). It may be used by servers and clients
-alike, because a member is both; ``client_only`` leaves the server's part out.
+The common name identifies the holder to servers and operators; the subject alternative names are the addresses that
+clients dial (RFC 9525). Certificates allow both server and client authentication, because a member is both, unless
+``client_only`` is set.
 """
 
 import contextlib
@@ -37,7 +37,7 @@ _HOST = re.compile(r"(?=.{1,253}\Z)(?!.*\.\.)(?:\*\.)?[A-Za-z0-9](?:[A-Za-z0-9.-
 
 
 class Certificate(NamedTuple):
-    """What a person wants to know about a certificate. Times are UTC. ``server``, ``client``: who may use it."""
+    """A summary of a certificate. Times are UTC; ``server`` and ``client`` are its allowed uses."""
 
     path: Path
     name: str
@@ -51,19 +51,19 @@ class Certificate(NamedTuple):
     client: bool
 
     def days_left(self, now: datetime) -> float:
-        """Days until it expires; negative afterwards."""
+        """Return the days until expiry, negative once expired."""
         return (self.not_after - now) / timedelta(days=1)
 
 
 def init_authority(directory: Path, *, name: str = "PlasmaCloud", days: int = DEFAULT_AUTHORITY_DAYS) -> Certificate:
-    """Make a new authority. Raises `ConfigError` when the directory already has one, or cannot be written."""
+    """Create a CA. Raises `ConfigError` if the directory already has one or cannot be written."""
     _check_days(days)
     certificate_file, key_file = _files(directory, AUTHORITY)
     for file in (certificate_file, key_file):
         if file.exists():
             raise ConfigError(
-                f"{file} exists: a new authority would make every certificate of the old one worthless",
-                hint="use it (plasma pki issue), or name another directory",
+                f"{file} exists: a new CA would invalidate every certificate of the existing one",
+                hint="use the existing CA (plasma pki issue), or choose another directory",
             )
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{name} CA")])
@@ -99,17 +99,17 @@ def issue(
     _check_days(days)
     if not _NAME.fullmatch(name) or name == AUTHORITY:
         raise ConfigError(
-            f"{name!r} cannot name a certificate",
+            f"{name!r} is not a valid certificate name",
             hint="use up to 64 letters, digits, '.', '_' and '-', such as the member's name",
         )
     if not hosts and not client_only:
         raise ConfigError(
-            f"no address for {name}: clients could not check that they reached it",
-            hint="name every address under which it is dialled, such as --host 10.0.0.1 --host n1.example; or --client",
+            f"no address for {name}: clients could not verify the server's identity",
+            hint="list every address that clients use, such as --host 10.0.0.1 --host n1.example, or pass --client",
         )
     certificate_file, key_file = _files(directory, name)
     if not replace and (certificate_file.exists() or key_file.exists()):
-        raise ConfigError(f"{name} already has a certificate in {directory}", hint="--renew replaces it")
+        raise ConfigError(f"{name} already has a certificate in {directory}", hint="pass --renew to replace it")
     key = ec.generate_private_key(ec.SECP256R1())
     certificate = _sign(directory, name, key.public_key(), hosts, days=days, client_only=client_only)
     with _writing(directory):
@@ -119,9 +119,9 @@ def issue(
 
 
 def request_certificate(directory: Path, name: str) -> bytes:
-    """A signing request (PKCS #10, PEM) for the key of ``name``, which is made if it is missing and stays here.
+    """Return a signing request (PKCS #10, PEM) for the key of ``name``.
 
-    Asked again, it is for the same key. Raises `ConfigError`.
+    The key is created if missing, reused by later calls, and never leaves the directory. Raises `ConfigError`.
     """
     key_file = _files(directory, name)[1]
     with _writing(directory):
@@ -134,14 +134,14 @@ def request_certificate(directory: Path, name: str) -> bytes:
 
 
 class Requested(NamedTuple):
-    """Whose a signing request is. ``key``: SHA-256 of the public key, which tells one machine from another."""
+    """The subject of a signing request. ``key`` is the SHA-256 of its public key, which identifies the machine."""
 
     name: str
     key: str
 
 
 def read_request(request: bytes) -> Requested:
-    """Of a signing request whose sender has the key. Raises `ConfigError`."""
+    """Verify a signing request's signature and return its subject. Raises `ConfigError`."""
     asked = _load_request(request)
     names = asked.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     form = serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
@@ -150,16 +150,16 @@ def read_request(request: bytes) -> Requested:
 
 
 def sign_request(directory: Path, request: bytes, hosts: Sequence[str], *, days: int = DEFAULT_DAYS) -> bytes:
-    """The certificate (PEM) that a request asks for, valid for ``hosts``. Nothing is written. Raises `ConfigError`."""
+    """Sign a request and return the PEM certificate for ``hosts``, without writing it. Raises `ConfigError`."""
     key = _load_request(request).public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey):
-        raise ConfigError("the request is for a key of another kind than ECDSA")
+        raise ConfigError("the signing request is not for an ECDSA key")
     made = _sign(directory, read_request(request).name, key, hosts, days=days)
     return made.public_bytes(serialization.Encoding.PEM)
 
 
 def install(directory: Path, name: str, certificate: bytes) -> Certificate:
-    """Put a certificate (PEM) beside the key that it was made for, or a new authority's. Raises `ConfigError`."""
+    """Store a PEM certificate next to its key, or store a new CA certificate. Raises `ConfigError`."""
     file = _files(directory, name)[0]
     with _writing(directory):
         _write(file, certificate, secret=False)
@@ -167,25 +167,25 @@ def install(directory: Path, name: str, certificate: bytes) -> Certificate:
 
 
 def install_authority_key(directory: Path, key: bytes) -> None:
-    """Put the authority's key (PEM) beside its certificate: this machine can sign from now on. Raises `ConfigError`."""
+    """Store the CA's PEM key next to its certificate, so that this machine can sign. Raises `ConfigError`."""
     with _writing(directory):
         _write(_files(directory, AUTHORITY)[1], key, secret=True)
     _load_authority(directory)
 
 
 def fingerprint(certificate: bytes) -> bytes:
-    """SHA-256 of a PEM certificate, as every tool shows it. Raises `ConfigError`."""
+    """Return the SHA-256 fingerprint of a PEM certificate. Raises `ConfigError`."""
     try:
         return x509.load_pem_x509_certificate(certificate).fingerprint(hashes.SHA256())
     except ValueError as error:
-        raise ConfigError("that is not a PEM certificate") from error
+        raise ConfigError("the data is not a PEM certificate") from error
 
 
 def _load_request(request: bytes) -> x509.CertificateSigningRequest:
     try:
         asked = x509.load_pem_x509_csr(request)
     except ValueError as error:
-        raise ConfigError("that is not a signing request in PEM") from error
+        raise ConfigError("the data is not a PEM signing request") from error
     if not asked.is_signature_valid:
         raise ConfigError("the signing request is not signed with its own key")
     return asked
@@ -200,12 +200,12 @@ def _sign(
     days: int,
     client_only: bool = False,
 ) -> x509.Certificate:
-    """A certificate of the authority in ``directory``."""
+    """Issue a certificate from the CA in ``directory``."""
     authority, authority_key = _load_authority(directory)
     if datetime.now(UTC) + timedelta(days=days) > authority.not_valid_after_utc:
         raise ConfigError(
-            f"{days} days are longer than the authority itself is valid (until {authority.not_valid_after_utc:%F})",
-            hint="use fewer --days, or make a new authority in another directory",
+            f"a certificate for {days} days would outlive the CA (valid until {authority.not_valid_after_utc:%F})",
+            hint="use fewer --days, or create a new CA in another directory",
         )
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH] if client_only else [
         ExtendedKeyUsageOID.SERVER_AUTH,
@@ -232,7 +232,7 @@ def read_certificate(file: Path) -> Certificate:
 
 
 class Holder(NamedTuple):
-    """Who shows a certificate, and as what it may be used."""
+    """The common name and allowed uses of a peer's certificate."""
 
     name: str
     server: bool
@@ -240,9 +240,9 @@ class Holder(NamedTuple):
 
 
 def read_holder(der: bytes) -> Holder:
-    """Of a certificate as TLS hands it over, which has checked it. Raises ValueError when it is none.
+    """Return the holder of a DER certificate that TLS has already verified. Raises `ValueError` if it is malformed.
 
-    Without the extension that names them, all uses are allowed (RFC 5280, 4.2.1.12).
+    Without the extended key usage extension, all uses are allowed (RFC 5280, 4.2.1.12).
     """
     certificate = x509.load_der_x509_certificate(der)
     names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
@@ -258,7 +258,7 @@ def _uses(certificate: x509.Certificate) -> tuple[bool, bool]:
 
 
 def list_certificates(directory: Path) -> list[Certificate]:
-    """All certificates of a directory, the authority first. Raises `ConfigError`."""
+    """Return all certificates in a directory, the CA's first. Raises `ConfigError`."""
     try:
         files = sorted(directory.glob("*.crt"))
     except OSError as error:
@@ -270,7 +270,7 @@ def list_certificates(directory: Path) -> list[Certificate]:
 
 
 def verify_issued(directory: Path, certificate: Certificate) -> bool:
-    """Whether the directory's authority signed it. Raises `ConfigError`."""
+    """Return whether the directory's CA signed the certificate. Raises `ConfigError`."""
     authority = _load_certificate(_files(directory, AUTHORITY)[0])
     try:
         _load_certificate(certificate.path).verify_directly_issued_by(authority)
@@ -332,7 +332,7 @@ def _general_name(host: str) -> x509.GeneralName:
 def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     certificate_file, key_file = _files(directory, AUTHORITY)
     certificate = _load_certificate(certificate_file)
-    key = _load_key(key_file, hint="only a machine with the authority's key can sign")
+    key = _load_key(key_file, hint="only a machine with the CA's key can sign certificates")
     if key.public_key() != certificate.public_key():
         raise ConfigError(f"{key_file} is not the key of {certificate_file}")
     return certificate, key
@@ -346,7 +346,7 @@ def _load_key(file: Path, hint: str | None = None) -> ec.EllipticCurvePrivateKey
     except (ValueError, TypeError) as error:
         raise ConfigError(f"{file} is not an unencrypted PEM key") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ConfigError(f"{file} is no ECDSA key")
+        raise ConfigError(f"{file} is not an ECDSA key")
     return key
 
 
@@ -401,7 +401,7 @@ def _writing(directory: Path) -> Iterator[None]:
 
 
 def _write(file: Path, content: bytes, *, secret: bool) -> None:
-    """Replace the file as a whole; it never exists with half its content or with a wider mode."""
+    """Replace the file atomically, so that it never has partial content or a wider mode."""
     new = file.with_name(file.name + ".new")
     new.unlink(missing_ok=True)
     fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600 if secret else 0o644)

@@ -1,7 +1,7 @@
-"""Waits of less than a millisecond.
+"""Sub-millisecond timers.
 
-libuv counts in milliseconds, and so uvloop turns a wait of 0.2 ms into none at all. The kernel's timers are exact to
-some microseconds: a ``timerfd`` is one more descriptor that the loop listens to.
+libuv counts in milliseconds, so uvloop rounds a wait of 0.2 ms down to zero. A ``timerfd`` polled by the event loop is
+accurate to a few microseconds.
 """
 
 import asyncio
@@ -21,20 +21,20 @@ log = get_logger("base")
 
 
 class Alarm(Protocol):
-    """One timer that is used again and again."""
+    """A reusable one-shot timer."""
 
     def set(self, delay_s: float) -> None:
-        """Ring once, so many seconds from now, instead of whatever was set before."""
+        """Fire once after ``delay_s`` seconds, replacing any earlier setting."""
 
     def cancel(self) -> None:
-        """Do not ring."""
+        """Disarm the timer."""
 
     def close(self) -> None:
-        """Never ring again; idempotent."""
+        """Release the timer. Idempotent."""
 
 
 AlarmFactory: TypeAlias = Callable[[Callable[[], None]], Alarm]
-"""Makes an alarm of the running loop that calls this when it rings."""
+"""A factory that creates an `Alarm` on the running loop from its callback."""
 
 
 class LoopAlarm:
@@ -59,7 +59,7 @@ class LoopAlarm:
 
 
 class KernelAlarm:
-    """An `Alarm` of the kernel's. Raises `OSError` where there are none."""
+    """An `Alarm` based on ``timerfd``. Raises `OSError` if that is unavailable."""
 
     def __init__(self, ring: Callable[[], None]) -> None:
         self._ring = ring
@@ -89,7 +89,7 @@ class KernelAlarm:
             os.close(fd)
 
     def _arm(self, seconds: int, nanoseconds: int) -> bool:
-        """False: the kernel refused."""
+        """Set the timerfd, and return False if the kernel refuses."""
         if self._fd < 0:
             return True  # closed: nobody waits
         return bool(self._settime(self._fd, 0, _ITIMERSPEC.pack(0, 0, seconds, nanoseconds), None) == 0)
@@ -98,14 +98,14 @@ class KernelAlarm:
         try:
             os.read(self._fd, _EXPIRIES_BYTES)
         except BlockingIOError:
-            return  # cancelled, or set anew, after the loop had seen it
+            return  # cancelled or rearmed after the loop saw it fire
         self._ring()
 
 
 def best_alarm(ring: Callable[[], None]) -> Alarm:
-    """The kernel's where there is one, else the loop's."""
+    """Return a `KernelAlarm` if possible, otherwise a `LoopAlarm`."""
     try:
         return KernelAlarm(ring)
     except OSError as error:
-        log.debug("no exact timers", error=str(error))
+        log.debug("timerfd is unavailable; using millisecond timers", error=str(error))
         return LoopAlarm(ring)

@@ -1,4 +1,4 @@
-"""Text that others wrote, made fit to be shown: a server's output, a key, the name of a file."""
+"""Escaping of untrusted text for display, such as server output, keys and file names."""
 
 import re
 
@@ -6,5 +6,5 @@ _COMMANDS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\u
 
 
 def without_commands(text: str) -> str:
-    """With everything escaped that a terminal does not show but obeys, and that XML refuses; not lines and tabs."""
+    """Escape terminal control characters and characters that XML forbids. Newlines and tabs are kept."""
     return _COMMANDS.sub(lambda match: match[0].encode("unicode_escape").decode("ascii"), text)

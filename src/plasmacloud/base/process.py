@@ -1,4 +1,4 @@
-"""Child processes that are always ours to stop.
+"""Supervision of child processes.
 
 `plasma up`, the lab and the tests start servers. Each child has its own log file, dies with its parent, and is only
 ever signalled through the PID it was started with, while that child has not been reaped: a reused PID is never hit.
@@ -25,12 +25,13 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class ProcessError(PlasmaError):
-    """A child could not be started, or did not do what it was told in time."""
+    """A child process could not be started or signalled, or did not exit in time."""
 
 
 class AdoptedChild:
-    """A child that this process has had since before it began to run this program. As much of `subprocess.Popen` as is
-    needed here. ``returncode``: it has ended, and was reaped.
+    """A child inherited across ``exec``, with the needed subset of `subprocess.Popen`'s interface.
+
+    Pass ``returncode`` if the child has already exited and been reaped.
     """
 
     def __init__(self, pid: int, returncode: int | None) -> None:
@@ -38,7 +39,7 @@ class AdoptedChild:
         self.returncode = returncode
 
     def poll(self) -> int | None:
-        """Exit status, if it has ended."""
+        """Return the exit status, or None if the child is still running."""
         if self.returncode is None:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             if pid:
@@ -46,7 +47,7 @@ class AdoptedChild:
         return self.returncode
 
     def wait(self, timeout: float) -> int:
-        """Raises `subprocess.TimeoutExpired`."""
+        """Wait for the child and return its exit status. Raises `subprocess.TimeoutExpired`."""
         deadline = time.monotonic() + timeout
         while (status := self.poll()) is None:
             if time.monotonic() >= deadline:
@@ -56,7 +57,7 @@ class AdoptedChild:
 
 
 class ManagedProcess:
-    """One child process. Its standard output and error go to ``log_path``, appended. ``pass_fds``: what it inherits."""
+    """A child process whose stdout and stderr are appended to ``log_path``. It inherits ``pass_fds``."""
 
     def __init__(
         self,
@@ -77,13 +78,13 @@ class ManagedProcess:
         self._child: subprocess.Popen[bytes] | AdoptedChild | None = None
 
     def adopt(self, pid: int, returncode: int | None = None) -> None:
-        """Instead of `start`: an earlier program of this process has started it. See `AdoptedChild`."""
+        """Take over a child that this process started before ``exec``, instead of calling `start`."""
         self._child = AdoptedChild(pid, returncode)
 
     def start(self) -> None:
         """Start the child. Raises `ProcessError` when it already runs or the program is not there."""
         if self.running:
-            raise ProcessError(f"{self.name} already runs as process {self.pid}")
+            raise ProcessError(f"{self.name} is already running as process {self.pid}")
         self.log_path.parent.mkdir(parents=True, exist_ok=True)
         parent = os.getpid()
         with self.log_path.open("ab") as log:
@@ -116,29 +117,29 @@ class ManagedProcess:
 
     @property
     def returncode(self) -> int | None:
-        """Exit status; negative: the signal that ended it; None: not ended, or never started."""
+        """The exit status (negative for a signal), or None if the child is running or was never started."""
         return None if self._child is None else self._child.poll()
 
     def signal(self, signum: int) -> None:
         """Send a signal. Raises `ProcessError` when the child has ended."""
         if not self.running:
-            raise ProcessError(f"{self.name} does not run, so it cannot be sent {signal.Signals(signum).name}")
+            raise ProcessError(f"{self.name} is not running, so it cannot be sent {signal.Signals(signum).name}")
         os.kill(self.pid, signum)
 
     def wait(self, timeout: float) -> int:
-        """Exit status. Raises `ProcessError` when the child still runs after ``timeout`` seconds."""
+        """Wait for the child and return its exit status. Raises `ProcessError` after ``timeout`` seconds."""
         assert self._child is not None, "wait for a process that was never started"
         try:
             return self._child.wait(timeout)
         except subprocess.TimeoutExpired:
-            raise ProcessError(f"{self.name} (process {self.pid}) still runs after {timeout:g} s") from None
+            raise ProcessError(f"{self.name} (process {self.pid}) is still running after {timeout:g} s") from None
 
     async def wait_async(self, timeout: float) -> int:
-        """As `wait`, without blocking the event loop."""
+        """Wait like `wait`, without blocking the event loop."""
         deadline = time.monotonic() + timeout
         while self.running:
             if time.monotonic() >= deadline:
-                raise ProcessError(f"{self.name} (process {self.pid}) still runs after {timeout:g} s")
+                raise ProcessError(f"{self.name} (process {self.pid}) is still running after {timeout:g} s")
             await asyncio.sleep(_POLL_S)
         assert self.returncode is not None
         return self.returncode
@@ -162,7 +163,7 @@ class ManagedProcess:
             return self.returncode
 
     async def stop_async(self, grace: float = 5.0) -> int | None:
-        """As `stop`, without blocking the event loop."""
+        """Stop like `stop`, without blocking the event loop."""
         if not self.running:
             return self.returncode
         self._begin_stop()
@@ -189,25 +190,25 @@ class ManagedProcess:
 
 
 def die_with_parent(parent: int) -> None:
-    """In the child, before exec: be killed when the parent's thread ends; end now if it already has."""
+    """Arrange, between fork and exec, to be killed when the parent's thread ends. Exit if it already has."""
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
 
 
 def adopt_orphans() -> None:
-    """From now on children of this process's children become its own when their parents end."""
+    """Become a subreaper, so that orphaned descendants become children of this process."""
     _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
-    """Ports that are free, all different, and that no other call gives away within the next minute.
+    """Return distinct free ports that no other call will return within the next minute.
 
-    Below the range from which the kernel picks ports for outgoing connections, so that a client of the test run does
-    not take one between this call and the server's start. Whoever starts several such processes at once gives each a
-    range of its own, for the same reason: ``PLASMA_PORT_RANGE=20000-24999``. Raises `ConfigError` for what is no range.
+    They lie below the ephemeral range, so that no outgoing connection takes one before the server starts. Give
+    concurrent processes separate ranges, such as ``PLASMA_PORT_RANGE=20000-24999``; an invalid range raises
+    `ConfigError`.
 
-    A server must listen with ``SO_REUSEADDR``, as nearly all do.
+    The server must listen with ``SO_REUSEADDR``, as nearly all do.
     """
     first, last = _port_range()
     found: list[int] = []
@@ -219,22 +220,22 @@ def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
             found.append(port)
             if len(found) == count:
                 return found
-    raise ProcessError(f"no {count} free ports on {host}")
+    raise ProcessError(f"cannot find {count} free ports on {host}")
 
 
 def _reserve(host: str, port: int) -> bool:
-    """Whether the port was free. It now has an old connection (TIME_WAIT), behind which only a server can bind."""
+    """Reserve a free port by leaving it in TIME_WAIT, where binding needs SO_REUSEADDR. Return False if taken."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.bind((host, port))
         with socket.socket(family, socket.SOCK_STREAM) as listener, socket.socket(family, socket.SOCK_STREAM) as client:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # what remains of it has it, too
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # the TIME_WAIT socket inherits this
             listener.bind((host, port))
             listener.listen(1)
             client.settimeout(1.0)
             client.connect((host, port))
-            listener.accept()[0].close()  # whoever closes first keeps the old connection
+            listener.accept()[0].close()  # the side that closes first enters TIME_WAIT
     except OSError:
         return False
     return True
@@ -247,7 +248,7 @@ def _port_range() -> tuple[int, int]:
         return (10_000, low - 1) if low > 12_000 else (20_000, 60_000)
     first, _, last = text.partition("-")
     if not (first.isdecimal() and last.isdecimal() and 1024 <= int(first) < int(last) <= 65_535):
-        raise ConfigError(f"{PORT_RANGE}={text} is no range of ports", hint=f"for example {PORT_RANGE}=20000-24999")
+        raise ConfigError(f"{PORT_RANGE}={text} is not a port range", hint=f"for example {PORT_RANGE}=20000-24999")
     return int(first), int(last)
 
 

@@ -1,4 +1,4 @@
-"""When to start a server again that ended by itself. Decisions only: the caller has the clock and the process."""
+"""The restart policy for servers that exit unexpectedly. The caller owns the clock and the process."""
 
 import signal
 from enum import Enum
@@ -18,13 +18,13 @@ class Ending(Enum):
 
 
 class Restarts:
-    """How one node is restarted: at once is too eager, so wait, twice as long each time it ends again soon."""
+    """Restart backoff for one node: the delay doubles each time the node exits soon after starting."""
 
     def __init__(self) -> None:
         self._soon = 0
 
     def ended(self, code: int, ran_s: float) -> tuple[Ending, float]:
-        """What to do, and after how many seconds. A refused configuration or a failed disk is not retried."""
+        """Return the action to take and its delay in seconds. Usage, config and storage errors are not retried."""
         if code in (ExitCode.CONFIG, ExitCode.STORAGE, ExitCode.USAGE):
             return Ending.GIVE_UP, 0.0
         self._soon = 0 if ran_s >= STEADY_S else self._soon + 1
@@ -32,7 +32,7 @@ class Restarts:
 
 
 def describe_ending(code: int) -> str:
-    """``exited with status 1``, ``was ended by SIGKILL``."""
+    """Describe an exit status: ``exited with status 1``, ``was ended by SIGKILL``."""
     if code >= 0:
         return f"exited with status {code}"
     try:

@@ -1,8 +1,8 @@
-"""The signals that tell a server to stop: one rule for every command that keeps running.
+"""Shutdown signal handling, shared by all long-running commands.
 
-SIGTERM, SIGINT, and SIGHUP when the terminal goes, ask it to leave in good order. Whoever is asked twice does not wait
-any longer. A terminal that closes says so more than once (the kernel does, and the shell): that is no impatience.
-SIGHUP is left alone where whoever started the process has it ignored, as ``nohup`` does.
+SIGTERM, SIGINT and SIGHUP request a graceful shutdown, and a second signal forces an immediate exit. A repeated SIGHUP
+does not, because both the kernel and the shell send one when a terminal closes. SIGHUP stays ignored if it was ignored
+at startup, as under ``nohup``.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from plasmacloud.base.memory.out_of_memory import crash_when_out_of_memory
 
 
 def stopping_signals() -> tuple[signal.Signals, ...]:
-    """Those that ask this process to stop."""
+    """Return the signals that request a shutdown of this process."""
     hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
     return (signal.SIGTERM, signal.SIGINT, *hangup)
 
@@ -24,10 +24,10 @@ def stopping_signals() -> tuple[signal.Signals, ...]:
 def stop_on_signals(
     stop: Callable[[], object], *, again: Callable[[], object] | None = None, log: Logger | None = None
 ) -> None:
-    """On the running loop: the first signal calls ``stop``, every later one but SIGHUP ``again``.
+    """Install handlers on the running loop: the first signal calls ``stop``, later ones except SIGHUP call ``again``.
 
-    Without ``again`` the second one ends the process at once, with `ExitCode.INTERRUPTED`. Who has a ``log`` is a
-    server that somebody starts again: it also ends when it is refused memory.
+    Without ``again``, the second signal exits immediately with `ExitCode.INTERRUPTED`. Passing ``log`` marks the
+    process as a supervised server, which also exits when it runs out of memory.
     """
     asked = False
 
@@ -44,7 +44,7 @@ def stop_on_signals(
             again()
         else:
             if log is not None:
-                log.warning("second signal, leaving at once", signal=signum.name)
+                log.warning("second signal received; exiting immediately", signal=signum.name)
             os._exit(ExitCode.INTERRUPTED)
 
     loop = asyncio.get_running_loop()

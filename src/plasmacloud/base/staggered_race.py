@@ -1,8 +1,7 @@
-"""Several ways to the same end, tried one after the other without waiting for those that say nothing.
+"""Staggered parallel attempts, as in RFC 8305 ("Happy Eyeballs").
 
-Of several hosts, or several addresses of one, the first may be silent: it takes a connection and never answers, or
-packets to it vanish. As in RFC 8305 ("Happy Eyeballs"), the next attempt begins when the one before has failed, or has
-taken ``STAGGER_S``; the first that succeeds ends the others.
+The first of several addresses may accept a connection and never answer, or drop packets. So the next attempt starts
+when the previous one fails or has taken ``STAGGER_S``; the first success cancels the others.
 """
 
 import asyncio
@@ -11,11 +10,11 @@ from typing import TypeVar
 
 T = TypeVar("T")
 STAGGER_S = 0.25
-"""What RFC 8305 recommends between two attempts to connect."""
+"""The delay between connection attempts that RFC 8305 recommends."""
 
 
 class AllFailed(Exception):
-    """No attempt succeeded. ``errors``: why, in the order of the attempts."""
+    """Every attempt failed. ``errors`` holds their exceptions in order."""
 
     def __init__(self, errors: Sequence[Exception]) -> None:
         super().__init__("; ".join(str(error) or type(error).__name__ for error in errors))
@@ -25,7 +24,7 @@ class AllFailed(Exception):
 async def first_of(
     attempts: Sequence[Callable[[], Awaitable[T]]], discard: Callable[[T], object], *, stagger_s: float = STAGGER_S
 ) -> T:
-    """The result of the first attempt that succeeds.
+    """Return the result of the first attempt that succeeds.
 
     ``discard`` gets results that come too late, such as a second connection. Raises `AllFailed`. An attempt must end
     soon after it is cancelled.
@@ -59,9 +58,9 @@ async def _as_coroutine(attempt: Callable[[], Awaitable[T]]) -> T:
 
 
 def _error(task: "asyncio.Task[T]") -> Exception | None:
-    """Why it failed. What is no `Exception`, such as an interrupt, goes on to whoever waits."""
+    """Return the task's exception, if any. A `BaseException` such as an interrupt is re-raised."""
     if task.cancelled():
-        return ConnectionAbortedError("given up")
+        return ConnectionAbortedError("the attempt was cancelled")
     error = task.exception()
     if error is not None and not isinstance(error, Exception):
         raise error

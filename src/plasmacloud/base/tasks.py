@@ -1,4 +1,4 @@
-"""Work in the background."""
+"""Helpers for asyncio tasks."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -6,7 +6,7 @@ from typing import Any
 
 
 async def run_until_first_ends(*work: Coroutine[Any, Any, object]) -> None:
-    """Run all; when one returns or raises, cancel the others and do as it did."""
+    """Run the coroutines until one finishes, cancel the others, and propagate its exception if it raised."""
     tasks = [asyncio.create_task(each) for each in work]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -17,7 +17,7 @@ async def run_until_first_ends(*work: Coroutine[Any, Any, object]) -> None:
 
 
 async def cancel_all(*tasks: asyncio.Future[Any]) -> None:
-    """Returns when they have ended, however that was."""
+    """Cancel the tasks and wait for them to finish, ignoring their exceptions."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

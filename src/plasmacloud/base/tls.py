@@ -1,15 +1,15 @@
-"""TLS contexts from files, and new files taken over without a restart.
+"""TLS contexts that reload their certificate files without a restart.
 
-A *server* keeps one context for its listening socket. Before each handshake it looks, at most once a second, whether
-the files have changed; if so a second context is made from them and the handshake goes on with that one. Files that do
-not fit together (somebody is just replacing them) change nothing: the old certificate stays in use, a warning says so.
-A *client* makes its context when it connects, from the files as they are then.
+A *server* keeps one context for its listening socket. Before each handshake, at most once a second, it checks whether
+the files have changed, and if so continues the handshake with a new context. If the files do not match (for example
+while they are being replaced), it keeps the old certificate and logs a warning. A *client* checks the files whenever it
+connects.
 
-A server that looks at its clients' certificates does so with every connection. A resumed session would let somebody in
-whose certificate has expired since, or whose authority has been taken out. Python has no switch for that in TLS 1.2, so
-each connection begins with a context of its own, which remembers nobody.
+A server that verifies client certificates does so on every connection: a resumed session could admit a client whose
+certificate has since expired or whose CA was removed. Python cannot disable resumption in TLS 1.2, so each connection
+starts with a fresh context.
 
-TLS 1.2 is the lowest version; the protocol above is agreed on by ALPN (RFC 7301).
+The minimum version is TLS 1.2; the application protocol is negotiated by ALPN (RFC 7301).
 """
 
 import ssl
@@ -30,7 +30,7 @@ log = get_logger("tls")
 
 
 class TlsFiles(msgspec.Struct, frozen=True):
-    """PEM files: a certificate (with its chain) and its key, and the authorities whose certificates are believed."""
+    """Paths of PEM files: a certificate with its chain, its key, and the trusted CAs."""
 
     certificate: Path | None = None
     key: Path | None = None
@@ -38,17 +38,17 @@ class TlsFiles(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, directory: Path, name: str) -> Self:
-        """The files as `plasma pki` lays them out: ``NAME.crt``, ``NAME.key`` and ``ca.crt`` in one directory."""
+        """Return the paths in the layout of `plasma pki`: ``NAME.crt``, ``NAME.key`` and ``ca.crt``."""
         return cls(directory / f"{name}.crt", directory / f"{name}.key", directory / "ca.crt")
 
     def check(self) -> None:
         """Raise `ConfigError` when a certificate comes without its key, or the other way round."""
         if (self.certificate is None) != (self.key is None):
             given, missing = ("certificate", "key") if self.key is None else ("key", "certificate")
-            raise ConfigError(f"TLS: there is a {given} and no {missing}", hint=f"name the {missing}'s file, too")
+            raise ConfigError(f"TLS: a {given} was given without a {missing}", hint=f"also specify the {missing} file")
 
     def stamp(self) -> tuple[tuple[int, int, int] | None, ...]:
-        """Something that changes when a file is replaced."""
+        """Return a value that changes whenever one of the files is replaced."""
         return tuple(None if path is None else _stamp(path) for path in (self.certificate, self.key, self.authority))
 
 
@@ -61,7 +61,7 @@ def _stamp(path: Path) -> tuple[int, int, int]:
 
 
 class ServerTls:
-    """What a listening socket needs: give ``context`` to it."""
+    """Server-side TLS configuration. Pass ``context`` to the listening socket."""
 
     def __init__(
         self,
@@ -72,17 +72,17 @@ class ServerTls:
         protocols: tuple[str, ...] = ("h2", "http/1.1"),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """``require_client``: only clients with a certificate of the authority get in (mutual TLS). ``ask_client``:
-        so do those that show none, and the application judges who may do what.
+        """Load the files. Raises `ConfigError`.
 
-        Raises `ConfigError`.
+        ``require_client`` admits only clients with a certificate from the CA (mutual TLS). ``ask_client`` also admits
+        clients without a certificate and leaves authorization to the application.
         """
         if files.certificate is None:
             raise ConfigError("TLS: a server needs a certificate and its key")
         if (require_client or ask_client) and files.authority is None:
             raise ConfigError(
-                "TLS: no authority is named, so no client's certificate could be checked",
-                hint="name the file of the authority (ca.crt) that signs the clients' certificates",
+                "TLS: client certificates cannot be verified without a CA certificate",
+                hint="specify the certificate (ca.crt) of the CA that signs the client certificates",
             )
         self._files = files
         self._verify = ssl.CERT_REQUIRED if require_client else ssl.CERT_OPTIONAL if ask_client else ssl.CERT_NONE
@@ -112,24 +112,24 @@ class ServerTls:
         return context
 
     def _first(self) -> SpokenContext:
-        """For the first words of one connection: the handshake goes on with the current files."""
+        """Create the initial context of one connection; the handshake then switches to the current certificate."""
         context = self._without_files(SpokenContext(ssl.PROTOCOL_TLS_SERVER))
         context.sni_callback = self._choose
         return context
 
     def latest(self) -> ssl.SSLContext:
-        """For one handshake: from the files as they are now."""
+        """Return a context for one handshake, reloading changed files first."""
         self.refresh()
         return self._current
 
     def _choose(self, connection: ssl.SSLSocket | ssl.SSLObject, _name: str | None, _: ssl.SSLContext) -> None:
-        """OpenSSL asks at every handshake, whether the client names a server or not."""
+        """Switch a handshake to the current context. OpenSSL calls this even if the client sends no SNI."""
         self.refresh()
         if connection.context is not self._current:
             connection.context = self._current
 
     def refresh(self) -> None:
-        """Take over files that have changed. Called before every handshake; looks at the disk once a second."""
+        """Reload changed files. Called before every handshake; checks the disk at most once a second."""
         now = self._clock()
         if now - self._looked_at < _LOOK_EVERY_S:
             return
@@ -140,15 +140,15 @@ class ServerTls:
         try:
             self._current = self._load()
         except ConfigError as error:
-            log.warning("the new certificate cannot be used, the old one stays", reason=str(error))
+            log.warning("the new certificate cannot be used; keeping the old one", reason=str(error))
             return
         self._stamp = stamp
         self.reloads += 1
-        log.info("certificate replaced, from the next connection on", file=str(self._files.certificate))
+        log.info("certificate reloaded for new connections", file=str(self._files.certificate))
 
 
 class _ForgetfulContext(SpokenContext):
-    """Holds certificates; connections begin with a new context from ``first``, so that none is resumed."""
+    """A context that prevents session resumption by starting each connection with a new context from ``first``."""
 
     first: Callable[[], SpokenContext]
 
@@ -158,10 +158,9 @@ class _ForgetfulContext(SpokenContext):
         return made
 
     def __init__(self, first: Callable[[], SpokenContext]) -> None:
-        """``first``: makes one."""
+        """Do nothing: `__new__` has stored ``first``."""
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **named: Any) -> ssl.SSLObject:
-        """As in `ssl.SSLContext`."""
         return self.first().wrap_bio(incoming, outgoing, *args, **named)
 
 
@@ -171,10 +170,10 @@ class ClientTls:
     def __init__(
         self, files: TlsFiles, *, protocols: tuple[str, ...] = ("h2",), check_server_name: bool = True
     ) -> None:
-        """Without an authority the system's are believed. Raises `ConfigError`.
+        """Load the files; without a CA, the system's trust store is used. Raises `ConfigError`.
 
-        ``check_server_name`` false: whoever has a certificate of the authority is believed to be the one dialled. For
-        connections that check the name in another way.
+        With ``check_server_name`` false, any certificate from the CA is accepted. Use that only for connections that
+        verify the name by other means.
         """
         self._files = files
         self._protocols = protocols
@@ -192,19 +191,22 @@ class ClientTls:
 
     @property
     def context(self) -> ssl.SSLContext:
-        """For the next connection. Files that changed are taken over; if they cannot be used, the old stay."""
+        """The context for the next connection.
+
+        Changed files are reloaded; if they are unusable, the old context is kept.
+        """
         stamp = self._files.stamp()
         if stamp != self._stamp:
             try:
                 self._context = self._load()
                 self._stamp = stamp
             except ConfigError as error:
-                log.warning("the new certificate cannot be used, the old one stays", reason=str(error))
+                log.warning("the new certificate cannot be used; keeping the old one", reason=str(error))
         return self._context
 
 
 def common_name(certificate: dict[str, Any] | None) -> str:
-    """Of a certificate as `ssl.SSLObject.getpeercert` has it; empty: none was shown, or none was checked."""
+    """Return the common name from `ssl.SSLObject.getpeercert`, or "" if no certificate was presented or verified."""
     for part in (certificate or {}).get("subject", ()):
         for kind, value in part:
             if kind == "commonName":
@@ -244,7 +246,7 @@ def _check_readable(path: Path) -> None:
 
 
 def _no_password() -> str:
-    """Asking a person for a password is no way to start a server."""
+    """Reject encrypted keys, because a server cannot prompt for a password."""
     raise ValueError("the key is encrypted")
 
 

@@ -1,7 +1,7 @@
-"""What goes wrong in a TLS handshake, in words for an operator, and said to the other side as well.
+"""Readable messages for TLS handshake failures, and delivery of TLS alerts to the peer.
 
-OpenSSL answers a handshake that it refuses with an alert, which tells the other side why. asyncio and uvloop drop it:
-they close the connection before it is sent. `SpokenContext` lets whoever accepts connections send it (`parting_word`).
+OpenSSL answers a rejected handshake with an alert that tells the peer why, but asyncio and uvloop close the connection
+before sending it. `SpokenContext` passes the alert to a `PartingWord`, so that the accepting code can send it.
 """
 
 import ssl
@@ -11,9 +11,9 @@ from typing import Any
 
 
 class PartingWord:
-    """Called in the middle of a handshake that fails, with the alert that the other side should get, and the reason.
+    """Registers a callback that receives the TLS alert and the error when a handshake fails.
 
-    For one connection: the next one that is made in the same task, or in what the task calls.
+    It applies to one connection: the next one created in the current task's context.
     """
 
     _waiting: "ContextVar[PartingWord | None]" = ContextVar("parting_word", default=None)
@@ -24,7 +24,7 @@ class PartingWord:
 
     @classmethod
     def take(cls) -> Callable[[bytes, ssl.SSLError], None] | None:
-        """The one that waits. What a connection calls later runs in the same context, and must not get it again."""
+        """Return the pending callback and clear it, so that later connections in the same context do not get it."""
         word = cls._waiting.get()
         if word is None:
             return None
@@ -34,42 +34,42 @@ class PartingWord:
 
 _NOT_TLS = {"WRONG_VERSION_NUMBER", "HTTP_REQUEST", "HTTPS_PROXY_REQUEST", "UNEXPECTED_MESSAGE", "RECORD_LAYER_FAILURE"}
 _WORDS = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate",
-    "NO_SHARED_CIPHER": "no cipher that both sides know",
-    "UNSUPPORTED_PROTOCOL": "it speaks no version of TLS from 1.2 on",
-    "VERSION_TOO_LOW": "it speaks no version of TLS from 1.2 on",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other side wants to see a certificate",
-    "TLSV1_ALERT_UNKNOWN_CA": "the other side does not know the authority of this side's certificate",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the other side finds this side's certificate expired",
-    "SSLV3_ALERT_BAD_CERTIFICATE": "the other side does not accept this side's certificate",
-    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the other side does not accept this side's certificate",
-    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "the other side does not accept this side's certificate for this purpose",
-    "TLSV1_ALERT_PROTOCOL_VERSION": "the other side speaks no version of TLS from 1.2 on",
-    "TLSV1_UNRECOGNIZED_NAME": "the other side does not go by that name",
-    "UNEXPECTED_EOF_WHILE_READING": "the other side hung up",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
+    "NO_SHARED_CIPHER": "no cipher in common with the peer",
+    "UNSUPPORTED_PROTOCOL": "the peer does not support TLS 1.2 or later",
+    "VERSION_TOO_LOW": "the peer does not support TLS 1.2 or later",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the peer requires a client certificate",
+    "TLSV1_ALERT_UNKNOWN_CA": "the peer does not trust the CA of our certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the peer rejected our certificate as expired",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "the peer rejected our certificate",
+    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the peer rejected our certificate",
+    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "the peer rejected our certificate for this purpose",
+    "TLSV1_ALERT_PROTOCOL_VERSION": "the peer does not support TLS 1.2 or later",
+    "TLSV1_UNRECOGNIZED_NAME": "the peer does not recognize the server name",
+    "UNEXPECTED_EOF_WHILE_READING": "the peer closed the connection",
 }
 
 
 def speaks_no_tls(error: BaseException | None) -> bool:
-    """Whether the first bytes of the other side were not TLS at all."""
+    """Return whether the error means that the peer's first bytes were not TLS."""
     return isinstance(error, ssl.SSLError) and error.reason in _NOT_TLS
 
 
 def describe_tls_error(error: BaseException) -> str:
-    """One line that says what to look at."""
+    """Return a one-line explanation of a TLS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not accepted: {error.verify_message}"
+        return f"the peer's certificate is not accepted: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
         if speaks_no_tls(error):
-            return "it does not speak TLS"
-        return _WORDS.get(error.reason or "", f"no TLS connection: {error.reason or error}")
-    if isinstance(error, ConnectionError) and not error.args:  # so the event loops report it
-        return "it hung up in the middle of the TLS handshake"
+            return "the peer does not speak TLS"
+        return _WORDS.get(error.reason or "", f"TLS handshake failed: {error.reason or error}")
+    if isinstance(error, ConnectionError) and not error.args:  # how the event loops report an early close
+        return "the peer closed the connection during the TLS handshake"
     return str(error) or type(error).__name__
 
 
 class _SpokenObject(ssl.SSLObject):
-    """Hands the alert over before those who drive the handshake learn that it failed."""
+    """An SSL object that passes the alert to its callback before raising a handshake error."""
 
     spoken_to: "tuple[ssl.MemoryBIO, Callable[[bytes, ssl.SSLError], None]] | None" = None
 
@@ -86,12 +86,11 @@ class _SpokenObject(ssl.SSLObject):
 
 
 class SpokenContext(ssl.SSLContext):
-    """A context whose connections say why they end."""
+    """An SSL context whose connections deliver handshake alerts to a `PartingWord`."""
 
     sslobject_class = _SpokenObject
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **named: Any) -> ssl.SSLObject:
-        """As in `ssl.SSLContext`."""
         made = super().wrap_bio(incoming, outgoing, *args, **named)
         speak = PartingWord.take()
         if speak is not None and isinstance(made, _SpokenObject):

@@ -26,9 +26,9 @@ _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([A-Za-z]+)")
 
 
 def parse_duration(text: str) -> float:
-    """Seconds from text such as ``200ms``, ``1.5s`` or ``1h30m``.
+    """Parse a duration such as ``200ms``, ``1.5s`` or ``1h30m`` into seconds.
 
-    Raises `ConfigError` when the text is anything else, a bare number included.
+    Raises `ConfigError` for anything else, including a bare number.
     """
     total = 0.0
     at = 0
@@ -43,7 +43,7 @@ def parse_duration(text: str) -> float:
 
 
 def format_duration(seconds: float) -> str:
-    """The shortest reading of a duration: ``850us``, ``12.3ms``, ``4.20s``, ``3m05s``."""
+    """Format a duration compactly: ``850us``, ``12.3ms``, ``4.20s``, ``3m05s``."""
     if seconds < 0:
         return "-" + format_duration(-seconds)
     if seconds < 1e-3:
@@ -58,7 +58,7 @@ def format_duration(seconds: float) -> str:
 
 
 def parse_size(text: str) -> int:
-    """Bytes from text such as ``64MiB`` or ``1.5GB``. Raises `ConfigError` for anything else."""
+    """Parse a size such as ``64MiB`` or ``1.5GB`` into bytes. Raises `ConfigError` for anything else."""
     match = _SIZE.fullmatch(text.strip())
     if match is None or match[2] not in _SIZE_UNITS:
         raise ConfigError(f"{text!r} is not a size", hint=f"write a number with one of {', '.join(_SIZE_UNITS)}")
@@ -66,7 +66,7 @@ def parse_size(text: str) -> int:
 
 
 def format_size(size_bytes: int) -> str:
-    """``512 B``, ``1.5 KiB``, ``64.0 MiB``."""
+    """Format a size in binary units: ``512 B``, ``1.5 KiB``, ``64.0 MiB``."""
     value = float(size_bytes)
     for unit in ("B", "KiB", "MiB"):
         if abs(value) < 1024:

@@ -1,1 +1,1 @@
-"""Guests that come with PlasmaCloud: small enough to start anywhere, and made to show what happened to them."""
+"""Built-in test guests: small enough to start anywhere, and designed to reveal lost writes and interruptions."""

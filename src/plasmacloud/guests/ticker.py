@@ -1,7 +1,7 @@
-"""The guest that counts on its disk, and what its disk says.
+"""The ticker guest, which writes a counter to its disk, and a checker for that disk.
 
 `IMAGE` is a boot sector (source: ``ticker.s``). With each tick of the BIOS clock, 18.2 a second, the guest writes a
-counter: first to a ring log, then to a state sector, from which it goes on when it is started again. All in sectors of
+counter: first to a ring log, then to a state sector, from which it continues after a restart. Sectors have
 512 bytes::
 
     sector 0           the program, as in `IMAGE`
@@ -15,7 +15,7 @@ Each of these sectors begins with six little-endian numbers of 32 bits; the rest
     offset  8   boot: how often the guest was started
     offset 12   the BIOS clock, as it was read
     offset 16   check: the exclusive or of all six numbers is 0
-    offset 20   foreign: how often a guest found that somebody else had written the state since it did
+    offset 20   foreign: how often a guest found that another instance had overwritten its state
 
 The guest prints ``T`` and the counter in hexadecimal when both writes were acknowledged: such a tick must be on the
 disk. A start prints ``boot`` and the boot count. A tick whose write failed is tried again, with the same counter.
@@ -47,7 +47,7 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 class TickLog(msgspec.Struct, frozen=True):
-    """What a disk says: the state, the ring in the order of its ticks, and sectors that are neither empty nor valid."""
+    """The contents of a ticker disk: the state, the ring in tick order, and the numbers of damaged sectors."""
 
     state: Tick | None
     ring: tuple[Tick, ...] = ()
@@ -55,7 +55,7 @@ class TickLog(msgspec.Struct, frozen=True):
 
 
 def read_log(disk: bytes) -> TickLog:
-    """The log on a disk. Of a running guest, use `read_disk`: it changes while it is read."""
+    """Parse the log in a disk's bytes. Use `read_disk` if the guest is running."""
     state, damaged = None, []
     ring = []
     for sector in (STATE_SECTOR, *range(RING_SECTOR, RING_SECTOR + RING_SECTORS)):
@@ -76,7 +76,7 @@ def read_log(disk: bytes) -> TickLog:
 
 
 def read_disk(path: Path) -> TickLog:
-    """The log on a raw disk whose guest may be running: as it was between two ticks. Raises `OSError`."""
+    """Read a consistent log from a raw disk whose guest may be running. Raises `OSError`."""
     with path.open("rb", buffering=0) as disk:
         log = read_log(disk.read(DISK_BYTES))
         for _ in range(20):
@@ -89,10 +89,10 @@ def read_disk(path: Path) -> TickLog:
 
 
 def find_flaws(log: TickLog, acknowledged: Iterable[Tick] = ()) -> tuple[str, ...]:
-    """What is wrong with a log, in words; nothing when one guest ran at a time and no tick was lost.
+    """Describe what is wrong with a log. The result is empty if one guest ran at a time and no tick was lost.
 
-    ``acknowledged``: ticks that the guest has printed, with the boot that printed them, or 0 where that is not known.
-    Those that the ring can still hold must be there.
+    ``acknowledged`` are the ticks that the guest printed, with their boot number or 0 if unknown. Those that still fit
+    in the ring must be present.
     """
     flaws = [f"sector {sector} is damaged" for sector in log.damaged]
     newest = log.ring[-1].counter if log.ring else 0
@@ -106,7 +106,7 @@ def find_flaws(log: TickLog, acknowledged: Iterable[Tick] = ()) -> tuple[str, ..
         if counter not in by_counter
     ]
     flaws += [
-        f"tick {tick.counter} is of boot {tick.boot}, but the one before it of boot {before.boot}: two copies ran"
+        f"tick {tick.counter} is from boot {tick.boot}, but the previous one from boot {before.boot}: two copies ran"
         for before, tick in zip(log.ring, log.ring[1:], strict=False)
         if tick.boot < before.boot
     ]
@@ -114,7 +114,7 @@ def find_flaws(log: TickLog, acknowledged: Iterable[Tick] = ()) -> tuple[str, ..
     if log.state.counter not in (newest, newest - 1):
         flaws.append(f"the state is at tick {log.state.counter}, the ring at {newest}")
     if log.ring and log.state.boot < log.ring[-1].boot:
-        flaws.append(f"the state is of boot {log.state.boot}, the ring of boot {log.ring[-1].boot}: two copies ran")
+        flaws.append(f"the state is from boot {log.state.boot}, the ring from boot {log.ring[-1].boot}: two copies ran")
     if log.state.foreign:
         flaws.append(f"a guest found {log.state.foreign} times that another copy had written")
 

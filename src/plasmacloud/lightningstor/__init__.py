@@ -1,5 +1,6 @@
-"""LightningStor: an object store with the API of S3.
+"""LightningStor: an S3-compatible object store.
 
-``api`` speaks S3. ``metadata`` keeps buckets and versions in the store. ``data`` keeps the bytes, which never change,
-on the disks of the machines. Bytes are durable before metadata names them, and go only when it never can again.
+``api`` implements S3. ``metadata`` keeps buckets and object versions in the store. ``data`` keeps the immutable object
+data on the machines' disks. Data is durable before metadata refers to it, and is deleted only when metadata can never
+refer to it again.
 """

@@ -1,4 +1,4 @@
-"""One server of LightningStor: the gateway, this machine's disks, and its turn at the work that one has to do."""
+"""One LightningStor server: the S3 gateway, this machine's disks, and the background jobs when it is leader."""
 
 import asyncio
 import contextlib
@@ -47,13 +47,13 @@ _ROOT_VARIABLES: Final = (
 )
 _LOOK_S: Final = 0.5
 _FREE_STEP: Final = 64 << 20
-"""Free space is told so roughly, or the store would be written to all the time."""
+"""Free space is published at this granularity, to avoid constant writes to the store."""
 
 log = get_logger("s3")
 
 
 class S3Config(msgspec.Struct, frozen=True, kw_only=True):
-    """As `plasma s3 serve --help` explains them."""
+    """A server's settings; see `plasma s3 serve --help`."""
 
     name: str
     directories: tuple[Path, ...]
@@ -70,17 +70,17 @@ class S3Config(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def root_from_environment() -> AccessKey | None:
-    """The key that may do everything. There is none by default. Raises `ConfigError`."""
+    """Return the root access key from the environment, or None if it is not set. Raises `ConfigError`."""
     for user, password in _ROOT_VARIABLES:
         if os.environ.get(user) or os.environ.get(password):
             if not os.environ.get(user) or len(os.environ.get(password, "")) < 8:
-                raise ConfigError(f"{user} and {password} belong together, and the second has 8 characters or more")
+                raise ConfigError(f"set both {user} and {password}; the password needs at least 8 characters")
             return AccessKey(id=os.environ[user], secret=os.environ[password], user="root")
     return None
 
 
 async def serve(client: Client, config: S3Config) -> None:
-    """Until cancelled. Raises `ConfigError`, `ClientError`, and `StorageError` when its last disk has failed."""
+    """Serve until cancelled. Raises `ConfigError`, `ClientError`, or `StorageError` when the last disk fails."""
     async with contextlib.AsyncExitStack() as stack:
         for address in (config.access.listen, config.peer.listen):  # clients are refused, not held, until it serves
             bind(address).close()
@@ -111,18 +111,18 @@ async def serve(client: Client, config: S3Config) -> None:
         await stack.enter_async_context(
             serve_http(bind(config.access.listen), gateway.handle, refuse_head, config.access.tls)
         )
-        log.info("serves S3", url=config.access.url, disks=len(disks))
+        log.info("serving S3", url=config.access.url, disks=len(disks))
         await server.run()
 
 
 async def _found(client: Client, copies: int) -> Installation:
-    """The first server makes it."""
+    """Return the installation record, creating it if this is the first server."""
     new = msgspec.json.encode(Installation(id=secrets.token_hex(8), secret=secrets.token_hex(32), copies=copies))
     epoch = put(records.EPOCH, msgspec.json.encode(BlobEpoch(1, now_ms())))
     await client.txn(Txn().when(missing(records.INSTALLATION)).then(put(records.INSTALLATION, new), epoch))
     found = msgspec.json.decode((await client.get(records.INSTALLATION)).kvs[0].value, type=Installation)
     if found.copies != copies:
-        raise ConfigError(f"the first server here was started with --copies {found.copies}, and so must all be")
+        raise ConfigError(f"all servers must use --copies {found.copies}, as the first one did")
     return found
 
 
@@ -141,7 +141,7 @@ def _open_disks(
         if disks.setdefault(disk.id, disk) is not disk:
             raise ConfigError(f"{path} is a copy of {disks[disk.id].path}", hint="empty one of them")
     if not disks:
-        raise StorageError(problem, hint="with an empty directory in its place, the others heal it")
+        raise StorageError(problem, hint="replace it with an empty directory; the other servers will heal it")
     return disks
 
 
@@ -161,7 +161,10 @@ class _RunningServer:
         self._reported = 0
 
     async def register(self) -> int:
-        """Its disks. One whose path another disk has now is leaving. Returns the revision of that."""
+        """Register this server's disks, and return the store revision.
+
+        An old disk whose path now holds another disk is marked as leaving.
+        """
         layout, name = self._peers.layout, self._config.name
         for other in layout.servers.values():
             if other.peer != str(self._config.peer.listen) and (
@@ -188,8 +191,8 @@ class _RunningServer:
         await run_until_first_ends(
             announce(self._client, records.SERVERS + self._config.name, self._describe, every_s=_LOOK_S),
             take_turns(self._client, records.ELECTION, self._config.name, self._lead),
-            repeat("asking for healing", self._report_shortfall, 2 * _LOOK_S),
-            *(repeat("looking at a disk", disk.measure, _LOOK_S) for disk in self._disks),
+            repeat("requesting healing", self._report_shortfall, 2 * _LOOK_S),
+            *(repeat("measuring a disk", disk.measure, _LOOK_S) for disk in self._disks),
             *(repeat("scrubbing", scrubber.step, _LOOK_S) for scrubber in self._scrubbers),
             self._end_without_disks(),
         )

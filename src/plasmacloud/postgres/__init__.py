@@ -1,7 +1,7 @@
-"""A PostgreSQL server as a managed process: found, created, started, stopped, killed, copied, promoted, removed.
+"""PostgreSQL as a managed process: find, create, start, stop, kill, replicate, promote and remove a server.
 
-For the lab, which breaks it on purpose, and for `plasma up`, which must not ask anybody to install one. Nothing here
-knows what the database is used for.
+It is used by the lab, which injects faults, and by `plasma up`, which needs no manual installation. Nothing here
+depends on what the database is used for.
 """
 
 from plasmacloud.postgres.binaries import Binaries, find_binaries

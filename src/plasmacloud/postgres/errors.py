@@ -1,4 +1,4 @@
-"""What PostgreSQL says when it does not start, as errors that an operator can act on."""
+"""Turns PostgreSQL's failure output into actionable errors."""
 
 import re
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ _KNOWN_LINES = 3
 
 
 class PostgresError(PlasmaError):
-    """A PostgreSQL server or one of its programs did not do what it was told."""
+    """A PostgreSQL server or one of its programs failed."""
 
 
 class PostgresUnavailable(ConfigError):
@@ -18,27 +18,29 @@ class PostgresUnavailable(ConfigError):
 
 
 class PortTaken(ConfigError):
-    """Another process listens where the server should."""
+    """Another process is listening on the server's port."""
 
 
 class DiskFull(StorageError):
-    """The file system of the data directory has no room left."""
+    """The data directory's file system is full."""
 
 
 def explain(what: str, output: str) -> PlasmaError:
-    """The error behind the output of a server or a program that failed. ``what`` failed, for the message."""
+    """Return the error that matches a failed program's output. ``what`` starts the message."""
     if "No space left on device" in output or "Disk quota exceeded" in output:
-        return DiskFull(f"{what}: the disk is full", hint="make room, or put the data directory on another file system")
+        return DiskFull(
+            f"{what}: the disk is full", hint="free space, or put the data directory on another file system"
+        )
     if "Address already in use" in output:
-        return PortTaken(f"{what}: its port is taken", hint="stop what listens there, or choose another port")
+        return PortTaken(f"{what}: its port is taken", hint="stop the process using it, or choose another port")
     if "cannot be run as root" in output or "execution of the PostgreSQL server is not permitted" in output:
         return PostgresUnavailable(f"{what}: PostgreSQL does not run as root", hint="run as another user")
     said = list(_complaints(output))
-    return PostgresError(f"{what}: {'; '.join(said[-_KNOWN_LINES:]) or 'it does not say why'}")
+    return PostgresError(f"{what}: {'; '.join(said[-_KNOWN_LINES:]) or 'no reason given'}")
 
 
 def _complaints(output: str) -> Iterator[str]:
-    """What went wrong, line by line, without times and process ids."""
+    """Yield the error messages in the output, without timestamps and PIDs."""
     for line in output.splitlines():
         match = _TOLD.search(line)
         if match is not None:

@@ -1,4 +1,4 @@
-"""A PostgreSQL server that somebody else runs, given by its URL: checked, and never started or stopped by us."""
+"""An externally managed PostgreSQL server, given by its URL. It is probed, but never started or stopped."""
 
 from urllib.parse import urlsplit, urlunsplit
 
@@ -13,7 +13,7 @@ SCHEMES = ("postgres", "postgresql")
 
 
 class ExternalServer(msgspec.Struct, frozen=True):
-    """What a running server said about itself. ``in_recovery``: it is a standby and accepts no writes."""
+    """The result of probing a server. ``in_recovery`` means that it is a read-only standby."""
 
     url: str
     version: str
@@ -24,7 +24,7 @@ class ExternalServer(msgspec.Struct, frozen=True):
 
 
 def without_password(url: str) -> str:
-    """The URL as it may be shown."""
+    """Return the URL with its password masked."""
     parts = urlsplit(url)
     if parts.password is None:
         return url
@@ -33,8 +33,11 @@ def without_password(url: str) -> str:
 
 
 async def probe_external(url: str, *, timeout: float = 5.0) -> ExternalServer:
-    """Connect once and look. Raises `ConfigError` for what is no URL of PostgreSQL, `PostgresUnavailable` when nobody
-    answers or the server is too old, `PostgresError` when it refuses us."""
+    """Connect once and check the server's version and role.
+
+    Raises `ConfigError` for an invalid URL, `PostgresUnavailable` if the server is unreachable or too old, and
+    `PostgresError` if it rejects the connection.
+    """
     if urlsplit(url).scheme not in SCHEMES:
         raise ConfigError(f"{url!r} is not the URL of a PostgreSQL server", hint="postgres://USER@HOST:PORT/DATABASE")
     shown = without_password(url)

@@ -1,12 +1,11 @@
-"""What a server leaves behind that did not stop by itself: ``postmaster.pid``, and a shared memory segment.
+"""Cleanup of what a killed server leaves behind: ``postmaster.pid`` and a shared memory segment.
 
-``postmaster.pid`` names the process that has the directory, and PostgreSQL does not start while a process of that
-number runs. After a power cut the number may be anybody's.
+PostgreSQL refuses to start while the PID in ``postmaster.pid`` exists, and after a power cut that PID may belong to any
+process.
 
-By the System V shared memory segment PostgreSQL notices that processes of an earlier life still run.
-
-A server removes its segment when it stops, and takes the old one over when it starts. Only one that is killed and
-never started again leaves it behind: 56 bytes, until the machine is rebooted.
+The System V shared memory segment tells PostgreSQL whether processes of a previous run are alive. A server removes it
+on shutdown and takes the old one over on startup, so only a server that is killed and never restarted leaks it: 56
+bytes, until the next reboot.
 """
 
 import ctypes
@@ -20,9 +19,9 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def forget_foreign_pid(data_dir: Path) -> bool:
-    """Remove ``postmaster.pid`` if its number belongs to a process that is no server of this directory.
+    """Remove ``postmaster.pid`` if its PID belongs to an unrelated process, and return whether it was removed.
 
-    A server works in its directory, and so do its children. False: there was nothing to remove, or nobody can tell.
+    A server and its children are recognized by having the data directory as their working directory.
     """
     file = data_dir / _PID_FILE
     try:
@@ -31,18 +30,18 @@ def forget_foreign_pid(data_dir: Path) -> bool:
             return False
         file.unlink()
     except (OSError, IndexError, ValueError):
-        # There is no file; or no such process, then PostgreSQL removes it; or it is not ours to see.
+        # No file, no such process (PostgreSQL handles that itself), or no permission to inspect it.
         return False
     return True
 
 
 def forget_shared_memory(data_dir: Path) -> bool:
-    """Remove the segment that the server of this directory left. False: there is none of it any more."""
+    """Remove the shared memory segment left by this directory's server, and return whether there was one."""
     try:
         line = (data_dir / _PID_FILE).read_text().splitlines()[_KEY_LINE]
         key, segment = map(int, line.split())
     except (OSError, IndexError, ValueError):
         return False
     if _libc.shmget(ctypes.c_int(key & 0xFFFFFFFF), ctypes.c_size_t(0), 0) != segment:
-        return False  # the id is somebody else's by now
+        return False  # the ID has been reused
     return bool(_libc.shmctl(segment, _IPC_RMID, None) == 0)

@@ -1,9 +1,9 @@
-"""PostgreSQL refuses to run as root. Who is root gives its rights up for it, and needs no account to do so.
+"""Dropping root privileges for PostgreSQL, which refuses to run as root.
 
-First choice: a user namespace of its own, in which root is user 1000 and has no rights. The files still belong to
-root outside, every directory that root can read can be read, and nothing is left behind. Where the kernel forbids
-namespaces: the account ``postgres``, if it can read the programs. Either way the program is exec'ed in place, so that
-the PID that was started is the PID of the server, and the kernel still ends it with its parent.
+The first choice is a user namespace in which root becomes the unprivileged user 1000. It needs no account, the files
+still belong to root, root's directories stay readable, and nothing is left behind. If the kernel forbids namespaces,
+the ``postgres`` account is used, provided that it can read the programs. Either way the program is exec'ed in place, so
+the started PID is the server's and the kernel still kills it with its parent.
 """
 
 import functools
@@ -24,26 +24,29 @@ _TIMEOUT_S = 10.0
 
 
 class Confinement(msgspec.Struct, frozen=True):
-    """How programs of PostgreSQL are run. ``prefix``: words before the program; ``owner``: uid and gid that must own
-    its directories, None when that is whoever runs us."""
+    """How to run PostgreSQL's programs without root.
+
+    ``prefix`` precedes each command. ``owner`` is the uid and gid that must own the directories, or None for the
+    current user.
+    """
 
     prefix: tuple[str, ...]
     owner: tuple[int, int] | None
     describe: str
 
     def hand_over(self, path: Path) -> None:
-        """Make a file or directory belong to whom the server runs as."""
+        """Give a file or directory to the user that the server runs as."""
         if self.owner is not None:
             os.chown(path, *self.owner)
 
 
 def find_usable(directory: Path | None = None) -> Binaries:
-    """As `find_binaries`, and whoever runs us can run them here: the wheel may lie where only root can read."""
+    """Return an installation that the current user can run; the wheel may be readable only by root."""
     return find_binaries(directory, suits=confinement)
 
 
 def confinement(binaries: Binaries) -> Confinement:
-    """How to run these binaries here. Raises `PostgresUnavailable` when root cannot give up its rights."""
+    """Return how to run these binaries. Raises `PostgresUnavailable` if root cannot drop its privileges."""
     return _choose(binaries.directory, os.geteuid())
 
 
@@ -60,20 +63,20 @@ def _choose(directory: Path, euid: int) -> Confinement:
             return candidate
         problems.append(problem)
     raise PostgresUnavailable(
-        f"PostgreSQL does not run as root, and root cannot give up its rights here: {'; '.join(problems)}",
+        f"PostgreSQL does not run as root, and privileges cannot be dropped here: {'; '.join(problems)}",
         hint="allow user namespaces, or install Debian's package postgresql, or run as another user",
     )
 
 
 def _namespace() -> Confinement | str:
     if shutil.which("unshare") is None:
-        return "there is no `unshare`"
+        return "`unshare` is not installed"
     return Confinement(NAMESPACE, None, "as user 1000 of a user namespace")
 
 
 def _account() -> Confinement | str:
     if shutil.which("setpriv") is None:
-        return "there is no `setpriv`"
+        return "`setpriv` is not installed"
     try:
         entry = pwd.getpwnam(ACCOUNT)
     except KeyError:
@@ -83,14 +86,14 @@ def _account() -> Confinement | str:
         f"--reuid={entry.pw_uid}",
         f"--regid={entry.pw_gid}",
         "--clear-groups",
-        "--pdeathsig=KILL",  # the kernel forgets the parent's wish when the user changes
+        "--pdeathsig=KILL",  # changing the user clears the parent-death signal
         "--",
     )
     return Confinement(prefix, (entry.pw_uid, entry.pw_gid), f"as the account {ACCOUNT}")
 
 
 def _try(candidate: Confinement, command: tuple[str, ...]) -> str | None:
-    """Why the candidate cannot be used; None when it can."""
+    """Return why the candidate does not work, or None if it does."""
     try:
         done = subprocess.run([*candidate.prefix, *command], capture_output=True, text=True, timeout=_TIMEOUT_S)
     except (OSError, subprocess.SubprocessError) as error:

@@ -1,12 +1,12 @@
-"""One PostgreSQL server: its directory, its process, and what can be done to it.
+"""A managed PostgreSQL server: its data directory and its process.
 
-The server is spawned directly, never through ``pg_ctl``: its PID is then ours to signal, no 100 ms are lost in
-polling, and the kernel ends it when we die. It listens on one address and has no Unix socket, so no path is too long
-and nothing lies about in a shared directory. Passwords travel in files that only their owner can read: never in a
-command line, never in the environment, never in a log.
+The server is spawned directly rather than through ``pg_ctl``, so we can signal its PID, lose no 100 ms to polling, and
+have the kernel kill it when we die. It listens on one TCP address and has no Unix socket, which avoids path length
+limits and files in shared directories. Passwords are passed only in owner-readable files, never in command lines, the
+environment or logs.
 
-A server that is killed leaves children and a shared memory segment for a moment. `kill` waits for the children, since
-a restart beside them would be refused, and `remove` takes the segment away.
+A killed server briefly leaves children and a shared memory segment. `kill` waits for the children, which would block a
+restart, and `remove` deletes the segment.
 """
 
 import asyncio
@@ -50,8 +50,11 @@ _ALWAYS = {
 
 
 class StopMode(Enum):
-    """How a server is asked to stop; the value is the signal. SMART waits until every client has gone, FAST ends
-    sessions and writes a checkpoint, IMMEDIATE crashes in order: the next start recovers from the log."""
+    """PostgreSQL's shutdown modes and their signals.
+
+    SMART waits for all clients to leave. FAST ends sessions and writes a checkpoint. IMMEDIATE aborts, so that the next
+    start recovers from the WAL.
+    """
 
     SMART = signal.SIGTERM
     FAST = signal.SIGINT
@@ -59,11 +62,11 @@ class StopMode(Enum):
 
 
 class PostgresServer:
-    """A server with a data directory of its own. Nothing is done to the machine before `create`.
+    """A server with its own data directory. Nothing is written before `create`.
 
-    ``inside``: words before every command, such as ``ip netns exec h1``; ``allow``: networks, in CIDR notation, from
-    which clients may come besides loopback; ``settings``: parameters of the server, by name, for its next start.
-    ``wrapper``: words before the server alone, and not before programs such as initdb.
+    ``inside`` prefixes every command, such as ``ip netns exec h1``; ``wrapper`` prefixes only the server, not tools
+    such as initdb. ``allow`` lists the CIDR networks that may connect besides loopback. ``settings`` are server
+    parameters for the next start.
     """
 
     def __init__(
@@ -94,16 +97,16 @@ class PostgresServer:
         self.process = ManagedProcess(name, [], log_path=log_path, env=self.environment())
 
     def environment(self) -> dict[str, str]:
-        """For programs that connect to this server: where the password is, and nothing else about PostgreSQL."""
+        """Return the environment for client programs, with PGPASSFILE as its only PG variable."""
         kept = {key: value for key, value in os.environ.items() if not key.startswith("PG")}
         return {**kept, "LC_ALL": "C", "PGPASSFILE": str(self.passfile)}
 
     def url(self, *, user: str = SUPERUSER, database: str = DATABASE) -> str:
-        """Where the server is. Without the password, which is in `passfile`."""
+        """Return the connection URL, without the password, which is in `passfile`."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"postgres://{quote(user)}@{host}:{self.port}/{quote(database)}"
 
-    # -- life and death ----------------------------------------------------------------------------------------
+    # Life cycle
 
     async def create(self) -> None:
         """Make the data directory (initdb). Raises `PostgresError`, `DiskFull` or `PostgresUnavailable`."""
@@ -128,7 +131,7 @@ class PostgresServer:
             )
 
     def make_directory(self) -> None:
-        """An empty data directory that belongs to whom the server runs as. Raises `PostgresUnavailable`."""
+        """Create an empty data directory owned by the server's user. Raises `PostgresUnavailable`."""
         try:
             self.data_dir.mkdir(parents=True, mode=0o700)
         except OSError as error:
@@ -137,7 +140,7 @@ class PostgresServer:
         if not reachable(self._how, self.data_dir):
             raise PostgresUnavailable(
                 f"PostgreSQL runs {self._how.describe} and cannot enter {self.data_dir}",
-                hint="choose a directory below one that everybody can enter",
+                hint="choose a directory whose parents all users can enter",
             )
 
     def adopt_password(self, other: "PostgresServer") -> None:
@@ -167,7 +170,7 @@ class PostgresServer:
     async def ready(self, *, timeout: float = START_TIMEOUT_S) -> None:
         """Wait until the server accepts a session; asks every 10 ms."""
         deadline = time.monotonic() + timeout
-        problem = "nothing was tried"
+        problem = "no connection was attempted"
         while time.monotonic() < deadline:
             if not self.process.running:
                 raise explain(f"{self.name} did not start on port {self.port}", self.last_words())
@@ -179,12 +182,12 @@ class PostgresServer:
                 continue
             session.terminate()
             return
-        raise PostgresError(f"{self.name} accepts no session after {timeout:g} s: {problem}")
+        raise PostgresError(f"{self.name} is not accepting connections after {timeout:g} s: {problem}")
 
     async def connect(
         self, *, user: str = SUPERUSER, database: str = DATABASE, timeout: float = _CONNECT_TIMEOUT_S
     ) -> Any:
-        """A new session (an asyncpg connection). Raises `NotReady` or `PostgresError`."""
+        """Open an asyncpg connection. Raises `NotReady` or `PostgresError`."""
         url = self.url(user=user, database=database)
         return await open_session(url, timeout=timeout, passfile=str(self.passfile))
 
@@ -197,7 +200,7 @@ class PostgresServer:
             session.terminate()
 
     async def fetch(self, sql: str, *arguments: object, timeout: float = 10.0) -> list[tuple[Any, ...]]:
-        """The rows of one query, in a session of its own."""
+        """Run one query in a new session and return its rows."""
         session = await self.connect(timeout=timeout)
         try:
             return await ask(session, sql, *arguments, timeout=timeout)
@@ -214,15 +217,12 @@ class PostgresServer:
         try:
             status = await self.process.wait_async(timeout)
         except ProcessError as error:
-            raise PostgresError(str(error), hint="use another mode of stopping") from error
+            raise PostgresError(str(error), hint="use a faster shutdown mode") from error
         await self._buried(offspring)
         return status
 
     async def kill(self) -> int:
-        """SIGKILL of the postmaster, as a crash of the machine's memory would be; returns its exit status.
-
-        Returns when its children, which notice by themselves, have ended too.
-        """
+        """Kill the postmaster with SIGKILL, wait for its children to exit, and return its exit status."""
         offspring = self.children()
         self.process.kill()
         await self._buried(offspring)
@@ -230,13 +230,13 @@ class PostgresServer:
         return self.process.returncode
 
     def freeze(self) -> None:
-        """SIGSTOP of the postmaster and of all its children: connections stay open, nothing answers."""
+        """Stop the postmaster and its children with SIGSTOP. Connections stay open but get no answer."""
         self.process.signal(signal.SIGSTOP)  # first, so that there are no new children
         for pid in self.children():
             _send(pid, signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """SIGCONT for all that `freeze` stopped."""
+        """Resume the processes that `freeze` stopped."""
         for pid in self.children():
             _send(pid, signal.SIGCONT)
         self.process.signal(signal.SIGCONT)
@@ -248,7 +248,7 @@ class PostgresServer:
         self.remove_files()
 
     def end(self) -> None:
-        """As `remove`, at once and without waiting for the children, which end by themselves: for the way out."""
+        """Kill and remove the server without waiting for its children, for use at process exit."""
         self.process.kill()
         self.remove_files()
 
@@ -258,18 +258,18 @@ class PostgresServer:
         self.passfile.unlink(missing_ok=True)
         shutil.rmtree(self.data_dir, ignore_errors=True)
 
-    # -- its processes and programs ----------------------------------------------------------------------------
+    # Processes and tools
 
     @property
     def running(self) -> bool:
         return self.process.running
 
     def children(self) -> list[int]:
-        """PIDs of the server's own processes: backends, writers, walsenders."""
+        """Return the PIDs of the postmaster's children, such as backends and WAL senders."""
         return list(_children(self.process.pid)) if self.process.running else []
 
     def last_words(self) -> str:
-        """What the server has logged since it was started last."""
+        """Return the server's log output since its last start."""
         try:
             with self.process.log_path.open("rb") as log:
                 log.seek(self._log_offset)
@@ -309,12 +309,12 @@ class PostgresServer:
             raise StorageError(f"cannot write {path}: {error.strerror}") from error
 
     async def _buried(self, offspring: Sequence[int]) -> None:
-        """Wait until the children of a server that has ended are gone; ends those that stay (they may be frozen)."""
+        """Wait for an exited server's children to exit, and kill those that linger (they may be frozen)."""
         deadline = time.monotonic() + STOP_TIMEOUT_S
         kill_at = time.monotonic() + _END_BY_THEMSELVES_S
         while any(map(_alive, offspring)):
             if time.monotonic() >= deadline:
-                raise PlasmaError(f"processes of {self.name} outlive it: {[p for p in offspring if _alive(p)]}")
+                raise PlasmaError(f"children of {self.name} did not exit: {[p for p in offspring if _alive(p)]}")
             if time.monotonic() >= kill_at:
                 for pid in offspring:
                     _send(pid, signal.SIGKILL)
@@ -330,7 +330,7 @@ def _children(pid: int) -> Iterator[int]:
 
 
 def _alive(pid: int) -> bool:
-    """Whether a process runs: one that waits to be reaped by whoever has inherited it does not."""
+    """Return whether the PID is a postgres process that is not a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
@@ -340,7 +340,7 @@ def _alive(pid: int) -> bool:
 
 
 def _send(pid: int, signum: int) -> None:
-    """Signal a process of a server that has just been seen as one; nothing happens when it has ended."""
+    """Send a signal if the PID is still a live postgres process."""
     try:
         if _alive(pid):
             os.kill(pid, signum)

@@ -1,4 +1,4 @@
-"""Sessions with a server, and the one question about a failed attempt: is it not ready yet, or will it never be?"""
+"""Connections to a server, with failures classified as retryable or permanent."""
 
 import asyncio
 from typing import Any
@@ -8,12 +8,13 @@ import asyncpg
 from plasmacloud.postgres.errors import PostgresError
 
 SESSION_FAILURES = (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError)
-"""What talking to a server raises when the server, the network or the session fails; ``OSError`` has ``TimeoutError``.
-``InternalClientError``: asyncpg, when a session ends between two steps of one call, or no host is as was asked for."""
+"""The exceptions of a failed server, network or session; ``OSError`` includes ``TimeoutError``. asyncpg raises
+``InternalClientError`` when a session ends in the middle of a call, or when no host has the requested role.
+"""
 
 
 class NotReady(PostgresError):
-    """Nobody answers, or the server is starting, stopping or recovering: ask again."""
+    """The server is unreachable, starting, stopping or recovering; a retry may succeed."""
 
 
 async def open_session(url: str, *, timeout: float, passfile: str | None = None) -> Any:
@@ -34,19 +35,19 @@ async def open_session(url: str, *, timeout: float, passfile: str | None = None)
     ) as error:
         raise NotReady(str(error)) from error
     except (asyncpg.InvalidAuthorizationSpecificationError, asyncpg.InvalidPasswordError) as error:
-        raise PostgresError(f"the server refuses the user: {error}", hint="check user and password") from error
+        raise PostgresError(f"the server rejected the login: {error}", hint="check user and password") from error
     except asyncpg.InvalidCatalogNameError as error:
         raise PostgresError(f"{error}", hint="create the database, or name another") from error
     except asyncpg.InternalClientError as error:
         raise NotReady(str(error)) from error
     except asyncpg.PostgresError as error:
-        raise PostgresError(f"the server refuses the session: {error}") from error
+        raise PostgresError(f"the server rejected the connection: {error}") from error
     except (asyncpg.InterfaceError, ValueError) as error:
         raise PostgresError(f"cannot use the connection settings: {error}") from error
 
 
 async def ask(session: Any, statement: str, *arguments: object, timeout: float) -> list[tuple[Any, ...]]:
-    """The rows of one query. Raises `PostgresError` for everything that goes wrong."""
+    """Run one query and return its rows. Every failure raises `PostgresError`."""
     try:
         return [tuple(row) for row in await session.fetch(statement, *arguments, timeout=timeout)]
     except SESSION_FAILURES as error:

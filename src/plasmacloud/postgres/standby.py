@@ -1,7 +1,7 @@
-"""Streaming replication: a copy that follows, waiting for it, making it the primary, and bringing the old one back.
+"""Streaming replication: creating a standby, making it synchronous, promoting it, and rewinding the old primary.
 
-A standby that is required (``synchronous_standby_names``) makes every commit wait for it. Without one, a promoted
-standby can lack commits that the old primary acknowledged: whoever counts on them must require one.
+With a synchronous standby (``synchronous_standby_names``), every commit waits for it. Without one, a promoted standby
+can lack commits that the old primary acknowledged.
 """
 
 import asyncio
@@ -17,9 +17,9 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 async def copy_from(primary: PostgresServer, standby: PostgresServer) -> None:
-    """Make the directory of ``standby`` a copy of the running ``primary``, set up to follow it when started.
+    """Clone the running ``primary`` into the directory of ``standby``, configured to follow it.
 
-    The standby calls itself by its name, which is what `require_synchronous` names.
+    The standby connects under the name that `require_synchronous` uses.
     """
     standby.make_directory()
     standby.adopt_password(primary)
@@ -29,14 +29,14 @@ async def copy_from(primary: PostgresServer, standby: PostgresServer) -> None:
 
 
 def standby_name(server: PostgresServer) -> str:
-    """The name by which a standby is known to its primary: letters, digits and underscores."""
+    """Return the name under which the primary knows a standby: letters, digits and underscores."""
     return re.sub(r"[^A-Za-z0-9_]", "_", server.name)
 
 
 async def require_synchronous(primary: PostgresServer, *standbys: PostgresServer) -> None:
-    """From now on every commit on ``primary`` waits for the first of these; none given: for nobody.
+    """Make commits on ``primary`` wait for the first available of ``standbys``, or for none if none is given.
 
-    Returns when a new session sees the setting.
+    Returns once a new session sees the setting.
     """
     names = [standby_name(standby) for standby in standbys]
     assert all(_NAME.fullmatch(name) for name in names)
@@ -51,18 +51,18 @@ async def require_synchronous(primary: PostgresServer, *standbys: PostgresServer
     deadline = time.monotonic() + 10.0
     while (await primary.fetch("SHOW synchronous_standby_names"))[0][0] != value:
         if time.monotonic() >= deadline:
-            raise PostgresError(f"{primary.name} did not take over synchronous_standby_names")
+            raise PostgresError(f"{primary.name} did not apply synchronous_standby_names")
 
 
 async def promote(standby: PostgresServer, *, timeout: float = PROMOTE_TIMEOUT_S) -> None:
-    """Make a running standby a primary on a new timeline. Raises `PostgresError` when it does not in time.
+    """Promote a running standby. Raises `PostgresError` if it is not promoted in time.
 
-    It is asked to, and then looked at: a session that waits inside ``pg_promote`` holds a snapshot, and a standby that
-    has a vacuum of the old primary to replay waits for such sessions (``max_standby_streaming_delay``, 30 s).
+    This polls instead of waiting inside ``pg_promote``: a waiting session holds a snapshot, which delays replaying a
+    vacuum from the old primary by ``max_standby_streaming_delay`` (30 s).
     """
     deadline = time.monotonic() + timeout
     if await standby.fetch("SELECT pg_promote(false)", timeout=timeout) != [(True,)]:
-        raise PostgresError(f"{standby.name} could not tell its own process to become a primary")
+        raise PostgresError(f"pg_promote() failed on {standby.name}")
     while (await standby.fetch("SELECT pg_is_in_recovery()"))[0][0]:
         if time.monotonic() >= deadline:
             raise PostgresError(f"{standby.name} was not promoted within {timeout:g} s")
@@ -70,9 +70,9 @@ async def promote(standby: PostgresServer, *, timeout: float = PROMOTE_TIMEOUT_S
 
 
 async def rewind_to(old_primary: PostgresServer, new_primary: PostgresServer) -> None:
-    """Make a stopped former primary a standby of the one that took its place, without what it alone had committed."""
+    """Turn a stopped former primary into a standby of the new one, discarding commits that only it has."""
     if old_primary.running:
-        raise PostgresError(f"{old_primary.name} runs and cannot be rewound", hint="stop it first")
+        raise PostgresError(f"{old_primary.name} is running and cannot be rewound", hint="stop it first")
     await new_primary.execute("CHECKPOINT")  # pg_rewind of PostgreSQL 15 sees the old timeline until then
     old_primary.adopt_password(new_primary)
     old_primary.settings["cluster_name"] = standby_name(old_primary)
@@ -81,15 +81,15 @@ async def rewind_to(old_primary: PostgresServer, new_primary: PostgresServer) ->
 
 
 async def timeline(server: PostgresServer) -> int:
-    """The timeline that a primary writes on. Raises `PostgresError` on a standby."""
+    """Return a primary's current timeline. Raises `PostgresError` on a standby."""
     if (await server.fetch("SELECT pg_is_in_recovery()"))[0][0]:
-        raise PostgresError(f"{server.name} is a standby and writes no log of its own")
+        raise PostgresError(f"{server.name} is a standby and writes no WAL of its own")
     rows = await server.fetch("SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)")
     return int(rows[0][0], 16)
 
 
 def _conninfo(server: PostgresServer, reader: PostgresServer) -> str:
-    """How ``reader`` reaches ``server``; the password is in the reader's own file."""
+    """Return the connection string from ``reader`` to ``server``, using the reader's password file."""
     passfile = str(reader.passfile).replace("\\", r"\\").replace("'", r"\'")
     return (
         f"host={server.host} port={server.port} user={SUPERUSER} dbname=postgres "

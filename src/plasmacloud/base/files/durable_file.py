@@ -1,4 +1,4 @@
-"""Files that are whole or absent after a power cut."""
+"""Atomic, durable file writes: after a power cut a file is either complete or absent."""
 
 import contextlib
 import os
@@ -9,14 +9,14 @@ from typing import BinaryIO
 
 
 def write_durably(path: Path, data: bytes | memoryview) -> None:
-    """Replaces what was there; for its owner only. Raises `OSError`."""
+    """Atomically and durably replace ``path`` with ``data``, using mode 0600. Raises `OSError`."""
     with durable_file(path) as file:
         file.write(data)
 
 
 @contextlib.contextmanager
 def durable_file(path: Path) -> Iterator[BinaryIO]:
-    """The same for what the block writes."""
+    """Yield a temporary file that atomically and durably replaces ``path`` when the block ends."""
     draft = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
     try:
         with open(draft, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
@@ -31,7 +31,7 @@ def durable_file(path: Path) -> Iterator[BinaryIO]:
 
 
 def sync_directory(path: Path) -> None:
-    """Its names are on the disk. Raises `OSError`."""
+    """Flush a directory's entries to disk. Raises `OSError`."""
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(directory)

@@ -5,8 +5,10 @@ from pathlib import Path
 
 
 def usable_space(path: Path) -> tuple[int, int]:
-    """Size, and what may be used: a twentieth, 2 GiB at most, stays free for deleting and for others. Raises
-    `OSError`."""
+    """Return the file system's size and its usable free space, in bytes. Raises `OSError`.
+
+    5% of the size, at most 2 GiB, is reserved for deletions and for other programs.
+    """
     found = os.statvfs(path)
     size = found.f_blocks * found.f_frsize
     return size, max(0, found.f_bavail * found.f_frsize - min(size // 20, 2 << 30))

@@ -6,13 +6,13 @@ import os
 from pathlib import Path
 from typing import Final
 
-_PUNCH_HOLE: Final = 0x02 | 0x01  # and keep the size
+_PUNCH_HOLE: Final = 0x02 | 0x01  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
 _COPY_BYTES: Final = 64 << 10
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def punch_hole(descriptor: int, start: int, length: int) -> None:
-    """It reads as zeros then. Raises `OSError`; EOPNOTSUPP where the file system cannot."""
+    """Deallocate a range so that it reads as zeros. Raises `OSError` (EOPNOTSUPP if unsupported)."""
     if _libc.fallocate(descriptor, _PUNCH_HOLE, ctypes.c_int64(start), ctypes.c_int64(length)) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
@@ -20,7 +20,7 @@ def punch_hole(descriptor: int, start: int, length: int) -> None:
 def copy_sparse(
     source: Path, target: Path, *, source_offset: int = 0, target_offset: int = 0, length: int | None = None
 ) -> None:
-    """Copy a file, or ``length`` bytes of it, to a new file or behind the end of an existing one.
+    """Copy a file, or ``length`` bytes of it, to a new file or past the end of an existing one.
 
     Holes and blocks of zeros become holes. The copy is not synced. Raises `OSError`.
     """

@@ -1,12 +1,12 @@
-"""Text files as people save them, on whatever system."""
+"""Decoding of text files saved on any operating system."""
 
 import codecs
 
 
 def decode_text(data: bytes) -> str:
-    """The text of a file: UTF-8 with or without a byte-order mark, or UTF-16 with one.
+    """Decode UTF-8 (with or without a byte-order mark) or UTF-16 (with one).
 
-    Line ends become newlines; bytes that are no text are replaced.
+    Line endings are normalized to newlines, and invalid bytes are replaced.
     """
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     return data.decode(encoding, errors="replace").replace("\r\n", "\n").replace("\r", "\n")

@@ -1,4 +1,4 @@
-"""Memory that a disk can take as it is (``man 2 open``, O_DIRECT), and that is not zeroed before each use."""
+"""Reusable block-aligned buffers for direct I/O (``man 2 open``, O_DIRECT)."""
 
 import contextlib
 import ctypes
@@ -13,12 +13,12 @@ MOST_SLABS: Final = 4
 
 
 def padded(length: int) -> int:
-    """To whole blocks."""
+    """Round ``length`` up to whole blocks."""
     return -(-length // BLOCK_BYTES) * BLOCK_BYTES
 
 
 def huge_pages(length: int) -> mmap.mmap:
-    """Where the kernel has them: each is one segment for a disk, not 512."""
+    """Map anonymous memory, with huge pages if available: a huge page is one I/O segment instead of 512."""
     memory = mmap.mmap(-1, length, mmap.MAP_PRIVATE)
     with contextlib.suppress(OSError):
         memory.madvise(mmap.MADV_HUGEPAGE)
@@ -26,14 +26,14 @@ def huge_pages(length: int) -> mmap.mmap:
 
 
 def is_aligned(view: memoryview) -> bool:
-    """Whether it is known to begin with a block."""
+    """Return whether the view is known to start on a block boundary."""
     return bool(view) and not view.readonly and not ctypes.addressof(ctypes.c_char.from_buffer(view)) % BLOCK_BYTES
 
 
 class AlignedMemory:
-    """Cuts views from a few slabs, for one thread. A slab is used again when the last view of it has gone.
+    """A single-threaded allocator of aligned views. A slab is reused once its last view is released.
 
-    One view keeps its whole slab; so there are never more than `MOST_SLABS`, and beyond them memory is ordinary.
+    One view keeps its whole slab alive, so slabs are limited to `MOST_SLABS`; beyond that, ordinary memory is used.
     """
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class AlignedMemory:
         self._rest = memoryview(b"")
 
     def take(self, length: int, *, lead: int = 0) -> memoryview:
-        """With whatever was there. A block begins behind its first ``lead`` bytes."""
+        """Return an uninitialized buffer in which offset ``lead`` falls on a block boundary."""
         start = padded(lead) - lead
         end = start + length
         if len(self._rest) < end <= SLAB_BYTES:
@@ -52,12 +52,12 @@ class AlignedMemory:
         return view
 
     def join(self, pieces: Iterable[bytes | memoryview], length: int) -> memoryview:
-        """``length``: of them all."""
+        """Copy ``pieces``, which total ``length`` bytes, into one buffer."""
         view, at = self.take(length), 0
         for piece in pieces:
             view[at : at + len(piece)] = piece
             at += len(piece)
-        assert at == length, "the rest would be somebody else's bytes"
+        assert at == length, "the pieces do not fill the buffer, which would expose stale data"
         return view
 
     def _begin_slab(self) -> None:

@@ -1,7 +1,7 @@
-"""A server that is refused memory ends at once, as if the kernel had killed it.
+"""Immediate exit when a server runs out of memory, as if the kernel had killed it.
 
-A `MemoryError` can come between any two statements, also of the code that handles it. What is left holds its port and
-answers nobody, and is never started again. A crash is what every server here is built to survive.
+A `MemoryError` can occur between any two statements, even in its handler. A half-working process would hold its port,
+answer nothing and never be restarted, whereas every server here is designed to survive a crash.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ _STATUS: Final = int(ExitCode.FAILED)
 
 
 def crash_when_out_of_memory(loop: asyncio.AbstractEventLoop) -> None:
-    """From now on: when a `MemoryError` reaches the loop, or the log."""
+    """Exit the process whenever a `MemoryError` reaches the event loop or the log."""
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         if isinstance(context.get("exception"), MemoryError):

@@ -1,1 +1,1 @@
-"""`plasma s3`."""
+"""The `plasma s3` commands."""

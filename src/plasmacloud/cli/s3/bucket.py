@@ -1,4 +1,4 @@
-"""`plasma s3 bucket`: what the API of S3 has no words for: owners, quotas, and a second site."""
+"""`plasma s3 bucket`: bucket settings outside the S3 API: owners, quotas and replication."""
 
 import secrets
 from pathlib import Path
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.lightningstor.metadata.catalog import Catalog
 
-_OWNER = "The user whose policy `own` covers it."
-_PROJECT = "The project of IAM whose roles count for it."
-_QUOTA = "The most that it holds, with all versions and parts; 0B: no limit."
+_OWNER = "User who owns the bucket, for the `own` policy."
+_PROJECT = "IAM project whose roles apply to the bucket."
+_QUOTA = "Size limit, including all versions and multipart parts; 0B means no limit."
 
 
 def _catalog(client: "Client") -> "Catalog":
@@ -31,7 +31,7 @@ def _catalog(client: "Client") -> "Catalog":
 
 @click.group(cls=LazyGroup, epilog=examples("plasma s3 bucket create photos --owner ann", "plasma s3 bucket list"))
 def bucket() -> None:
-    """Make buckets; their quotas and their second site. For everything else, use any client of S3."""
+    """Manage buckets, quotas and replication. For everything else, use any S3 client."""
 
 
 @bucket.command(epilog=examples("plasma s3 bucket create backups --owner restic --quota 2TiB --versioning"))
@@ -39,10 +39,10 @@ def bucket() -> None:
 @click.option("--owner", default="root", show_default=True, help=_OWNER)
 @click.option("--project", default="default", show_default=True, help=_PROJECT)
 @click.option("--quota", "quota_bytes", type=Size(), default="0B", help=_QUOTA)
-@click.option("--versioning", is_flag=True, help="Keep what is overwritten or deleted.")
+@click.option("--versioning", is_flag=True, help="Keep old versions of overwritten and deleted objects.")
 @cluster_command
 def create(settings: Settings, name: str, *, versioning: bool, **given: Any) -> None:
-    """Make a bucket."""
+    """Create a bucket."""
     from plasmacloud.lightningstor.records import Bucket, now_ms
 
     _check_names(given)
@@ -59,7 +59,7 @@ def create(settings: Settings, name: str, *, versioning: bool, **given: Any) -> 
 @bucket.command("list", epilog=examples("plasma s3 bucket list"))
 @cluster_command
 def list_buckets(settings: Settings) -> None:
-    """Show what each bucket holds, and by how many keys its second site is behind."""
+    """List buckets with their usage and replication backlog."""
     from plasmacloud.lightningstor.records import outbox_key
 
     async def work(client: "Client") -> list[dict[str, Any]]:
@@ -101,30 +101,30 @@ def list_buckets(settings: Settings) -> None:
 @click.option("--quota", "quota_bytes", type=Size(), help=_QUOTA)
 @cluster_command
 def set_bucket(settings: Settings, name: str, **given: Any) -> None:
-    """Change its owner, its project or its quota."""
+    """Change a bucket's owner, project or quota."""
     from msgspec.structs import replace
 
     changes = {field: value for field, value in given.items() if value is not None}
     if not changes:
-        raise click.UsageError("say what to change: --owner, --project or --quota")
+        raise click.UsageError("nothing to change: pass --owner, --project or --quota")
     _check_names(changes)
     if ceph := ceph_account():
         on_ceph(ceph, lambda it: it.change_bucket(name, owner=given["owner"], quota_bytes=given["quota_bytes"]))
     else:
         settings.run(lambda client: _catalog(client).update_bucket(name, lambda old: replace(old, **changes)))
-    click.echo(f"s3://{name} is changed")
+    click.echo(f"s3://{name} updated")
 
 
 @bucket.command(epilog=examples("plasma s3 bucket delete photos"))
 @click.argument("name")
 @cluster_command
 def delete(settings: Settings, name: str) -> None:
-    """Delete a bucket that is empty."""
+    """Delete an empty bucket."""
     if ceph := ceph_account():
         on_ceph(ceph, lambda gateway: gateway.delete_bucket(name))
     else:
         settings.run(lambda client: _catalog(client).delete_bucket(name))
-    click.echo(f"s3://{name} is deleted")
+    click.echo(f"s3://{name} deleted")
 
 
 @bucket.command(
@@ -135,23 +135,23 @@ def delete(settings: Settings, name: str) -> None:
 )
 @click.argument("name")
 @click.argument("target", required=False, metavar="[s3://BUCKET/PREFIX]")
-@click.option("--s3-credentials", type=FILE, help="Endpoint and keys of the other S3.  [default: as `aws` finds them]")
-@click.option("--deletes", is_flag=True, help="Delete there what is deleted here. Without it that site is a backup.")
-@click.option("--stop", is_flag=True, help="Send nothing more.")
+@click.option("--s3-credentials", type=FILE, help="Endpoint and keys of the target.  [default: as `aws` finds them]")
+@click.option("--deletes", is_flag=True, help="Also replicate deletions. By default the target is a backup.")
+@click.option("--stop", is_flag=True, help="Stop replicating the bucket.")
 @cluster_command
 def replicate(
     settings: Settings, name: str, target: str | None, *, s3_credentials: Path | None, deletes: bool, stop: bool
 ) -> None:
-    """Keep a bucket of any other S3 up to date with this one. Writes here never wait for it."""
+    """Replicate a bucket asynchronously to any other S3 service."""
     from msgspec.structs import replace
 
     from plasmacloud.common.s3_protocol.accounts import find_account, parse_path
     from plasmacloud.common.s3_protocol.client import S3Client
     from plasmacloud.lightningstor.records import RemoteBucket, head_key, outbox_key
 
-    not_for_ceph("`replicate`", "its zones")
+    not_for_ceph("`replicate`", "Ceph's multisite zones")
     if stop == (target is not None):
-        raise click.UsageError("say where to, or --stop")
+        raise click.UsageError("pass either a target bucket or --stop")
 
     async def work(client: "Client") -> None:
         remote = None
@@ -163,13 +163,13 @@ def replicate(
                 itself = (await client.get(head_key(name, probe.key))).kvs
                 await other.ask("DELETE", probe)
             if itself:
-                raise ConfigError(f"{target} at {account.endpoint} is this very bucket")
+                raise ConfigError(f"{target} at {account.endpoint} is the source bucket itself")
         await _catalog(client).update_bucket(name, lambda old: replace(old, remote=remote))
         if stop:
             await client.delete(outbox_key(name), prefix=True)
 
     settings.run(work)
-    click.echo(f"s3://{name} has no second site" if stop else f"s3://{name} goes to {target}")
+    click.echo(f"s3://{name} is no longer replicated" if stop else f"s3://{name} is replicated to {target}")
 
 
 def _check_names(given: dict[str, Any]) -> None:

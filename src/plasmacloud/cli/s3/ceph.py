@@ -1,4 +1,4 @@
-"""`plasma s3 --ceph FILE`: the commands for users and buckets, against Ceph's gateway."""
+"""`plasma s3 --ceph FILE`: runs the user and bucket commands against a Ceph RADOS Gateway."""
 
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -16,7 +16,7 @@ FILE_KEY: Final = "plasma.s3.ceph"
 
 
 def ceph_account() -> "S3Account | None":
-    """None: the command is for LightningStor. Raises `ConfigError`."""
+    """Return the account given with ``--ceph``, or None without that option. Raises `ConfigError`."""
     from plasmacloud.common.s3_protocol.accounts import find_account
 
     file = click.get_current_context().meta.get(FILE_KEY)
@@ -24,13 +24,13 @@ def ceph_account() -> "S3Account | None":
 
 
 def not_for_ceph(what: str, instead: str) -> None:
-    """Raises `ConfigError` if the command is for Ceph."""
+    """Raise `ConfigError` if ``--ceph`` was given, suggesting ``instead`` in place of ``what``."""
     if click.get_current_context().meta.get(FILE_KEY) is not None:
-        raise ConfigError(f"with --ceph there is no {what}", hint=f"use {instead}")
+        raise ConfigError(f"{what} is not supported with --ceph", hint=f"use {instead}")
 
 
 def on_ceph(account: "S3Account", work: "Callable[[CephGateway], Awaitable[T]]") -> T:
-    """Raises `PlasmaError`."""
+    """Run ``work`` against the Ceph gateway and return its result. Raises `PlasmaError`."""
     import asyncio
 
     from plasmacloud.common.s3_protocol.ceph import CephGateway

@@ -1,4 +1,4 @@
-"""`plasma s3`: serve objects, and look after their disks."""
+"""`plasma s3`: run the object store and manage its disks."""
 
 import os
 from pathlib import Path
@@ -25,8 +25,8 @@ _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "T
 @click.group(
     cls=LazyGroup,
     lazy={
-        "user": Lazy("plasmacloud.cli.s3.user:user", "Give out access keys, and take them back."),
-        "bucket": Lazy("plasmacloud.cli.s3.bucket:bucket", "Make buckets; their quotas and their second site."),
+        "user": Lazy("plasmacloud.cli.s3.user:user", "Manage users and their access keys."),
+        "bucket": Lazy("plasmacloud.cli.s3.bucket:bucket", "Manage buckets, quotas and replication."),
     },
     epilog=examples(
         "plasma up --s3                          # three servers on this machine",
@@ -38,11 +38,11 @@ _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "T
 @click.option(
     "--ceph",
     type=FILE,
-    help="Endpoint and administrator's key of a Ceph gateway: `user`, `bucket` and `status` are for that.",
+    help="Run `user`, `bucket` or `status` against the Ceph gateway whose endpoint and admin key are in this file.",
 )
 @click.pass_context
 def s3(context: click.Context, ceph: Path | None) -> None:
-    """LightningStor: objects behind the API of S3, each on three machines."""
+    """LightningStor: S3-compatible object storage, replicated to three machines."""
     context.meta[FILE_KEY] = ceph
     if context.invoked_subcommand not in ("user", "bucket", "status"):
         not_for_ceph(f"`{context.invoked_subcommand}`", "Ceph's own commands")
@@ -50,27 +50,31 @@ def s3(context: click.Context, ceph: Path | None) -> None:
 
 @s3.command(
     epilog=examples(
-        "plasma s3 serve --data-dir objects --copies 1      # alone, to try it",
+        "plasma s3 serve --data-dir objects --copies 1      # a single server, for testing",
         "plasma s3 serve --data-dir /mnt/a --data-dir /mnt/b --insecure \\",
         "    --listen 10.0.0.1:9000 --listen-peer 10.0.0.1:9001",
     )
 )
-@click.option("--data-dir", "directories", type=FOLDER, multiple=True, required=True, help="One for each disk.")
+@click.option(
+    "--data-dir", "directories", type=FOLDER, multiple=True, required=True, help="Data directory, one per disk."
+)
 @server_options(9000)
-@click.option("--copies", type=click.IntRange(1, 5), default=3, show_default=True, help="The same for all servers.")
-@click.option("--region", help="What to call it.  [default: MINIO_REGION, or us-east-1]")
-@click.option("--domain", "domains", multiple=True, help="BUCKET.DOMAIN is that bucket.  [default: MINIO_DOMAIN]")
-@click.option("--heal-after", "heal_after_s", default="10m", help="A disk that is away so long is replaced.", **_TIME)
+@click.option(
+    "--copies", type=click.IntRange(1, 5), default=3, show_default=True, help="Copies per object; same on all servers."
+)
+@click.option("--region", help="S3 region name.  [default: MINIO_REGION, or us-east-1]")
+@click.option("--domain", "domains", multiple=True, help="Serve buckets at BUCKET.DOMAIN.  [default: MINIO_DOMAIN]")
+@click.option("--heal-after", "heal_after_s", default="10m", help="Rebuild a disk that is offline so long.", **_TIME)
 @click.option(
     "--heal-rate",
     "heal_bytes_per_s",
     type=Size(),
     default="50MiB",
     show_default=True,
-    help="The most that healing copies in a second, and that scrubbing reads of a disk.",
+    help="Per-second limit on the data that healing copies, and that scrubbing reads from each disk.",
 )
-@click.option("--trash-for", "trash_s", default="15m", help="Who reads what is deleted has so long to finish.", **_TIME)
-@click.option("--log-objects", is_flag=True, help="A line in the log for every request.")
+@click.option("--trash-for", "trash_s", default="15m", help="Keep deleted data so long for reads in progress.", **_TIME)
+@click.option("--log-objects", is_flag=True, help="Log every request.")
 @log_options
 @cluster_command
 def serve(
@@ -87,10 +91,11 @@ def serve(
     log_format: str,
     **given: Any,
 ) -> None:
-    """Serve S3 and this machine's disks, in the foreground. The log goes to stderr.
+    """Run an S3 server for this machine's disks in the foreground. The log goes to stderr.
 
-    Run one on each machine: they find each other in the store, and each answers for all. PLASMA_S3_ROOT_USER and
-    PLASMA_S3_ROOT_PASSWORD, or MINIO_ROOT_USER and MINIO_ROOT_PASSWORD, are a key that may do everything.
+    Run one on each machine. The servers discover each other through the store, and each serves all objects.
+    PLASMA_S3_ROOT_USER and PLASMA_S3_ROOT_PASSWORD (or MINIO_ROOT_USER and MINIO_ROOT_PASSWORD) define an access key
+    with full permissions.
     """
     from plasmacloud.base import compiled
 
@@ -103,7 +108,7 @@ def serve(
 
     configure_logging(log_level, log_format)
     if not given["heal_bytes_per_s"]:
-        raise click.BadParameter("must be more than nothing", param_hint="--heal-rate")
+        raise click.BadParameter("must be greater than zero", param_hint="--heal-rate")
     config = server.S3Config(
         access=make_access(
             listen=listen, tls_cert=certificate, tls_key=private_key, insecure=insecure, identified=True
@@ -120,7 +125,7 @@ def serve(
 @s3.command(epilog=examples("plasma s3 status", "plasma s3 status -o json"))
 @cluster_command
 def status(settings: Settings) -> None:
-    """Show the disks, and how far healing is. Exit code 0 only if any one machine may die."""
+    """Show disks and healing progress. Exit code 0 only if the loss of any one machine is tolerated."""
     from plasmacloud.lightningstor.operations import read_layout
 
     if (ceph := ceph_account()) is None:
@@ -129,18 +134,18 @@ def status(settings: Settings) -> None:
     sizes = [each.size_bytes for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
     if settings.output == "table":
         click.echo(
-            f"{ceph.endpoint} has {format_size(sum(sizes))} in {len(sizes)} buckets; `ceph status` knows its disks"
+            f"{ceph.endpoint} has {format_size(sum(sizes))} in {len(sizes)} buckets; run `ceph status` for its disks"
         )
     else:
         emit({"endpoint": ceph.endpoint, "buckets": len(sizes), "size_bytes": sum(sizes)}, settings.output)
 
 
 @s3.command(epilog=examples("plasma s3 heal", "plasma s3 heal --scrub --within 48h"))
-@click.option("--scrub", is_flag=True, help="First read every piece, and compare it with its checksum.")
-@click.option("--within", "within_s", default="24h", help="How long to watch.", **_TIME)
+@click.option("--scrub", is_flag=True, help="First read all stored data and verify its checksums.")
+@click.option("--within", "within_s", default="24h", help="How long to follow the progress.", **_TIME)
 @cluster_command
 def heal(settings: Settings, *, scrub: bool, within_s: float) -> None:
-    """Check all objects now, and watch. Servers do it by themselves, too, and go on after Ctrl-C."""
+    """Check and heal all objects now. Servers also heal automatically, and continue after Ctrl-C."""
     from plasmacloud.lightningstor.operations import heal_now
 
     _show(settings, settings.run(lambda client: heal_now(client, say, scrub=scrub, within_s=within_s)))
@@ -149,7 +154,7 @@ def heal(settings: Settings, *, scrub: bool, within_s: float) -> None:
 @s3.command(epilog=examples("plasma s3 lost -o json"))
 @cluster_command
 def lost(settings: Settings) -> None:
-    """Name up to a hundred objects that no disk here can give. A disk that is away may still have them."""
+    """List up to 100 objects with no readable copy. An offline disk may still hold them."""
     from plasmacloud.lightningstor.operations import name_lost
 
     rows = settings.run(name_lost)
@@ -161,17 +166,17 @@ def lost(settings: Settings) -> None:
 
 @s3.command(epilog=examples("plasma s3 remove n4", "plasma s3 remove 5be1c07a92d4 --undo"))
 @click.argument("name", metavar="DISK|MACHINE")
-@click.option("--undo", is_flag=True, help="Let it stay after all.")
+@click.option("--undo", is_flag=True, help="Cancel the removal.")
 @cluster_command
 def remove(settings: Settings, name: str, *, undo: bool) -> None:
-    """Move all objects off a disk, or off a machine, dead or alive.
+    """Drain all objects from a disk or machine, whether online or not.
 
-    It can be taken out when `plasma s3 status` no longer lists it. To add one, name it in `plasma s3 serve`.
+    It can be taken out once `plasma s3 status` no longer lists it. To add a disk, pass it to `plasma s3 serve`.
     """
     from plasmacloud.lightningstor.operations import set_leaving
 
     for disk in settings.run(lambda client: set_leaving(client, name, leaving=not undo)):
-        click.echo(f"{disk.path} of {disk.server} {'stays' if undo else 'is being emptied'}")
+        click.echo(f"{disk.path} of {disk.server} {'stays in service' if undo else 'is being drained'}")
 
 
 def _show(settings: Settings, layout: "DiskLayout") -> None:

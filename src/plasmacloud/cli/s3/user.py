@@ -1,4 +1,4 @@
-"""`plasma s3 user`: access keys, and what they may do."""
+"""`plasma s3 user`: access keys and their policies."""
 
 import shlex
 from pathlib import Path
@@ -18,12 +18,12 @@ from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_POLICY = "own, readonly, writeonly, readwrite, or a file in JSON as AWS and MinIO have it."
+_POLICY = "own, readonly, writeonly, readwrite, or a JSON policy file in the format of AWS and MinIO."
 
 
 @click.group(cls=LazyGroup, epilog=examples('eval "$(plasma s3 user add ann)"', "plasma s3 user list"))
 def user() -> None:
-    """Give out access keys, and take them back. A change holds for the very next request, on every server."""
+    """Manage users and their access keys. Changes apply to the next request on every server."""
 
 
 @user.command(
@@ -35,16 +35,16 @@ def user() -> None:
 )
 @click.argument("name")
 @click.option("--policy", "policies", multiple=True, help=f"{_POLICY}  [default: own]")
-@click.option("--iam", is_flag=True, help="NAME is a user of IAM, and the key may do what he may.")
-@click.option("--access-key", default="", help="This one, not a random one.")
-@click.option("--secret-file", type=FILE, metavar="FILE", help="Its secret, in a line; - is standard input.")
+@click.option("--iam", is_flag=True, help="NAME is an IAM user; the key gets that user's permissions.")
+@click.option("--access-key", default="", help="Use this access key ID instead of a random one.")
+@click.option("--secret-file", type=FILE, metavar="FILE", help="Read the secret key from FILE; - is standard input.")
 @cluster_command
 def add(
     settings: Settings, name: str, *, policies: tuple[str, ...], iam: bool, access_key: str, secret_file: Path | None
 ) -> None:
-    """Make an access key for NAME, and print it as lines for a shell. The secret is shown this once.
+    """Create an access key for NAME and print it as shell exports. The secret is shown only once.
 
-    With the policy `own` he may make buckets, and do everything with those that are his.
+    With the policy `own`, users can create buckets and have full access to their own.
     """
     from plasmacloud.lightningstor.operations import add_key, read_layout
 
@@ -59,7 +59,7 @@ def add(
         return made | ({"ca_bundle": str(authority.absolute())} if authority and url.startswith("https") else {})
 
     if iam or texts.keys() != {"own"}:
-        not_for_ceph("--iam, and no --policy but `own`", "policies of buckets")
+        not_for_ceph("--iam or a --policy other than `own`", "bucket policies")
     if ceph := ceph_account():
         access_key, secret = on_ceph(ceph, lambda gateway: gateway.add_key(name, access_key, secret))
         made = {"endpoint_url": ceph.endpoint, "access_key_id": access_key, "secret_access_key": secret}
@@ -75,7 +75,7 @@ def add(
 @user.command("list", epilog=examples("plasma s3 user list"))
 @cluster_command
 def list_users(settings: Settings) -> None:
-    """Show all access keys, without their secrets."""
+    """List all access keys, without their secrets."""
     from plasmacloud.lightningstor.operations import list_keys
 
     if ceph := ceph_account():
@@ -97,7 +97,7 @@ def set_user(settings: Settings, name: str, policies: tuple[str, ...]) -> None:
     """Replace the policies of a key, or of all keys of a user."""
     from plasmacloud.lightningstor.operations import set_policies
 
-    not_for_ceph("--policy", "policies of buckets")
+    not_for_ceph("--policy", "bucket policies")
     texts = _read_policies(policies)
     for key in settings.run(lambda client: set_policies(client, name, texts)):
         click.echo(f"{key.id} of {key.user}: {', '.join(texts)}")
@@ -107,7 +107,7 @@ def set_user(settings: Settings, name: str, policies: tuple[str, ...]) -> None:
 @click.argument("name", metavar="USER|KEY")
 @cluster_command
 def remove(settings: Settings, name: str) -> None:
-    """Take back a key, or all keys of a user. His buckets stay."""
+    """Revoke a key, or all keys of a user. The user's buckets are kept."""
     from plasmacloud.lightningstor.operations import set_policies
 
     if ceph := ceph_account():
@@ -115,7 +115,7 @@ def remove(settings: Settings, name: str) -> None:
     else:
         gone = [(key.id, key.user) for key in settings.run(lambda client: set_policies(client, name, None))]
     for access_key, owner in gone:
-        click.echo(f"{access_key} of {owner} is taken back")
+        click.echo(f"{access_key} of {owner} revoked")
 
 
 def _read_policies(names: tuple[str, ...]) -> dict[str, str]:

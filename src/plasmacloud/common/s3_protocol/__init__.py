@@ -1,1 +1,1 @@
-"""The S3 protocol, for both sides: signatures, XML, and a client for any S3."""
+"""S3 protocol code shared by server and clients: signatures, XML, and a client for any S3 service."""

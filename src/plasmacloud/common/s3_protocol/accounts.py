@@ -1,4 +1,4 @@
-"""Where an S3 is, and who we are there: from the variables and files that AWS's own tools read."""
+"""S3 endpoints and credentials, read from the same variables and files as AWS's tools."""
 
 import configparser
 import os
@@ -12,7 +12,7 @@ from plasmacloud.base.files.text_file import decode_text
 
 
 class S3Account(msgspec.Struct, frozen=True, kw_only=True):
-    """``ca``: who has signed the server's certificate (PEM); empty: one of the system's authorities."""
+    """An S3 endpoint with credentials. ``ca`` is a PEM CA bundle; if empty, the system's CAs are trusted."""
 
     endpoint: str
     access_key: str
@@ -26,7 +26,7 @@ class S3Account(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class S3Path(NamedTuple):
-    """``s3://BUCKET/KEY``."""
+    """An object or prefix, written ``s3://BUCKET/KEY``."""
 
     bucket: str
     key: str = ""
@@ -35,25 +35,25 @@ class S3Path(NamedTuple):
         return f"s3://{self.bucket}/{self.key}"
 
     def below(self, name: str) -> "S3Path":
-        """As if it were a folder."""
+        """Return the path of ``name`` under this one, treating the key as a folder."""
         return S3Path(self.bucket, f"{self.key.removesuffix('/')}/{name}" if self.key else name)
 
 
 def is_s3(text: str) -> bool:
-    """Whether it is meant to be an `S3Path`."""
+    """Return whether the text starts with ``s3://``."""
     return text.startswith("s3://")
 
 
 def parse_path(text: str) -> S3Path:
-    """Raises `ConfigError`."""
+    """Parse ``s3://BUCKET/KEY``. Raises `ConfigError`."""
     bucket, _, key = text.removeprefix("s3://").partition("/")
     if not is_s3(text) or not bucket:
-        raise ConfigError(f"{text!r} is not s3://BUCKET/KEY")
+        raise ConfigError(f"{text!r} is not of the form s3://BUCKET/KEY")
     return S3Path(bucket, key)
 
 
 def find_account(file: Path | None = None) -> S3Account:
-    """That of a file in the form of ``~/.aws/credentials``; without one, the user's own. Raises `ConfigError`."""
+    """Load an account from a file like ``~/.aws/credentials``, or else the user's AWS setup. Raises `ConfigError`."""
     if file is not None:
         found = _profile(file)
     else:
@@ -64,8 +64,8 @@ def find_account(file: Path | None = None) -> S3Account:
         found |= {name[4:].lower(): value for name, value in os.environ.items() if name.startswith("AWS_") and value}
     if not {"access_key_id", "secret_access_key"} <= found.keys():
         raise ConfigError(
-            f"{file} has no aws_access_key_id and aws_secret_access_key" if file else "there are no keys for S3",
-            hint="set AWS_ENDPOINT_URL, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as `plasma s3 user add` has them",
+            f"{file} has no aws_access_key_id and aws_secret_access_key" if file else "no S3 credentials found",
+            hint="set AWS_ENDPOINT_URL, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as `plasma s3 user add` prints",
         )
     region = found.get("region") or found.get("default_region", "us-east-1")
     return S3Account(
@@ -79,7 +79,7 @@ def find_account(file: Path | None = None) -> S3Account:
 
 
 def _profile(file: Path) -> dict[str, str]:
-    """Names without ``aws_``. Lines of a shell, ``export AWS_...=...``, will do as well."""
+    """Read the active profile, with ``aws_`` stripped from names. ``export AWS_...=...`` lines are accepted too."""
     parser = configparser.ConfigParser(interpolation=None, strict=False)
     try:
         parser.read_string("[default]\n" + _read(file))

@@ -1,4 +1,4 @@
-"""Users, keys, buckets and quotas of Ceph's object gateway, by its Admin Operations API. All raises `PlasmaError`."""
+"""Users, keys, buckets and quotas of a Ceph RADOS Gateway, via its Admin Ops API. Failures raise `PlasmaError`."""
 
 import contextlib
 import secrets
@@ -15,14 +15,14 @@ T = TypeVar("T")
 
 
 class CephKey(msgspec.Struct, frozen=True):
-    """Without its secret."""
+    """An access key ID and its user, without the secret."""
 
     user: str
     access_key: str
 
 
 class CephBucket(NamedTuple):
-    """``quota_bytes`` 0: no limit."""
+    """A bucket's owner, quota and usage. A ``quota_bytes`` of 0 means no limit."""
 
     name: str
     owner: str
@@ -55,7 +55,7 @@ class _Bucket(msgspec.Struct):
 
 
 class CephGateway:
-    """``client``: of a user with the capabilities ``users=*;buckets=*;metadata=read``."""
+    """An Admin Ops client. ``client``'s user needs the capabilities ``users=*;buckets=*;metadata=read``."""
 
     def __init__(self, client: S3Client) -> None:
         self._client = client
@@ -68,17 +68,17 @@ class CephGateway:
         try:
             return msgspec.json.decode(await self._ask("GET", what, **query), type=kind)
         except msgspec.MsgspecError as error:
-            raise S3Failed(f"that is no answer of Ceph's gateway: {error}") from None
+            raise S3Failed(f"unexpected response from the Ceph gateway: {error}") from None
 
     async def keys(self) -> list[CephKey]:
-        """Of all users."""
+        """Return the access keys of all users."""
         users = sorted(await self._read("metadata/user", list[str]))
         return [key for user in users for key in (await self._read("user", _User, uid=user)).keys]
 
     async def add_key(self, user: str, access_key: str = "", secret: str = "") -> tuple[str, str]:
-        """And the user, if he is new. Returns the key and its secret, which are random unless they are given."""
+        """Create an access key, and the user if new. Return the key and secret, which are random unless given."""
         if access_key and access_key in (key.access_key for key in await self.keys()):
-            raise PlasmaError(f"there is a key {access_key} already")  # Ceph would replace its secret
+            raise PlasmaError(f"access key {access_key} already exists")  # Ceph would replace its secret
         await self._add_user(user)
         access_key, secret = access_key or secrets.token_hex(10).upper(), secret or secrets.token_hex(20)
         await self._ask(
@@ -98,7 +98,7 @@ class CephGateway:
             await self._ask("PUT", "user", uid=user, display_name=user, generate_key="false")
 
     async def remove_keys(self, name: str) -> list[CephKey]:
-        """A key, or all of a user."""
+        """Remove one access key, or all keys of a user, and return them."""
         found = [key for key in await self.keys() if name in (key.user, key.access_key)]
         if not found:
             raise PlasmaError(f"there is no user or key {name!r}")
@@ -107,7 +107,7 @@ class CephGateway:
         return found
 
     async def buckets(self) -> list[CephBucket]:
-        """By name."""
+        """Return all buckets, sorted by name."""
         found = []
         for each in await self._read("bucket", list[_Bucket], stats="true"):
             usage, quota = each.usage.get("rgw.main", _Usage()), each.bucket_quota
@@ -116,11 +116,11 @@ class CephGateway:
         return sorted(found)
 
     async def create_bucket(self, name: str, *, owner: str, quota_bytes: int, versioning: bool) -> None:
-        """It is made by the administrator, and then given away."""
+        """Create a bucket as the administrator, then transfer it to ``owner``."""
         if not name or "/" in name:  # that would be another request
-            raise PlasmaError(f"{name!r} cannot be the name of a bucket")
+            raise PlasmaError(f"{name!r} is not a valid bucket name")
         if name in await self._read("bucket", list[str]):
-            raise PlasmaError(f"there is a bucket {name} already")
+            raise PlasmaError(f"bucket {name} already exists")
         await self._client.ask("PUT", S3Path(name))
         try:
             if versioning:
@@ -134,12 +134,12 @@ class CephGateway:
             raise
 
     async def change_bucket(self, name: str, *, owner: str | None = None, quota_bytes: int | None = None) -> None:
-        """What is given. Objects keep their owners, so only an empty bucket is given away."""
+        """Change the owner or quota. Objects keep their owners, so only an empty bucket can be transferred."""
         found = await self._read("bucket", _Bucket, bucket=name)
         if owner is not None and owner != found.owner:
             if found.usage.get("rgw.main", _Usage()).num_objects:
                 raise PlasmaError(
-                    f"{owner} could not read the objects in {name}", hint="use `radosgw-admin bucket chown`"
+                    f"{owner} would be unable to read the objects in {name}", hint="use `radosgw-admin bucket chown`"
                 )
             await self._add_user(owner)
             await self._ask("PUT", "bucket", bucket=name, bucket_id=found.id, uid=owner)
@@ -157,5 +157,5 @@ class CephGateway:
             )
 
     async def delete_bucket(self, name: str) -> None:
-        """If it is empty."""
+        """Delete an empty bucket."""
         await self._ask("DELETE", "bucket", bucket=name)

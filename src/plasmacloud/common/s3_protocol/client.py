@@ -1,4 +1,4 @@
-"""What the platform needs of any S3, on its own event loop: objects of any size in and out, in bounded memory."""
+"""A minimal asyncio S3 client that transfers objects of any size in bounded memory."""
 
 import asyncio
 import contextlib
@@ -29,7 +29,7 @@ _READ_BYTES: Final = 1 << 20
 
 
 class S3Failed(PlasmaError):
-    """``code``: S3's own, such as ``NoSuchKey``; empty: there was no answer."""
+    """An S3 request failed. ``code`` is S3's error code, such as ``NoSuchKey``, or empty if there was no response."""
 
     exit_code = ExitCode.UNAVAILABLE
 
@@ -39,10 +39,10 @@ class S3Failed(PlasmaError):
 
 
 class S3Client:
-    """For ``async with``. Everything raises `S3Failed`. ``timeout_s``: of silence."""
+    """An S3 client, used with ``async with``. Requests raise `S3Failed`; ``timeout_s`` is an idle timeout."""
 
     def __init__(self, account: S3Account, *, attempts: int = 4, timeout_s: float = 60.0) -> None:
-        url = parse_url(account.endpoint, what="the endpoint of S3")
+        url = parse_url(account.endpoint, what="the S3 endpoint")
         try:
             tls = ssl.create_default_context(cadata=account.ca) if account.ca and url.secure else True
         except (ssl.SSLError, TypeError) as error:
@@ -65,13 +65,12 @@ class S3Client:
         await self.close()
 
     async def close(self) -> None:
-        """All connections."""
         await self._session.close()
 
     async def ask(
         self, method: str, path: S3Path, body: bytes = b"", headers: Mapping[str, str] | None = None, **query: str
     ) -> bytes:
-        """Any request, and all of its answer. ``headers``: with names in lower case."""
+        """Send a request and return the whole response body. Header names must be lower case."""
         async with self.open(method, path, body, headers, **query) as answer:
             return await answer.read()
 
@@ -79,7 +78,7 @@ class S3Client:
     async def open(
         self, method: str, path: S3Path, body: bytes = b"", headers: Mapping[str, str] | None = None, **query: str
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """An answer that says yes, with its body still to be read."""
+        """Send a request and yield the successful response with its body unread."""
         target = quote(f"/{path.bucket}/{path.key}" if path.key else f"/{path.bucket}")
         target += f"?{urlencode(query, quote_via=quote)}" if query else ""
         try:
@@ -91,7 +90,7 @@ class S3Client:
             raise S3Failed(f"{path} at {self._origin}: {str(error) or 'no answer in time'}") from error
 
     async def names(self, folder: S3Path) -> list[str]:
-        """Of the objects directly in it."""
+        """Return the names of the objects directly in ``folder``."""
         prefix, found = folder.below("").key, list[str]()
         query = {"list-type": "2", "prefix": prefix, "delimiter": "/", "encoding-type": "url"}
         while True:
@@ -104,7 +103,7 @@ class S3Client:
     async def upload(
         self, path: S3Path, data: AsyncIterator[bytes | memoryview], size: int, headers: Mapping[str, str] | None = None
     ) -> None:
-        """All of it becomes visible, or nothing."""
+        """Upload an object atomically, using a multipart upload if it is large."""
         if size <= _PART_BYTES:
             await self.ask("PUT", path, b"".join([piece async for piece in data]), headers)
             return
@@ -123,7 +122,7 @@ class S3Client:
             raise
 
     async def upload_file(self, path: S3Path, file: Path) -> None:
-        """Raises `StorageError`, too."""
+        """Upload a local file. Raises `StorageError` if it cannot be read."""
         try:
             with await asyncio.to_thread(file.open, "rb") as source:
 
@@ -136,7 +135,7 @@ class S3Client:
             raise StorageError(f"cannot read {file}: {error.strerror}") from error
 
     async def download_file(self, path: S3Path, file: Path) -> None:
-        """Raises `StorageError`, too."""
+        """Download an object to a local file. Raises `StorageError` if it cannot be written."""
         try:
             async with self.open("GET", path) as answer:
                 with await asyncio.to_thread(file.open, "wb") as target:
@@ -161,7 +160,7 @@ class S3Client:
         account, now = self._account, time.strftime(TIME_FORMAT, time.gmtime())
         digest = given.get("x-amz-content-sha256") or hashlib.sha256(body).hexdigest()
         headers = {**given, "host": self._host, "x-amz-date": now, "x-amz-content-sha256": digest}
-        if body:  # buckets with object lock insist
+        if body:  # required by buckets with object lock
             headers["content-md5"] = b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
         if account.session_token:
             headers["x-amz-security-token"] = account.session_token
@@ -173,7 +172,7 @@ class S3Client:
 
 
 async def cut(data: AsyncIterator[bytes | memoryview], size: int) -> AsyncIterator[bytes]:
-    """The same bytes in pieces of one size; the last may be shorter, and none is empty."""
+    """Regroup a stream into non-empty pieces of ``size`` bytes; the last may be shorter."""
     held: list[memoryview] = []
     missing = size
     async for piece in data:
@@ -183,14 +182,14 @@ async def cut(data: AsyncIterator[bytes | memoryview], size: int) -> AsyncIterat
             held, rest, missing = [], rest[missing:], size
         held.append(rest)
         missing -= len(rest)
-        if len(held) > 1024:  # who sends byte by byte costs no more memory for that
+        if len(held) > 1024:  # bound the overhead of many tiny pieces
             held = [memoryview(b"".join(held))]
     if missing < size:
         yield b"".join(held)
 
 
 def _result(path: S3Path, body: bytes) -> Element:
-    """S3 may tell of an error behind the status 200."""
+    """Parse a response body, raising the error that S3 may send even with status 200."""
     with contextlib.suppress(ValueError):
         if (root := parse(body)).tag != "Error":
             return root
@@ -201,8 +200,8 @@ def _refusal(path: S3Path, body: bytes, status: int) -> S3Failed:
     try:
         root = parse(body)
     except ValueError:
-        if said := re.match(rb'\{"Code": ?"(\w+)"', body):  # the administration of Ceph's gateway speaks JSON
+        if said := re.match(rb'\{"Code": ?"(\w+)"', body):  # Ceph's admin API answers in JSON
             return S3Failed(f"{path}: {said[1].decode()}", said[1].decode())
-        return S3Failed(f"{path}: the server answers {status}, without a reason", str(status))
+        return S3Failed(f"{path}: the server returned HTTP {status} without details", str(status))
     code = root.findtext("Code", str(status))
     return S3Failed(f"{path}: {code}: {root.findtext('Message', '')}", code)

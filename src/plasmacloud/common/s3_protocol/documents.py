@@ -16,12 +16,12 @@ class Xml(str):
 
 
 def escape(text: str) -> str:
-    """Control characters too, as S3 does."""
+    """Escape text for XML, including control characters, as S3 does."""
     return _SPECIAL.sub(lambda found: _NAMED.get(found[0]) or f"&#x{ord(found[0]):x};", text)
 
 
 def fields(**children: object) -> Xml:
-    """An element for each, one for each item of a list, and none for None."""
+    """Build one element per argument. A list gives one per item, and None gives none."""
     pieces = []
     for name, given in children.items():
         for value in given if isinstance(given, list | tuple) else (given,):
@@ -32,7 +32,7 @@ def fields(**children: object) -> Xml:
 
 
 def document(root: str, *content: Xml) -> bytes:
-    """A whole one. Errors have no namespace, and clients rely on that."""
+    """Build a complete XML document. Errors have no namespace, which clients rely on."""
     namespace = "" if root == "Error" else f' xmlns="{_NAMESPACE}"'
     text = "".join([f'<?xml version="1.0" encoding="UTF-8"?>\n<{root}{namespace}>', *content, f"</{root}>"])
     return text.encode(errors="replace")
@@ -44,7 +44,7 @@ class _Builder(TreeBuilder):
 
 
 def parse(data: bytes) -> Element:
-    """Raises `ValueError`."""
+    """Parse XML, stripping namespaces and rejecting a DOCTYPE. Raises `ValueError`."""
     parser = XMLParser(target=_Builder())
     try:
         parser.feed(data.lstrip())

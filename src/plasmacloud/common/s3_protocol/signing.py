@@ -16,31 +16,30 @@ UNSIGNED: Final = "UNSIGNED-PAYLOAD"
 EMPTY_SHA256: Final = hashlib.sha256().hexdigest()
 TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
 UNRESERVED: Final = re.compile("[A-Za-z0-9_.~/-]+")
-"""And slashes: what no encoding changes."""
+"""Matches a path of unreserved characters and slashes, which needs no encoding."""
 
 
 def canonical_path(raw: str) -> str:
-    """Unreserved characters and slashes bare, every other byte in upper-case hex. A slash that was sent encoded stays
-    so."""
+    """Percent-encode everything except unreserved characters and slashes. An encoded slash stays encoded."""
     if UNRESERVED.fullmatch(raw):
         return raw
     return "/".join(quote(_bytes(segment), safe="") for segment in raw.split("/")) or "/"
 
 
 def split_query(raw: str) -> list[tuple[bytes, bytes]]:
-    """Names and values, decoded. A plus is a space."""
+    """Split a query string into decoded names and values. A plus sign is a space."""
     pairs = (pair.replace("+", " ").partition("=") for pair in raw.split("&") if pair)
     return [(_bytes(name), _bytes(value)) for name, _, value in pairs]
 
 
 def canonical_query(raw: str) -> str:
-    """Sorted as encoded, and without the signature itself."""
+    """Return the encoded, sorted query string without ``X-Amz-Signature``."""
     pairs = sorted((quote(name, safe=""), quote(value, safe="")) for name, value in split_query(raw))
     return "&".join(f"{name}={value}" for name, value in pairs if name != "X-Amz-Signature")
 
 
 def canonical_request(method: str, target: str, headers: Iterable[tuple[str, str]], payload: str) -> str:
-    """``target``: path and query as they are sent. ``headers``: the signed ones, with names in lower case."""
+    """Build the canonical request from the raw path and query and the signed headers, with lower-case names."""
     path, _, query = target.partition("?")
     ordered = sorted(headers)
     lines = "".join([f"{name}:{_trimmed(value)}\n" for name, value in ordered])
@@ -49,41 +48,41 @@ def canonical_request(method: str, target: str, headers: Iterable[tuple[str, str
 
 
 class Signer(NamedTuple):
-    """For one request. ``scope``: ``DATE/REGION/SERVICE/aws4_request``."""
+    """Computes the signatures of one request. ``scope`` is ``DATE/REGION/SERVICE/aws4_request``."""
 
     secret: str
     timestamp: str
     scope: str
 
     def sign(self, text: str) -> str:
-        """Of any text, in hex."""
+        """Return the hex signature of a string."""
         keyed = _keyed(self.secret, self.scope).copy()
         keyed.update(text.encode())
         return keyed.hexdigest()
 
     def request(self, canonical: str) -> str:
-        """Of a canonical request."""
+        """Return the signature of a canonical request."""
         digest = hashlib.sha256(canonical.encode(errors="surrogateescape")).hexdigest()
         return self.sign(f"{ALGORITHM}\n{self.timestamp}\n{self.scope}\n{digest}")
 
     def chunk(self, previous: str, sha256: str) -> str:
-        """Of a chunk of a body, chained to the signature before it."""
+        """Return the signature of a body chunk, chained to the previous signature."""
         return self.sign(f"{ALGORITHM}-PAYLOAD\n{self.timestamp}\n{self.scope}\n{previous}\n{EMPTY_SHA256}\n{sha256}")
 
     def trailer(self, previous: str, lines: bytes) -> str:
-        """Of the headers behind the last chunk; each line ends with a line feed."""
+        """Return the signature of the trailing headers; each of the ``lines`` ends with a line feed."""
         digest = hashlib.sha256(lines).hexdigest()
         return self.sign(f"{ALGORITHM}-TRAILER\n{self.timestamp}\n{self.scope}\n{previous}\n{digest}")
 
     def authorization(self, access_key: str, method: str, target: str, headers: Mapping[str, str]) -> str:
-        """The header that signs all of these."""
+        """Return the value of an Authorization header that signs all of ``headers``."""
         signature = self.request(canonical_request(method, target, headers.items(), headers["x-amz-content-sha256"]))
         names = ";".join(sorted(headers))
         return f"{ALGORITHM} Credential={access_key}/{self.scope}, SignedHeaders={names}, Signature={signature}"
 
 
 def same(expected: str, given: str) -> bool:
-    """In constant time."""
+    """Compare two signatures in constant time."""
     return given.isascii() and hmac.compare_digest(expected, given)
 
 

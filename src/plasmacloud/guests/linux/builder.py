@@ -63,7 +63,7 @@ def _partition_entry(kind: int, offset: int, size_bytes: int, *, active: bool) -
 
 
 def _data_partition(recipe: Recipe, e2fsprogs: Path, work: Path) -> Path:
-    """The database is created here, so that the guest fails if it has vanished instead of starting a new one."""
+    """Build the ext4 partition with the database in it, so that the guest fails if the database vanishes."""
     (work / "data").mkdir()
     with contextlib.closing(sqlite3.connect(work / "data" / DATABASE_FILE)) as database:
         database.executescript(recipe.schema)

@@ -64,7 +64,7 @@ def ensure_image(progress: Callable[[str], None] = _silent, *, recipe: Recipe = 
 
 
 def _entry(recipe: Recipe) -> Path:
-    """The key includes the C library, because an entry contains programs that run on this machine."""
+    """Return a recipe's cache directory. The key includes the C library, because entries contain host programs."""
     key = hashlib.sha256(msgspec.json.encode([recipe, platform.libc_ver()])).hexdigest()[:16]
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return Path(home).absolute() / "plasmacloud" / "guests" / f"{recipe.name}-{key}"

@@ -71,7 +71,7 @@ def inspect_disk(disk: Path) -> DiskReport:
 
 
 def _check_file_system(work: Path, environment: Mapping[str, str]) -> tuple[bool, str]:
-    """The first run does what mounting would do. The second run changes nothing, so that no repair hides damage."""
+    """Replay the journal as a mount would, then check read-only, so that no repair hides damage."""
     replay = run(["e2fsck", "-p", "-E", "journal_only", _PARTITION], cwd=work, env=environment, check=False)
     check = run(["e2fsck", "-f", "-n", _PARTITION], cwd=work, env=environment, check=False)
     return replay.returncode == 0 and check.returncode == 0, replay.stdout + check.stdout

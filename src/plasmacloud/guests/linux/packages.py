@@ -78,7 +78,7 @@ class Packages:
         self._apt("apt-get", "download", "-qq", *wanted)
 
     def _apt(self, program: str, *arguments: str, check: bool = True) -> str:
-        """Temporary files go to the scratch directory too, which is known to be writable and is removed afterwards."""
+        """Run an apt program. Its temporary files go to the scratch directory, which is writable and later removed."""
         argv = [program, *self._options, *arguments]
         environment = {"TMPDIR": str(self._work)}
         return run(argv, cwd=self._work / "archives", env=environment, timeout_s=_DOWNLOAD_S, check=check).stdout

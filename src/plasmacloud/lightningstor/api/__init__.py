@@ -1,1 +1,1 @@
-"""The API of S3. `gateway` takes a request, `routes` says who answers it."""
+"""The S3 API. `gateway` receives requests, and `routes` maps them to handlers."""

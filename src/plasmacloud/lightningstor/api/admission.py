@@ -1,8 +1,8 @@
-"""Lets a request in: one read of the store for key, bucket and object; its signature; the policies.
+"""Request admission: one store read for access key, bucket and object, then the signature and policy checks.
 
-A plain upload and a listing need not wait for that read. They are judged by the key and the bucket as a request has
-read them a moment ago, and the transaction that commits or lists compares the two. If one has changed, or anything
-speaks against the request, it is judged again on a read of its own: what is remembered decides nothing.
+Plain uploads and listings need not wait for that read. They are checked optimistically against the key and bucket
+cached from a recent request, and the transaction that commits or lists verifies that both are unchanged. If either has
+changed, or the check fails, the request is checked again after a fresh read, so the cache never decides the outcome.
 """
 
 import contextlib
@@ -27,14 +27,14 @@ from plasmacloud.lightningstor.rules.values import integer
 
 _REMEMBERED_S: Final = 1.0
 _MOST_PRESUMED_BYTES: Final = 1 << 20
-"""A key that has just been removed may send so much in vain. For larger bodies the read hardly counts."""
+"""The most that a just-revoked key can upload before it is rejected. For larger bodies the read is negligible."""
 _NOT_PLAIN: Final = ("if-", "origin", "x-amz-copy-source", "x-amz-tagging", "x-amz-object-lock-")
 
 _decode_bucket: Final = functools.lru_cache(maxsize=64)(records.decode_bucket)
 
 
 class _Remembered(NamedTuple):
-    """``record``: of the access key."""
+    """A recently read bucket and encoded access key ``record``, with their revisions."""
 
     revision: int
     bucket: records.Bucket
@@ -43,14 +43,14 @@ class _Remembered(NamedTuple):
 
 
 class S3Admission:
-    """Of one server. Raises `S3Error` and `ClientError`."""
+    """Authenticates and authorizes one server's requests. Raises `S3Error` and `ClientError`."""
 
     def __init__(self) -> None:
         self._remembered: dict[tuple[str, str], _Remembered] = {}  # by access key and bucket
         self._since_s = 0.0
 
     async def admit(self, request: S3Request) -> S3Route:
-        """Its handler, which has to confirm `S3Request.presumption` if there is one."""
+        """Check a request and return its route. The handler must confirm `S3Request.presumption` if it is set."""
         claim = read_claim(request)
         if (now_s := time.monotonic()) - self._since_s > _REMEMBERED_S:
             self._remembered, self._since_s = {}, now_s
@@ -78,8 +78,10 @@ class S3Admission:
 
 
 async def load(request: S3Request, access_key: str) -> tuple[bytes | None, ModRevisions]:
-    """Bucket and head into the request. Returns the record of the access key, and when it and the bucket were
-    written."""
+    """Load the bucket and object head into the request.
+
+    Return the access key's record, and the mod revisions of the key and the bucket.
+    """
     key, bucket = records.ACCESS_KEYS + access_key.encode()[:256], records.BUCKETS + request.bucket_name.encode()[:64]
     head = records.head_key(request.bucket_name[:64], request.key)
     request.presumption = request.caller = request.found_bucket = None
@@ -107,7 +109,7 @@ async def _judge(
 
 
 def _may_presume(request: S3Request, claim: SignatureClaim) -> bool:
-    """It can be judged twice, and asks for nothing that is decided by the bucket or the object before a transaction."""
+    """Return whether a request can be checked twice, and needs no bucket or object state before its transaction."""
     http = request.http
     if claim.presigned or (http.method == "PUT") != bool(request.key) or not _are_plain(*request.headers):
         return False
@@ -118,5 +120,5 @@ def _may_presume(request: S3Request, claim: SignatureClaim) -> bool:
 
 @by_names
 def _are_plain(*names: str) -> bool:
-    """Without the hash of the body among them, to verify the signature takes the body."""
+    """Return whether the headers allow an optimistic check. Without a payload hash, verifying consumes the body."""
     return "x-amz-content-sha256" in names and not any(name.startswith(_NOT_PLAIN) for name in names)

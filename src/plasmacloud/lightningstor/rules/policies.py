@@ -1,6 +1,6 @@
-"""Policies in AWS's language, which MinIO's files are in as well. A deny wins; without an allow the answer is no.
+"""Access policies in the AWS policy language, which MinIO also uses. A deny wins, and the default is to deny.
 
-A policy with a condition that could not be judged here is refused when it is put.
+A policy with an unsupported condition is rejected when it is stored.
 """
 
 import functools
@@ -32,7 +32,7 @@ CANNED: Final = {
     "writeonly": _allow("s3:PutObject"),
     "readwrite": _allow("s3:*"),
 }
-"""``own``: may make buckets, and do everything with them. The others are as MinIO has them."""
+"""The built-in policies. ``own`` allows creating buckets and full access to them; the others match MinIO's."""
 HEADER_KEYS: Final = (
     "x-amz-acl",
     "x-amz-content-sha256",
@@ -73,7 +73,7 @@ _TESTS: Final[Mapping[str, Callable[[str, str], bool]]] = {
 
 
 class PolicyStatement(msgspec.Struct, frozen=True, rename="pascal", forbid_unknown_fields=True):
-    """As it is written."""
+    """One statement of a policy document."""
 
     effect: Literal["Allow", "Deny"]
     sid: str = ""
@@ -96,39 +96,42 @@ def _statements(text: str) -> list[PolicyStatement]:
 
 
 def check_policy(text: str, *, of_bucket: bool) -> None:
-    """That of a bucket says whom it is about; that of a key does not."""
+    """Raise `S3Error` if a policy is invalid. A bucket policy needs a Principal; a key's policy must have none."""
     try:
         if len(text) > _MOST_CHARS:
             raise ValueError("it is longer than 20 KiB")
         if unknown := set(re.findall(r"\$\{([^}]*)\}", text)) - {"aws:username"}:
-            raise ValueError(f"the only variable is aws:username, not {min(unknown)}")
+            raise ValueError(f"unsupported variable {min(unknown)}; only aws:username is supported")
         for statement in _statements(text):
             _check_statement(statement, of_bucket=of_bucket)
     except (ValueError, msgspec.MsgspecError, S3Error, RecursionError) as error:
-        raise S3Error("MalformedPolicy", f"the policy cannot be used: {error}") from None
+        raise S3Error("MalformedPolicy", f"invalid policy: {error}") from None
 
 
 def _check_statement(statement: PolicyStatement, *, of_bucket: bool) -> None:
     if (statement.principal is None) == of_bucket:
-        raise ValueError("a statement has a Principal in the policy of a bucket, and only there")
+        raise ValueError("Principal is required in bucket policies and not allowed in user policies")
     if (statement.action is None) == (statement.not_action is None):
-        raise ValueError("a statement has either Action or NotAction")
+        raise ValueError("a statement needs either Action or NotAction")
     resources = _all(statement.resource) + _all(statement.not_resource)
     of_others = statement.action and all(each.startswith(("admin:", "kms:")) for each in _all(statement.action))
     if not (resources or of_others) or not all(each == "*" or each.startswith(ARN) for each in resources):
-        raise ValueError(f"a statement has a Resource that begins with {ARN}")
+        raise ValueError(f"a statement needs a Resource that begins with {ARN}")
     for name, tests in statement.condition.items():
         if name != "Null" and _plain(name) not in _TESTS:
-            raise ValueError(f"there is no operator {name}")
+            raise ValueError(f"unsupported condition operator {name}")
         for key, wanted in tests.items():
             if key.lower() not in _KEYS:
-                raise ValueError(f"there is no condition key {key}")
+                raise ValueError(f"unsupported condition key {key}")
             for value in _all(wanted) if name != "Null" else ():
                 _TESTS[_plain(name)](value.partition("/")[0], value)
 
 
 def judge(texts: Iterable[str], user: str, action: str, resource: str, facts: Callable[[], Mapping[str, str]]) -> str:
-    """``Deny``, ``Allow`` or nothing. ``user`` empty: anonymous. ``facts``: by condition keys in lower case."""
+    """Evaluate policies, and return ``Deny``, ``Allow``, or "" if no statement applies.
+
+    An empty ``user`` is anonymous. ``facts`` returns the request's values by lower-case condition key.
+    """
     effect, action = "", f"s3:{action.lower()}"
     for statement in (each for text in texts for each in _statements(text)):
         if (
@@ -144,7 +147,7 @@ def judge(texts: Iterable[str], user: str, action: str, resource: str, facts: Ca
 
 
 def is_public(text: str) -> bool:
-    """Whether it allows something to whoever comes."""
+    """Return whether a policy grants anything to anonymous users."""
     return any(each.effect == "Allow" and _is_about(each, "") for each in _statements(text))
 
 
@@ -170,7 +173,7 @@ def _holds(name: str, tests: Mapping[str, object], facts: Mapping[str, str], use
             try:
                 holds = any(_TESTS[_plain(name)](found, value) for value in values) != ("Not" in name)
             except ValueError:
-                raise S3Error("InvalidArgument", f"{key} cannot be judged by {name}") from None
+                raise S3Error("InvalidArgument", f"{key} cannot be evaluated with {name}") from None
         if not holds:
             return False
     return True
@@ -181,7 +184,7 @@ def _plain(name: str) -> str:
 
 
 def _filled(text: str, user: str) -> str:
-    """Nothing matches the name of somebody who has none: no key has a NUL."""
+    """Substitute the user name. An anonymous user becomes NUL, which no key contains."""
     return text.replace("${aws:username}", user or "\0")
 
 

@@ -1,4 +1,4 @@
-"""What several documents and headers have in common."""
+"""Parsers for values that several S3 documents and headers share."""
 
 import fnmatch
 import re
@@ -17,30 +17,30 @@ _LAST_MS: Final = 253_402_300_799_999
 
 
 def read_xml(text: bytes | str, *roots: str) -> Element:
-    """A document with one of these roots."""
+    """Parse an XML document whose root must be one of ``roots``."""
     try:
         root = parse(text.encode() if isinstance(text, str) else text)
     except ValueError as error:
         raise malformed(str(error)) from None
     if root.tag not in roots:
-        raise malformed(f"it must be a {roots[0]}")
+        raise malformed(f"the root element must be {roots[0]}")
     return root
 
 
 def malformed(why: str) -> S3Error:
-    """Of a document."""
-    return S3Error("MalformedXML", f"the document cannot be used: {why}")
+    """Return a MalformedXML error with the given reason."""
+    return S3Error("MalformedXML", f"invalid XML document: {why}")
 
 
 def integer(text: str, what: str, least: int = 0, most: int = 2**63, code: str = "InvalidArgument") -> int:
-    """In decimal digits."""
+    """Parse a decimal integer from ``least`` to ``most``, or raise the S3 error ``code``."""
     if not _INTEGER.fullmatch(text.strip()) or not least <= int(text) <= most:
         raise S3Error(code, f"{what} must be a whole number from {least} to {most}")
     return int(text)
 
 
 def read_time(text: str, what: str) -> int:
-    """Milliseconds, from ISO 8601."""
+    """Parse an ISO 8601 time into Unix milliseconds."""
     try:
         moment = datetime.fromisoformat(text.strip())
         return min(_LAST_MS, int(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000))
@@ -49,25 +49,25 @@ def read_time(text: str, what: str) -> int:
 
 
 def iso_time(at_ms: int) -> str:
-    """As documents have it."""
+    """Format Unix milliseconds as ISO 8601 in UTC."""
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(at_ms // 1000))}.{at_ms % 1000:03d}Z"
 
 
 def is_like(text: str, pattern: str) -> bool:
-    """With ``*`` and ``?``; without backtracking."""
+    """Match text against a pattern with the wildcards ``*`` and ``?``, without backtracking."""
     return fnmatch.fnmatchcase(text, pattern.replace("[", "[[]"))
 
 
 def check_tags(pairs: Iterable[tuple[str, str]], most: int = 10) -> dict[str, str]:
-    """Within S3's limits."""
+    """Check tags against S3's limits, and return them sorted by key."""
     tags: dict[str, str] = {}
     for key, value in pairs:
         if not 0 < len(key) <= 128 or len(value) > 256 or key in tags or len(tags) == most:
-            raise S3Error("InvalidTag", f"up to {most} tags, with different keys of 128 characters and values of 256")
+            raise S3Error("InvalidTag", f"at most {most} tags; unique keys up to 128 characters, values up to 256")
         tags[key] = value
     return dict(sorted(tags.items()))
 
 
 def tags_in(element: Element, most: int = 10) -> dict[str, str]:
-    """All below it."""
+    """Return the validated tags under an element."""
     return check_tags(((tag.findtext("Key", ""), tag.findtext("Value", "")) for tag in element.iter("Tag")), most)

@@ -1,8 +1,6 @@
-"""What runs on each host of virtual machines.
+"""The two processes that run on each VM host.
 
-Two processes. The **keeper** (`keeper.keeper`) is the parent of the QEMU processes and holds the host's lease; it is
-small,
-and the last to go. The **agent** (`agent.agent`) makes what runs here agree with the store, reports, and serves
-consoles; it
-may be killed at any time without touching a VM. They talk over a unix socket (`protocol`).
+The **keeper** (`keeper.keeper`) is the parent of the QEMU processes and holds the host's lease; it is small, and the
+last to exit. The **agent** (`agent.agent`) reconciles the guests with the store, reports their state and serves
+consoles; it can be killed at any time without affecting a VM. They communicate over a Unix socket (`protocol`).
 """

@@ -1,4 +1,4 @@
-"""What a host is told at its start. Paths are text, since all of it goes to the agent as JSON."""
+"""A host's startup configuration. Paths are strings, because it is passed to the agent as JSON."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from plasmacloud.client import Client
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """How the store is reached."""
+    """Connection settings for the store."""
 
     endpoints: tuple[str, ...]
     timeout_s: float = 5.0
@@ -18,20 +18,22 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     key: str | None = None
 
     def connect(self) -> Client:
-        """A new client, to be closed. Raises `ConfigError`."""
+        """Return a new client, which the caller must close. Raises `ConfigError`."""
         tls = ClientTls(self.tls_files) if self.cacert or self.cert or self.key else None
         return Client(self.endpoints, timeout=self.timeout_s, tls=tls)
 
     @property
     def tls_files(self) -> TlsFiles:
-        """Those that there are."""
+        """The configured TLS files."""
         cert, key, authority = (Path(file) if file else None for file in (self.cert, self.key, self.cacert))
         return TlsFiles(cert, key, authority)
 
 
 class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """One host. ``console``: where others reach its consoles. ``tls``: it takes nothing from the network in plain text,
-    neither there nor the memory of guests; its certificate is the one for the store.
+    """The configuration of one host.
+
+    ``console`` is the advertised console address. ``tls`` requires TLS for consoles and incoming migrations, using the
+    same certificate as for the store.
     """
 
     name: str
@@ -48,7 +50,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """What the keeper passes on to its agent: also two open descriptors."""
+    """The configuration that the keeper passes to its agent, including two inherited file descriptors."""
 
     host: HostConfig
     incarnation: str

@@ -1,30 +1,30 @@
-"""The directory that belongs to one host: who may use it, and where things are.
+"""A host's data directory: its layout and its lock.
 
 ::
 
     lock                    held by the keeper, and by every QEMU that it started
-    keeper.sock             where the keeper takes orders
-    incarnation             of the keeper that ran last
-    next-keeper.log         what another version of the keeper said when it was tried
-    agent.log               what the agent said apart from its log, such as a traceback when it died
-    switch.log              the same of the switch
-    switch.sock             where the switch of the VMs' networks takes orders
+    keeper.sock             the keeper's control socket
+    incarnation             the ID of the most recent keeper
+    next-keeper.log         output of a new keeper version's dry run
+    agent.log               the agent's output other than its log, such as a crash traceback
+    switch.log              the same for the switch
+    switch.sock             the virtual switch's control socket
     switch.lock             held by the switch
-    gateway.log             the same of the gateways into the VMs' networks
-    accelerator.json        what was proven to work, and on which boot of the machine
-    vms/VM-UUID.console     what the guest wrote to its serial port
-    vms/VM-UUID.tap         the interface through which the VM's card is on a bridge
-    vms/VM-UUID.gN.log      what its QEMU said
+    gateway.log             output of the VM networks' gateways
+    accelerator.json        the accelerator that was verified, and during which boot
+    vms/VM-UUID.console     the guest's serial console log
+    vms/VM-UUID.tap         the name of the VM's TAP interface
+    vms/VM-UUID.gN.log      QEMU's output
     vms/VM-UUID.gN.qmp      a QMP monitor for an operator
     vms/VM-UUID.gN.ctl      the agent's monitor
-    vms/VM-UUID.gN.tty      towards the guest's serial port
-    vms/VM-UUID.gN.nic      the guest's end of its network cable
+    vms/VM-UUID.gN.tty      the socket of the guest's serial port
+    vms/VM-UUID.gN.nic      the guest's end of its link to the switch
     vms/VM-UUID.gN.port     the switch's end
     vms/VM-UUID.gN.vnc      the VNC server of a guest with a screen
-    vms/gateway@NET.*       the ends of a gateway's cable, and where it takes orders
-    vms/VM-UUID.gN.seed     the disk that tells cloud-init what to do
+    vms/gateway@NET.*       a gateway's link and control sockets
+    vms/VM-UUID.gN.seed     the cloud-init seed disk
 
-A unix socket's path may have 107 bytes, whatever the directory is called. So sockets are named by way of a descriptor
+A Unix socket path is limited to 107 bytes. So sockets are addressed through a file descriptor
 of the directory, and QEMU is started in it.
 """
 
@@ -39,7 +39,7 @@ _POLL_S = 0.02
 
 
 class DataDir:
-    """An open data directory; made, for its owner alone, when it is missing. Raises `ConfigError`."""
+    """An open data directory, created with mode 0700 if it is missing. Raises `ConfigError`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
@@ -53,18 +53,18 @@ class DataDir:
 
     @property
     def vms(self) -> Path:
-        """Where the files of the VMs are."""
+        """The directory of the VMs' files."""
         return self.path / "vms"
 
     def socket_path(self, name: str) -> str:
-        """A short path for a socket in this directory, valid in this process."""
+        """Return a short path for a socket in this directory, valid in this process."""
         return f"/proc/self/fd/{self._fd}/{name}"
 
     def lock(self, timeout_s: float) -> int:
-        """Take the directory, and return the descriptor that holds it.
+        """Lock the directory and return the descriptor that holds the lock.
 
-        Every QEMU inherits it. So whoever gets the lock knows that all guests of the keeper before it are gone, also
-        one that took a while to die. Raises `ConfigError` when it is still held after ``timeout_s`` seconds.
+        Every QEMU inherits it, so acquiring the lock proves that all guests of the previous keeper have exited. Raises
+        `ConfigError` if it is still held after ``timeout_s`` seconds.
         """
         lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         deadline = time.monotonic() + timeout_s
@@ -77,8 +77,8 @@ class DataDir:
                     holder = os.pread(lock, 20, 0).decode(errors="replace").strip() or "unknown"
                     os.close(lock)
                     raise ConfigError(
-                        f"{self.path} belongs to a host that is running (keeper: process {holder})",
-                        hint="each host has a data directory of its own; if that process has ended, its QEMU has not",
+                        f"{self.path} is in use by a running host (keeper: process {holder})",
+                        hint="give each host its own data directory; if that process is gone, its QEMU still runs",
                     ) from None
                 time.sleep(_POLL_S)
         os.truncate(lock, 0)
@@ -86,7 +86,7 @@ class DataDir:
         return lock
 
     def exchange_incarnation(self, incarnation: str) -> str:
-        """Remember the keeper's life that begins now; return the one before, or nothing. Only while locked."""
+        """Record the new keeper incarnation and return the previous one, or "". Requires the lock."""
         file = self.path / "incarnation"
         before = file.read_text().strip() if file.exists() else ""
         new = file.with_suffix(".new")
@@ -95,7 +95,7 @@ class DataDir:
         return before
 
     def clear(self) -> None:
-        """Remove what belonged to processes of an earlier life; console logs stay. Only while locked."""
+        """Remove files left by a previous incarnation, except console logs. Requires the lock."""
         left = [
             file
             for kind in ("qmp", "ctl", "tty", "nic", "port", "gate", "vnc", "png", "log", "seed")
@@ -112,10 +112,10 @@ class DataDir:
 
 
 def file_stem(vm: str, uuid: str) -> str:
-    """Of a VM's files. A later VM of the same name has others."""
+    """Return the stem of a VM's files. It differs for a later VM with the same name."""
     return f"{vm}-{uuid[:8]}"
 
 
 def run_stem(vm: str, uuid: str, generation: int) -> str:
-    """Of the files of one QEMU process."""
+    """Return the stem of the files of one QEMU process."""
     return f"{file_stem(vm, uuid)}.g{generation}"

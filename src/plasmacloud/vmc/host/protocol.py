@@ -1,15 +1,15 @@
-"""What the agent and the keeper say to each other, over the unix socket ``keeper.sock`` in the host's data directory.
+"""The protocol between agent and keeper, on the Unix socket ``keeper.sock`` in the host's data directory.
 
-One JSON object a line. The agent sends an `Order`; the keeper answers each with an `Answer` of the same ``id``, in
-turn. Besides, it sends a `View` to everybody who is connected: at once, after each change, and when asked by `Look`. A
-view is the whole truth, so whoever missed one has missed nothing::
+Each line is one JSON object. The agent sends an `Order`, and the keeper replies to each in turn with an `Answer` of the
+same ``id``. It also sends every client a `View`: on connecting, after each change, and in response to `Look`. A view
+holds the complete state, so missing one loses nothing::
 
     > {"order":"pause","id":7,"vm":"web","generation":3}
     < {"say":"answer","id":7,"refused":""}
     < {"say":"view","incarnation":"…","epoch":1,"may_run":true,"guests":[{"vm":"web","state":"paused",…}]}
 
-Orders name the generation that they are about; one about another generation than the one that is here is refused.
-Orders that let a guest run also name the epoch (`keeper.lease_guard`) of the view that they were decided on.
+A request names the guest's generation, and is refused if the keeper has a different one.
+Requests that let a guest run also name the epoch (`keeper.lease_guard`) of the view that they are based on.
 """
 
 from enum import Enum
@@ -21,17 +21,17 @@ MAX_REPLY_BYTES = 1 << 24
 
 
 class GuestState(Enum):
-    """What the keeper knows of a QEMU process."""
+    """The state of a QEMU process as the keeper knows it."""
 
     STARTING = "starting"  # the process has begun; the guest has not run yet
     RUNNING = "running"
-    PAUSED = "paused"  # told to stand still; goes on where it was
-    BLOCKED = "io-error"  # stands still since its disk failed; goes on where it was
+    PAUSED = "paused"  # paused on request; can be resumed
+    BLOCKED = "io-error"  # paused by a disk error; can be resumed
     ENDED = "ended"  # there is no process any more; remembered until `Forget`
 
 
 class GuestView(msgspec.Struct, frozen=True, kw_only=True):
-    """One guest. Times are wall-clock nanoseconds, for people."""
+    """The state of one guest. Times are wall-clock nanoseconds, for display only."""
 
     vm: str
     uuid: str
@@ -42,17 +42,18 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     running_ns: int = 0
     exit_code: int | None = None  # of the process; negative: the signal that ended it
     cause: str = ""  # why QEMU shut down, in its own words, such as "guest-shutdown"
-    ordered: bool = False  # it was told to end
-    killed: bool = False  # it can only be waited for
-    resets: int = 0  # how often the guest has started anew by itself
+    ordered: bool = False  # its exit was requested
+    killed: bool = False  # SIGKILL was sent
+    resets: int = 0  # number of guest-initiated reboots
     console_from: int = 0  # where its output begins in the VM's console log
-    arrives: bool = False  # it was started to take over the memory of one that runs elsewhere
-    segment: str = ""  # what its card is on; see `VmSpec.segment`
+    arrives: bool = False  # started as a migration target
+    segment: str = ""  # the network of its NIC; see `VmSpec.segment`
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view"):
-    """All that the keeper has. ``may_run``: the host has its lease. ``since_s``: when it got its first one, as
-    `boottime_s` counts.
+    """The keeper's complete state.
+
+    ``may_run`` means that the host holds its lease. ``since_s`` is when it first got one, on the `boottime_s` clock.
     """
 
     incarnation: str
@@ -63,7 +64,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="answer"):
-    """To one order. ``refused`` says why nothing was done; empty: it is done, or under way."""
+    """The reply to one request. ``refused`` is the reason for a refusal, or empty if it was accepted."""
 
     id: int
     refused: str = ""
@@ -74,7 +75,7 @@ class _Order(msgspec.Struct, frozen=True, kw_only=True, tag_field="order"):
 
 
 class Look(_Order, frozen=True, kw_only=True, tag="look"):
-    """Send a view."""
+    """Request a `View`."""
 
 
 class Start(_Order, frozen=True, kw_only=True, tag="start"):
@@ -99,7 +100,7 @@ class Pause(_Order, frozen=True, kw_only=True, tag="pause"):
 
 
 class Resume(_Order, frozen=True, kw_only=True, tag="resume"):
-    """Let a guest go on that is paused, or whose disk had failed."""
+    """Resume a guest that was paused on request or by a disk error."""
 
     vm: str
     generation: int
@@ -107,9 +108,7 @@ class Resume(_Order, frozen=True, kw_only=True, tag="resume"):
 
 
 class HangUp(_Order, frozen=True, kw_only=True, tag="hang-up"):
-    """The guest waits no longer for servers that had its disk. ``keep``: the way (`qemu.nbd_connection`) that it may
-    use.
-    """
+    """Break the guest's disk connections, except the one named ``keep`` (see `qemu.nbd_connection`)."""
 
     vm: str
     generation: int
@@ -117,7 +116,7 @@ class HangUp(_Order, frozen=True, kw_only=True, tag="hang-up"):
 
 
 class PowerDown(_Order, frozen=True, kw_only=True, tag="power-down"):
-    """Press the power button, where the guest listens to it; end what is still there after ``within_s`` seconds."""
+    """Press the ACPI power button if the guest has enabled it, and quit QEMU after ``within_s`` seconds."""
 
     vm: str
     generation: int
@@ -145,15 +144,15 @@ _reply_decoder: msgspec.json.Decoder[View | Answer] = msgspec.json.Decoder(View 
 
 
 def encode(message: Order | View | Answer) -> bytes:
-    """One line."""
+    """Encode a message as one line of JSON."""
     return msgspec.json.encode(message) + b"\n"
 
 
 def decode_order(line: bytes) -> Order:
-    """Raises `msgspec.MsgspecError` for what is no order."""
+    """Decode a request. Raises `msgspec.MsgspecError` if it is invalid."""
     return _order_decoder.decode(line)
 
 
 def decode_reply(line: bytes) -> View | Answer:
-    """Raises `msgspec.MsgspecError` for what no keeper says."""
+    """Decode a message from the keeper. Raises `msgspec.MsgspecError` if it is invalid."""
     return _reply_decoder.decode(line)

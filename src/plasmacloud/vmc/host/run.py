@@ -1,6 +1,4 @@
-"""The two processes of a host, from their settings to their end: what `plasma host run` and `plasma host agent`
-call.
-"""
+"""Entry points of a host's two processes, called by `plasma host run` and `plasma host agent`."""
 
 import asyncio
 import contextlib
@@ -35,7 +33,7 @@ log = get_logger("keeper")
 
 
 def run_host(config: HostConfig, listen: Address) -> None:
-    """Be a host until told to stop. Raises `ConfigError`."""
+    """Run the keeper until it is told to stop. Raises `ConfigError`."""
     said = NonBlockingLog(sys.stderr)
     configure_logging(config.log_level, config.log_format, said)  # type: ignore[arg-type]
     try:
@@ -55,7 +53,9 @@ def _run_keeper(config: HostConfig, listen: Address) -> None:
     raise_descriptor_limit()
     protect_this_process()
     with _bind(listen) as consoles:
-        log.info("host", name=config.name, accelerator=accelerator, consoles=config.console, process=os.getpid())
+        log.info(
+            "host started", name=config.name, accelerator=accelerator, consoles=config.console, process=os.getpid()
+        )
         estate = Inheritance(
             config=config, incarnation=incarnation, accelerator=accelerator, lock=lock, consoles=consoles.fileno()
         )
@@ -63,7 +63,7 @@ def _run_keeper(config: HostConfig, listen: Address) -> None:
 
 
 def take_over(file: int, *, trial: bool) -> None:
-    """In the process of a keeper of another version, which has left an `Inheritance`. ``trial``: only read it."""
+    """Continue as the keeper from a previous version's `Inheritance`. With ``trial``, only check that it parses."""
     estate = inherit(file)
     if trial:
         return
@@ -77,7 +77,7 @@ def take_over(file: int, *, trial: bool) -> None:
 
 
 def _keep(estate: Inheritance, data_dir: DataDir, before: str) -> None:
-    """``before``: see `LeaseHolder`."""
+    """Build and run the keeper. ``before`` is the previous incarnation (see `LeaseHolder`)."""
     config = estate.config
     log_fd = os.dup(sys.stderr.fileno())
     encoded = msgspec.json.encode(
@@ -105,17 +105,18 @@ def _keep(estate: Inheritance, data_dir: DataDir, before: str) -> None:
 
 
 def _bind(listen: Address) -> socket.socket:
-    """The consoles' address, taken here: viewers wait while one agent follows the other."""
+    """Bind the console address in the keeper, so that viewers queue while the agent restarts."""
     try:
         return socket.create_server(
             listen, family=socket.AF_INET6 if ":" in listen.host else socket.AF_INET, backlog=64
         )
     except OSError as error:
-        raise ConfigError(f"cannot listen on {listen}: {error.strerror}", hint="another address: --listen") from error
+        hint = "choose another address with --listen"
+        raise ConfigError(f"cannot listen on {listen}: {error.strerror}", hint=hint) from error
 
 
 def run_agent_process(encoded: str) -> None:
-    """The keeper's child. ``encoded``: an `AgentConfig` as JSON."""
+    """Run the agent. ``encoded`` is an `AgentConfig` as JSON."""
     from plasmacloud.vmc.host.agent.agent import run_agent
 
     config = msgspec.json.decode(encoded, type=AgentConfig)

@@ -1,1 +1,1 @@
-"""Networks of VMs: a switch on each host, and tunnels between them."""
+"""VM networks: a virtual switch on each host, and tunnels between the switches."""

@@ -1,7 +1,7 @@
-"""Bridges of this host, and the interfaces through which cards of VMs are on them.
+"""The host's Linux bridges, and the TAP interfaces that attach VMs to them.
 
-Such an interface (a *tap*) has to be there, and on its bridge, before QEMU opens it. Making one takes the right to
-administer the network (CAP_NET_ADMIN). All of this is done with the ioctls of netdevice(7) and of Linux's tun driver.
+A TAP interface must exist and be on its bridge before QEMU opens it. Creating one needs CAP_NET_ADMIN. Everything is
+done with the ioctls of netdevice(7) and the Linux tun driver.
 """
 
 import ctypes
@@ -23,21 +23,21 @@ _SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 0x1
 _SIOCGIFMTU, _SIOCSIFMTU = 0x8921, 0x8922
 _SIOCBRADDIF: Final = 0x89A2
 _SIOCETHTOOL, _ETHTOOL_GDRVINFO = 0x8946, 3
-_DRIVER_INFO_BYTES: Final = 256  # struct ethtool_drvinfo has fewer
+_DRIVER_INFO_BYTES: Final = 256  # larger than struct ethtool_drvinfo
 
 _FLAGS = struct.Struct("16sH22x")  # struct ifreq with what the calls use of it
 _NUMBER = struct.Struct("16si20x")
 
 
 def usable_bridges() -> tuple[str, ...]:
-    """On which this process can put cards."""
+    """Return the bridges to which this process can attach VMs."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
         found = tuple(sorted(name for _, name in socket.if_nameindex() if _is_bridge(control, name)))
     return found if found and _may_make_taps() else ()
 
 
 def has_ovn() -> bool:
-    """Whether this process can put cards on OVN."""
+    """Return whether this process can attach VMs to OVN."""
     return INTEGRATION_BRIDGE in interfaces() and _may_make_taps()
 
 
@@ -53,7 +53,7 @@ def _is_bridge(control: socket.socket, name: str) -> bool:
 
 @functools.cache
 def _may_make_taps() -> bool:
-    """Found out by making one, which goes at once."""
+    """Return whether TAP interfaces can be created, by creating a temporary one."""
     try:
         os.close(open_tap("plasma%d"))
     except OSError:
@@ -62,7 +62,7 @@ def _may_make_taps() -> bool:
 
 
 def open_tap(name: str) -> int:
-    """The interface is made if it is not there, and goes with the descriptor if it is not to stay."""
+    """Open or create a TAP interface. Unless made persistent, it disappears when the descriptor is closed."""
     tap = os.open(_TUN, os.O_RDWR | os.O_CLOEXEC)
     try:
         fcntl.ioctl(tap, _TUNSETIFF, _FLAGS.pack(name.encode(), _TAP))
@@ -73,13 +73,13 @@ def open_tap(name: str) -> int:
 
 
 def set_up(control: socket.socket, name: str) -> None:
-    """Let an interface send and receive."""
+    """Bring an interface up."""
     flags = _FLAGS.unpack(fcntl.ioctl(control, _SIOCGIFFLAGS, _FLAGS.pack(name.encode(), 0)))[1]
     fcntl.ioctl(control, _SIOCSIFFLAGS, _FLAGS.pack(name.encode(), flags | _IFF_UP))
 
 
 def add_tap(name: str, bridge: str) -> None:
-    """A new interface, which stays until `remove_tap`. Without a bridge, PrismNet plugs it in. Raises `ConfigError`."""
+    """Create a persistent TAP interface on ``bridge``. Without one, PrismNet attaches it. Raises `ConfigError`."""
     try:
         remove_tap(name)  # it may be on another bridge
         tap = open_tap(name)
@@ -97,12 +97,12 @@ def add_tap(name: str, bridge: str) -> None:
             os.close(tap)
     except OSError as error:
         raise ConfigError(
-            f"its card cannot be put on the bridge {bridge or INTEGRATION_BRIDGE}: {error.strerror}"
+            f"cannot attach the VM's NIC to bridge {bridge or INTEGRATION_BRIDGE}: {error.strerror}"
         ) from error
 
 
 def remove_tap(name: str) -> None:
-    """Does nothing if there is none. Raises `OSError` while QEMU has it open."""
+    """Remove a TAP interface if it exists. Raises `OSError` while QEMU has it open."""
     if name in (there for _, there in socket.if_nameindex()):
         tap = open_tap(name)
         try:

@@ -1,6 +1,6 @@
-"""What the agent says to its host's switch, and the answer: one JSON object a line, over ``switch.sock``.
+"""The protocol between the agent and the host's switch: one JSON object per line on ``switch.sock``.
 
-Each `Cabling` is the whole truth, so a switch that was started anew needs only the next one.
+Each `Cabling` is the complete configuration, so a restarted switch needs only the next one.
 """
 
 from typing import Final
@@ -12,10 +12,11 @@ MAX_LINE_BYTES: Final = 1 << 22
 
 
 class Cable(msgspec.Struct, frozen=True):
-    """A guest's card. ``path``: of its sockets, without their endings ``.nic`` and ``.port``.
+    """The link between a guest's NIC and the switch.
 
-    ``gateway``: it is one to the guests of this host, and has nothing to do with other hosts. ``address``: what
-    DHCP gives it, with the length of its prefix; empty: that follows from its card.
+    ``path`` is the path of its sockets without ``.nic`` and ``.port``. ``gateway`` marks a gateway's link, which
+    reaches only this host's guests. ``address`` is the DHCP address with its prefix length; if empty, it is derived
+    from the MAC address.
     """
 
     path: str
@@ -25,30 +26,30 @@ class Cable(msgspec.Struct, frozen=True):
 
 
 class OtherSwitch(msgspec.Struct, frozen=True):
-    """Where it is, and whether it takes connections over TLS only."""
+    """The address of another host's switch, and whether it requires TLS."""
 
     address: str
     tls: bool = False
 
 
 class Cabling(msgspec.Struct, frozen=True, kw_only=True):
-    """``hosts``: the switches of others, by host."""
+    """The switch's complete configuration: the local guests' links, and the other switches by host name."""
 
     guests: tuple[Cable, ...] = ()
     hosts: dict[str, OtherSwitch] = {}
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """``port``: where other hosts reach this switch. ``connected``: those that it has a tunnel to."""
+    """The switch's reply: its tunnel ``port``, and the hosts to which it is ``connected``."""
 
     port: int
     connected: tuple[str, ...] = ()
 
 
 class SwitchConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """At its start. ``keeper``: the process that it ends with.
+    """The switch's startup configuration. The switch exits when the process ``keeper`` does.
 
-    ``tls``: it takes connections over TLS only; without that, the files are for reaching others that do.
+    ``tls`` requires TLS for incoming tunnels. Without it, the certificate is used only to reach switches that do.
     """
 
     host: str

@@ -1,9 +1,8 @@
-"""The IPv4 address of each VM on a network of VMs, and how its guest learns it: DHCP (RFC 2131, 2132).
+"""A stateless DHCP server (RFC 2131, 2132) for VM networks.
 
-The address follows from that of the card: ``52:54:00:aa:bb:cc`` is ``10.aa.bb.cc``. So nobody has to remember anything,
-every host gives the same answer, and the answer stays true wherever the VM goes. Each switch answers its own guests. It
-names no router and no name server, since there are none. On a network with a subnet of its own, the address is in the
-VM's record instead.
+The IPv4 address is derived from the MAC address: ``52:54:00:aa:bb:cc`` gets ``10.aa.bb.cc``. So every host gives the
+same answer, and it stays valid when the VM moves. Each switch answers its own guests. No router or DNS server is
+offered, since there is none. On a network with its own subnet, the address comes from the VM's record instead.
 """
 
 import ipaddress
@@ -14,9 +13,9 @@ from typing import Final
 import msgspec
 
 VENDOR: Final = b"\x52\x54\x00"
-"""How the addresses of cards begin that this applies to."""
+"""The MAC address prefix of the NICs that are served."""
 SERVER: Final = ipaddress.IPv4Address("10.255.255.254")
-"""Nobody is there: answers have to come from somewhere."""
+"""The source address of DHCP replies."""
 SERVER_CARD: Final = b"\x02\x00\x00\xff\xff\xfe"
 _FOR_EVER: Final = b"\xff\xff\xff\xff"
 _EVERYBODY: Final = b"\xff" * 6
@@ -34,27 +33,27 @@ _MESSAGE = struct.Struct("!BBBBIHH4s4s4s4s16s64s128s4s")
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """``at_once``: the guest has chosen this server; else another one on the network may answer first."""
+    """A DHCP reply. ``at_once`` means that the guest chose this server; otherwise another may answer first."""
 
     frame: bytes
     at_once: bool
 
 
 def address_of(card: bytes) -> ipaddress.IPv4Address | None:
-    """Of the VM with this card. None: of another maker's card, or of one whose address means something else."""
+    """Return the IP address for a MAC address, or None for another vendor prefix or a reserved address."""
     address = ipaddress.IPv4Address(b"\x0a" + card[3:6])
     special = (ipaddress.IPv4Address("10.0.0.0"), SERVER, ipaddress.IPv4Address("10.255.255.255"))
     return None if card[:3] != VENDOR or address in special else address
 
 
 def is_from_server(frame: bytes) -> bool:
-    """Whether a DHCP server has sent it."""
+    """Return whether the frame comes from a DHCP server."""
     found = _udp(frame)
     return found is not None and found[0] == _SERVER_PORT
 
 
 def server_of(address: str) -> ipaddress.IPv4Interface:
-    """Where answers come from, and the netmask. ``address``: as in `Cable`."""
+    """Return the DHCP server's address and netmask for a guest's `Cable.address`."""
     if not address:
         return ipaddress.IPv4Interface((SERVER, 8))
     network = ipaddress.IPv4Interface(address).network
@@ -62,7 +61,10 @@ def server_of(address: str) -> ipaddress.IPv4Interface:
 
 
 def answer(frame: bytes, given: str = "") -> Answer | None:
-    """To a frame of a guest, which may have been ``given`` an address. None: it asks for nothing, or another server."""
+    """Return the reply to a guest's frame, or None if it is not a DHCP request for this server.
+
+    ``given`` is the guest's assigned address, if it has one.
+    """
     found = _udp(frame)
     if found is None or found[:2] != (_CLIENT_PORT, _SERVER_PORT) or len(found[2]) < _MESSAGE.size:
         return None
@@ -84,7 +86,7 @@ def answer(frame: bytes, given: str = "") -> Answer | None:
 
 
 def _udp(frame: bytes) -> tuple[int, int, bytes] | None:
-    """Both ports and what is in it; None: it is no whole UDP over IPv4."""
+    """Return (source port, destination port, payload), or None unless the frame is unfragmented UDP over IPv4."""
     if frame[12:14] != b"\x08\x00" or len(frame) < 14 + _IP.size:
         return None
     head, _, _, _, part, _, protocol, _, _, _ = _IP.unpack_from(frame, 14)
@@ -96,7 +98,7 @@ def _udp(frame: bytes) -> tuple[int, int, bytes] | None:
 
 
 def _options(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """As far as they are whole."""
+    """Yield the code and value of each DHCP option, tolerating truncation."""
     at = 0
     while at < len(data) and data[at] != _END:
         if data[at] == 0:
@@ -112,7 +114,7 @@ def _options(data: bytes) -> Iterator[tuple[int, bytes]]:
 def _reply(
     number: int, card: bytes, kind: int, address: ipaddress.IPv4Address, server: ipaddress.IPv4Interface
 ) -> bytes:
-    """To everybody, as a guest without an address wants it."""
+    """Build a reply frame. It is broadcast, because the guest has no address yet."""
     given = b"" if kind == _NAK else address.packed
     said = [(_TYPE, bytes((kind,))), (_SERVER_ID, server.packed)]
     if given:
@@ -126,7 +128,7 @@ def _reply(
 
 
 def _checksum(head: bytes) -> int:
-    """RFC 1071."""
+    """Return the Internet checksum (RFC 1071)."""
     total: int = sum(struct.unpack(f"!{len(head) // 2}H", head))
     total = (total & 0xFFFF) + (total >> 16)
     return ~(total + (total >> 16)) & 0xFFFF

@@ -1,8 +1,7 @@
-"""Where a frame goes: one network on one host, as an Ethernet switch has it.
+"""Ethernet forwarding with MAC learning, for one network on one host.
 
-The switch learns behind which port an address is from the frames that come from there. A frame for an address that it
-does not know goes to all ports. All hosts are connected with each other, so what came from one never goes to another
-one: frames cannot circle.
+Frames for unknown addresses are flooded to all ports. The hosts form a full mesh, so a frame from one host is never
+forwarded to another, which prevents loops.
 """
 
 from collections import Counter
@@ -10,17 +9,17 @@ from collections.abc import Collection
 from typing import Final, Generic, Protocol, TypeVar
 
 GUEST_ADDRESSES: Final = 64
-"""That are learned behind one guest: it may have bridges inside, but not fill the table."""
+"""The most MAC addresses learned per guest: enough for bridges inside it, but not to fill the table."""
 HOST_ADDRESSES: Final = 16_384
 MIN_FRAME: Final = 14  # both addresses and a type
 
 
 class Port(Protocol):
-    """Of the switch: a guest, or another host."""
+    """A switch port that leads to a guest or a host."""
 
     @property
     def to_host(self) -> bool:
-        """Another host is behind it, or this one itself: they have nothing to say to each other here."""
+        """Whether the port leads to a host (another one or this one). Frames never pass between two such ports."""
         ...
 
 
@@ -28,7 +27,7 @@ P = TypeVar("P", bound=Port)
 
 
 class Segment(Generic[P]):
-    """One network. ``ports``: all that take part in it here."""
+    """The local ports and MAC address table of one network."""
 
     def __init__(self) -> None:
         self.ports: set[P] = set()
@@ -36,12 +35,12 @@ class Segment(Generic[P]):
         self._learned: Counter[P] = Counter()
 
     def route(self, frame: bytes, source: P) -> Collection[P]:
-        """The ports that a frame goes to, which came from ``source``."""
+        """Learn the sender's address, and return the ports to which a frame from ``source`` goes."""
         assert len(frame) >= MIN_FRAME
         sender = frame[6:12]
         if self._behind.get(sender) is not source:
             self._learn(sender, source)
-        if not frame[0] & 1:  # else it is for a group, or for everybody
+        if not frame[0] & 1:  # unicast
             there = self._behind.get(frame[:6])
             if there is not None:
                 return () if there is source or (there.to_host and source.to_host) else (there,)
@@ -56,12 +55,12 @@ class Segment(Generic[P]):
         self._learned[port] += 1
 
     def remove(self, port: P) -> None:
-        """It takes part no more, and nobody is behind it."""
+        """Remove a port and the addresses learned on it."""
         self.ports.discard(port)
         if self._learned.pop(port, 0):
             self._behind = {address: there for address, there in self._behind.items() if there is not port}
 
     def forget(self) -> None:
-        """Learn all addresses anew: some may be elsewhere, or nowhere, without a word."""
+        """Clear the MAC address table, since addresses may have moved or gone silently."""
         self._behind.clear()
         self._learned.clear()

@@ -1,11 +1,10 @@
-"""A way from a host into a network of VMs, for single TCP connections: `plasma host gateway`, which an agent starts.
+"""`plasma host gateway`: forwards TCP connections from a host into a VM network. The agent starts it.
 
-The process is in a network namespace of its own, with a card on the network, so it needs no rights on the host, and the
-host's kernel speaks TCP with the guests. Its address is that of `dhcp.server_of`, the same on every host: its switch
-connects it with the guests of this host only.
+The process has its own network namespace with a NIC on the network, so it needs no privileges and can use the kernel's
+TCP stack. Its address (`dhcp.server_of`) is the same on every host, and the switch connects it only to local guests.
 
-Whoever wants a connection says so on a unix socket, in one line such as ``10.11.75.170 22``. The answer is a line, too:
-empty, or what is wrong. After an empty one the bytes are those of the connection.
+A client sends one line such as ``10.11.75.170 22`` on a Unix socket. The reply is a line with an error, or an empty
+line followed by the connection's bytes.
 """
 
 import asyncio
@@ -34,8 +33,11 @@ _READ_BYTES: Final = 1 << 16
 
 
 class GatewayConfig(msgspec.Struct, frozen=True):
-    """``path``: of its sockets, without their endings. ``agent``: the process that it ends with. ``guest``: the address
-    of any guest, as in `Cable`."""
+    """A gateway's startup configuration.
+
+    ``path`` is the path of its sockets without the suffix. It exits when the process ``agent`` does. ``guest`` is the
+    `Cable.address` of any guest on the network.
+    """
 
     path: str
     agent: int
@@ -43,7 +45,7 @@ class GatewayConfig(msgspec.Struct, frozen=True):
 
 
 def run_gateway(encoded: str) -> None:
-    """``encoded``: a `GatewayConfig` as JSON. In the data directory, and in a namespace that is its own."""
+    """Run a gateway from a JSON `GatewayConfig`. Must start in the data directory and its own network namespace."""
     config = msgspec.json.decode(encoded, type=GatewayConfig)
     with contextlib.suppress(ProcessLookupError):
         agent = os.pidfd_open(config.agent)
@@ -79,7 +81,7 @@ async def _serve(path: str, agent: int, card: int) -> None:
                     os.write(card, cable.recv(MAX_FRAME))
 
         def to_network() -> None:
-            """What the switch does not take is lost, and TCP sends it again."""
+            """Forward frames to the switch. Those that it cannot take are dropped, and TCP retransmits them."""
             with contextlib.suppress(BlockingIOError):
                 for _ in range(_FRAMES_AT_ONCE):
                     frame = os.read(card, MAX_FRAME)
@@ -93,7 +95,7 @@ async def _serve(path: str, agent: int, card: int) -> None:
 
 
 async def _connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """One connection, until one side ends."""
+    """Serve one forwarded connection until it closes."""
     try:
         address, port = (await reader.readline()).decode().split()
         async with asyncio.timeout(_CONNECT_S):
@@ -109,7 +111,7 @@ async def _connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Also that the other side has nothing more to say."""
+    """Copy a stream in one direction, including its EOF."""
     with contextlib.suppress(OSError):
         while data := await reader.read(_READ_BYTES):
             writer.write(data)

@@ -1,8 +1,8 @@
-"""The switch's end of a guest's network cable: datagrams over unix sockets, a frame each.
+"""The switch's end of a guest's link: one frame per datagram, over Unix sockets.
 
-Both ends have a name, so either may begin first, and be started anew. A guest that sends faster than the switch reads
-has to wait, in QEMU. What a guest does not read waits here, since the kernel has room for ten frames only; there is a
-bound to that, and the rest is lost.
+Both ends are named sockets, so either can start first or restart. A guest that sends faster than the switch reads is
+throttled in QEMU. Frames for a slow guest are queued here, because the kernel buffers only ten; beyond a limit they are
+dropped.
 """
 
 import asyncio
@@ -23,10 +23,10 @@ _OTHERS_ANSWER_S: Final = 0.5
 
 
 class GuestPort:
-    """``path``: of both sockets, without their endings; relative, since a socket's name must be short.
+    """The switch port of one guest.
 
-    ``receive``: called with each frame of the guest. ``gateway``: it is none, but a way to this host's guests.
-    ``address``: as in `Cable`.
+    ``path`` is the path of both sockets without the suffix; it is relative because socket paths must be short.
+    ``receive`` is called with each frame from the guest. ``gateway`` and ``address`` are as in `Cable`.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class GuestPort:
         self._guest, self._here = f"{path}.nic", Path(f"{path}.port")
         self._receive = receive
         self._connecting: asyncio.TimerHandle | None = None
-        self._answering: asyncio.TimerHandle | None = None  # what the guest is told about its address, in a moment
+        self._answering: asyncio.TimerHandle | None = None  # the pending DHCP reply
         self._waiting: deque[bytes] = deque()
         self._waiting_bytes = 0
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -48,14 +48,14 @@ class GuestPort:
         self._connect()
 
     def _connect(self) -> None:
-        """Only a connected pair has room for more than a few frames. QEMU may be about to make its socket."""
+        """Connect to QEMU's socket, retrying until it exists. Only a connected pair buffers more than a few frames."""
         try:
             self._socket.connect(self._guest)
         except OSError:
             self._connecting = asyncio.get_running_loop().call_later(_CONNECT_AGAIN_S, self._connect)
 
     def _read(self) -> None:
-        """Some frames; the other ports have their turn, too."""
+        """Read a limited number of frames, so that other ports are not starved."""
         for _ in range(_FRAMES_AT_ONCE):
             try:
                 frame = self._socket.recv(MAX_FRAME)
@@ -67,7 +67,7 @@ class GuestPort:
                 self._receive(frame, self)
 
     def _answer(self, answer: dhcp.Answer) -> None:
-        """When nobody else on the network does: its users may have a server of their own."""
+        """Schedule a DHCP reply, with a delay that lets the user's own DHCP server answer first."""
         self._drop_answer()
         wait_s = 0.0 if answer.at_once else _OTHERS_ANSWER_S
         self._answering = asyncio.get_running_loop().call_later(wait_s, self.send, b"", answer.frame, None)
@@ -78,7 +78,7 @@ class GuestPort:
             self._answering = None
 
     def send(self, _head: bytes, frame: bytes, _source: object) -> None:
-        """To the guest, if there is room."""
+        """Send a frame to the guest, or queue it. It is dropped if the queue is full."""
         if self._answering is not None and dhcp.is_from_server(frame):
             self._drop_answer()
         if self._waiting:
@@ -91,7 +91,7 @@ class GuestPort:
             asyncio.get_running_loop().add_writer(self._socket, self._write)
 
     def _try(self, frame: bytes) -> bool:
-        """False: the guest has to read first. One that is not there will never read this."""
+        """Send a frame, and return False if the socket is full. A frame for an absent guest is dropped."""
         try:
             self._socket.send(frame)
         except BlockingIOError:
@@ -101,7 +101,7 @@ class GuestPort:
         return True
 
     def _write(self) -> None:
-        """The guest has read something."""
+        """Send queued frames now that the socket is writable."""
         while self._waiting:
             if not self._try(self._waiting[0]):
                 return
@@ -109,7 +109,7 @@ class GuestPort:
         asyncio.get_running_loop().remove_writer(self._socket)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the port and remove its socket. Idempotent."""
         self._drop_answer()
         if self._connecting is not None:
             self._connecting.cancel()

@@ -1,8 +1,8 @@
-"""What a VM's card is on, as users say it, and as it is stored.
+"""Network names as users write them and as VM records store them.
 
-``none``, ``user``, the name of a network, or ``bridge:NAME``. Records have the first two in ``network`` and the others
-in ``segment``: hosts that know of no networks can read these records, too. A network that is described in the store
-gives each VM a `Card`, which stands there in place of its name.
+A name is ``none``, ``user``, a network's name, or ``bridge:NAME``. Records keep the first two in ``network`` and the
+others in ``segment``, so that hosts without network support can still read them. For a network defined in the store,
+``segment`` holds the VM's `Card` instead of the name.
 """
 
 import re
@@ -28,13 +28,13 @@ NetworkName = Annotated[
     str,
     msgspec.Meta(
         pattern=_PATTERN,
-        description="none; user: out through its host; bridge:NAME: a bridge of its host; else a network of VMs.",
+        description="none, user (NAT through the host), bridge:NAME (a host bridge), or a VM network's name.",
     ),
 ]
 
 
 class StoredNetwork(msgspec.Struct, frozen=True):
-    """Both fields of a record."""
+    """The two network fields of a VM record."""
 
     network: Literal["none", "user"] = "none"
     segment: str = ""
@@ -44,11 +44,11 @@ class StoredNetwork(msgspec.Struct, frozen=True):
 
 
 def stored(network: str) -> StoredNetwork:
-    """As records have it. Raises `ConfigError` for what is no network."""
+    """Convert a network name to its stored form. Raises `ConfigError` if it is invalid."""
     if re.fullmatch(_PATTERN, network) is None:
         raise ConfigError(
-            f"{network!r} is no network",
-            hint="none, user, bridge:NAME, or a name of up to 32 small letters, digits and hyphens",
+            f"{network!r} is not a valid network name",
+            hint="use none, user, bridge:NAME, or a name of up to 32 lower-case letters, digits and hyphens",
         )
     match network:
         case "none" | "user":
@@ -58,22 +58,22 @@ def stored(network: str) -> StoredNetwork:
 
 
 def wanted_network(spec: "VmSpec") -> str:
-    """What its user wants."""
+    """Return the name of the network that the VM's spec asks for."""
     return network_of(spec.segment) or spec.network
 
 
 def network_of(segment: str) -> str:
-    """As users say it: without the address that a VM has on a described network."""
+    """Return the network name in a segment, without the VM's address."""
     return card.network if (card := card_of(segment)) else segment
 
 
 def is_switched(segment: str) -> bool:
-    """Whether its frames go through the switches of hosts, and not through a bridge or OVN."""
+    """Return whether the segment uses the hosts' virtual switches rather than a bridge or OVN."""
     return bool(segment) and not bridge_of(segment) and not is_on_ovn(segment)
 
 
 def ip_address(spec: "VmSpec | GuestView") -> str:
-    """That its guest gets by DHCP; nothing: it is on no network of VMs."""
+    """Return the address that the guest gets by DHCP, or "" if it is not on a VM network."""
     if card := card_of(spec.segment):
         return card.address
     if not is_switched(spec.segment):
@@ -82,7 +82,7 @@ def ip_address(spec: "VmSpec | GuestView") -> str:
 
 
 def new_uuid(taken: Collection[str]) -> str:
-    """For a VM whose card has an address that no other has, of the VMs with the ``taken`` ones."""
+    """Return a new VM UUID whose MAC address differs from those of the ``taken`` UUIDs."""
     cards = {mac_address(each) for each in taken}
     while True:
         found = str(uuid.uuid4())
@@ -92,10 +92,10 @@ def new_uuid(taken: Collection[str]) -> str:
 
 
 def tap_name(vm_uuid: str, segment: str = "") -> str:
-    """The interface through which a VM's card is on a bridge, or on OVN."""
+    """Return the name of the TAP interface that attaches a VM to a bridge or to OVN."""
     return vm_interface(vm_uuid) if is_on_ovn(segment) else f"plasma-{vm_uuid[:8]}"
 
 
 def bridge_of(segment: str) -> str:
-    """The name of the host's bridge; nothing: it is no bridge."""
+    """Return the bridge name in a segment, or "" if it is not a bridge."""
     return segment.removeprefix(BRIDGE) if segment.startswith(BRIDGE) else ""

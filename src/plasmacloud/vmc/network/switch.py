@@ -1,8 +1,8 @@
-"""The switch of a host: between the cards of its guests, and the switches of other hosts.
+"""A host's virtual switch, which connects its guests' NICs to the switches of other hosts.
 
-It does what the agent's last `Cabling` says, also while there is no agent. Of two hosts the one whose name comes first
-calls the other. A switch believes only hosts that its agent has named: one that has lost its lease is cut off, with all
-that its guests may still send.
+It applies the agent's latest `Cabling`, and keeps working without an agent. Of two hosts, the one whose name sorts
+first opens the tunnel. Only hosts named by the agent are accepted, so a host that has lost its lease is cut off along
+with its guests.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ log = get_logger("switch")
 
 
 class Switch:
-    """``files``: the host's certificate, its key, and the authority that signs those of all hosts."""
+    """The virtual switch. ``files`` are the host's certificate, its key, and the cluster's CA."""
 
     def __init__(self, host: str, files: TlsFiles | None = None) -> None:
         self._host = host
@@ -49,7 +49,7 @@ class Switch:
         return tuple(sorted(self._tunnels))
 
     async def listen(self, address: str, *, tls: bool = False) -> asyncio.Server:
-        """For tunnels of other hosts, at any free port. ``tls``: they need certificates."""
+        """Listen for tunnels on a free port. With ``tls``, other hosts need a client certificate."""
         context = None
         if tls:
             assert self._files is not None
@@ -57,19 +57,19 @@ class Switch:
         return await asyncio.get_running_loop().create_server(self.tunnel, address, 0, ssl=context)
 
     def tunnel(self, called: str = "") -> Tunnel:
-        """For a new connection. ``called``: the host that this one has called."""
+        """Create the protocol for a new connection. ``called`` is the remote host if the connection is outgoing."""
         return Tunnel(self, self._greeting(), called)
 
     def _greeting(self) -> Greeting:
         return Greeting(self._host, tuple(sorted(network.decode() for network in self._segments)))
 
     def obey(self, cabling: Cabling) -> None:
-        """Make it so."""
+        """Apply a configuration: update the guest ports, and open or close tunnels."""
         self._connect_guests(frozenset(cabling.guests))
         self._hosts = {host: switch for host, switch in cabling.hosts.items() if host != self._host}
         for host, tunnel in tuple(self._tunnels.items()):
             if host not in self._hosts:
-                tunnel.close("its host is not alive any more")
+                tunnel.close("the remote host is no longer alive")
         for host in tuple(self._calls):
             if host not in self._hosts:
                 self._calls.pop(host).cancel()
@@ -98,7 +98,7 @@ class Switch:
                 self._join(tunnel)
 
     def _join(self, tunnel: Tunnel) -> None:
-        """Each network that both have leads to the other host."""
+        """Make the tunnel a port of exactly those networks that both hosts have."""
         there = self._wanted_by.get(tunnel.host, frozenset())
         for network, segment in self._segments.items():
             if network in there:
@@ -113,7 +113,7 @@ class Switch:
     # Other hosts
 
     async def _call(self, host: str) -> None:
-        """Keep a tunnel to it, until cancelled."""
+        """Maintain a tunnel to the host until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             if host not in self._tunnels:
@@ -126,54 +126,54 @@ class Switch:
                             ssl=self._as_client() if there.tls else None,
                         )
                 except (OSError, ConfigError) as error:  # TimeoutError and ssl.SSLError are OSErrors
-                    self._tell(host, str(error) or "it does not answer")
+                    self._tell(host, str(error) or "the host does not answer")
             await asyncio.sleep(_CALL_AGAIN_S)
 
     def _as_client(self) -> ssl.SSLContext:
-        """From the files as they are now. Raises `ConfigError`."""
+        """Return a client context from the current certificate files. Raises `ConfigError`."""
         if self._files is None:
-            raise ConfigError("it speaks TLS only, and this host has no certificate")
+            raise ConfigError("the remote host requires TLS, but this host has no certificate")
         return ClientTls(self._files, protocols=_ALPN, check_server_name=False).context
 
     def _tell(self, host: str, problem: str) -> None:
-        """Once for each problem, not at every try."""
+        """Log a tunnel error, unless it repeats the host's previous one."""
         if self._problems.get(host) != problem:
             self._problems[host] = problem
-            log.warning("no tunnel to another host", to=host, problem=problem)
+            log.warning("cannot open a tunnel to another host", to=host, problem=problem)
 
     def greeted(self, tunnel: Tunnel, greeting: Greeting) -> None:
-        """It says who it is, and what it wants."""
+        """Handle a greeting: verify the remote host, and record which networks it has."""
         host = greeting.host
         if host not in self._hosts or host != tunnel.host or tunnel.called not in ("", host):
-            tunnel.close(f"{host!r} is not to be connected with this host")
+            tunnel.close(f"unexpected tunnel from host {host!r}")
             return
         before = self._tunnels.get(host)
         if before is not tunnel:
             self._tunnels[host] = tunnel
             if before is not None:
-                before.close("there is a newer one")
+                before.close("replaced by a newer tunnel")
             self._problems.pop(host, None)
-            log.info("tunnel", to=host, encrypted=tunnel.encrypted)
+            log.info("tunnel established", to=host, encrypted=tunnel.encrypted)
         self._wanted_by[host] = frozenset(network.encode() for network in greeting.networks)
         self._join(tunnel)
 
     def arrived(self, network: bytes, frame: bytes, tunnel: Tunnel) -> None:
-        """A frame from another host; of a network that nobody here has any more, perhaps."""
+        """Forward a frame from another host, unless its network is no longer present here."""
         if network in self._segments and self._tunnels.get(tunnel.host) is tunnel:
             self._pass(network, frame, tunnel)
 
     def lost(self, tunnel: Tunnel, problem: str) -> None:
-        """What was behind it may be anywhere."""
+        """Remove a closed tunnel and the addresses learned on it."""
         for segment in self._segments.values():
             segment.remove(tunnel)
         if self._tunnels.get(tunnel.host) is tunnel:
             del self._tunnels[tunnel.host]
-            log.info("a tunnel has ended", to=tunnel.host, problem=problem)
+            log.info("tunnel closed", to=tunnel.host, problem=problem)
         elif tunnel.called or not tunnel.host:
             self._tell(tunnel.called or "unknown", problem)
 
     async def forget(self) -> None:
-        """Until cancelled: learn addresses anew from time to time."""
+        """Clear the MAC address tables periodically until cancelled."""
         while True:
             await asyncio.sleep(FORGET_EVERY_S)
             for segment in self._segments.values():

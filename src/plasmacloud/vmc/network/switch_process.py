@@ -1,6 +1,6 @@
-"""The process of the switch: `plasma host switch`, which an agent starts.
+"""`plasma host switch`: the switch's process, which the agent starts.
 
-It does not end with the agent, but with the keeper, as the guests do. A second one ends at once.
+Like the guests, it outlives the agent and exits with the keeper. A second instance exits immediately.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ log = get_logger("switch")
 
 
 def run_switch(encoded: str) -> None:
-    """``encoded``: a `SwitchConfig` as JSON. Returns when the keeper has ended, or another switch is there."""
+    """Run the switch from a JSON `SwitchConfig`. Returns when the keeper exits or another switch is running."""
     config = msgspec.json.decode(encoded, type=SwitchConfig)
     said = NonBlockingLog(os.fdopen(config.log_fd, "w"))
     configure_logging(config.log_level, config.log_format, said)  # type: ignore[arg-type]
@@ -50,13 +50,13 @@ async def _serve(config: SwitchConfig, keeper: int, orders: socket.socket) -> No
     port = tunnels.sockets[0].getsockname()[1]
 
     async def obey(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One agent, until it goes."""
+        """Serve one agent connection until it closes."""
         try:
             async for line in reader:
                 switch.obey(msgspec.json.decode(line, type=Cabling))
                 writer.write(msgspec.json.encode(Answer(port, switch.connected)) + b"\n")
         except (OSError, ValueError) as error:
-            log.warning("the agent is not understood", problem=str(error))
+            log.warning("cannot read the agent's request", problem=str(error))
         finally:
             writer.close()
 

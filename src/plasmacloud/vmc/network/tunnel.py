@@ -1,7 +1,7 @@
-"""The connection to the switch of another host: one for all networks.
+"""The tunnel to another host's switch: one TCP connection for all networks.
 
-What waits for it is bounded. No guest may have more there than is left for all others, so one that floods loses its own
-frames, and there is always room for a quiet one.
+Its send queue is bounded. No guest may queue more than the space that remains for the others, so a flooding guest loses
+only its own frames and a quiet one always has room.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from plasmacloud.vmc.network.wire import BadMessage, Greeting, Unpacker, pack, p
 
 WAITING_BYTES: Final = 1 << 20
 _DEAD_MS: Final = 5000
-"""A connection whose other side acknowledges nothing for so long is over."""
+"""A connection is closed when the peer acknowledges nothing for this long."""
 _GREETED_WITHIN_S: Final = 5.0
 
 log = get_logger("switch")
@@ -32,7 +32,7 @@ class Owner(Protocol):
 
 
 class Tunnel(asyncio.Protocol):
-    """``greeting``: the first thing that is said. ``called``: the host at the other side, if this one has called it."""
+    """One tunnel connection. ``greeting`` is sent first; ``called`` is the remote host if it is outgoing."""
 
     to_host = True
 
@@ -46,11 +46,11 @@ class Tunnel(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._outgoing: list[bytes] = []
         self._gathered = 0  # bytes in there
-        self._shares: Counter[object] = Counter()  # by source: bytes since nothing waited
+        self._shares: Counter[object] = Counter()  # by source: bytes queued since the queue was last empty
         self._problem = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Greet, if the other side may know us."""
+        """Enable keepalives, check the peer's certificate if any, and send the greeting."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is one in all but name
         connection = transport.get_extra_info("socket")
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _DEAD_MS)
@@ -67,14 +67,14 @@ class Tunnel(asyncio.Protocol):
 
     def _expect_greeting(self) -> None:
         if not self.host:
-            self.close("the other side does not say who it is")
+            self.close("the peer sent no greeting in time")
 
     def greet(self, greeting: Greeting) -> None:
-        """Say it, also when much is waiting."""
+        """Send a greeting, regardless of the queue limit."""
         self._put(pack_greeting(greeting))
 
     def data_received(self, data: bytes) -> None:
-        """Hand on what is complete."""
+        """Pass complete messages to the switch."""
         try:
             for network, body in self._unpacker.feed(data):
                 if not network:
@@ -87,12 +87,11 @@ class Tunnel(asyncio.Protocol):
             self.close(str(error))
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Nobody is behind it any more."""
         self._transport = None
-        self._owner.lost(self, self._problem or str(error or "closed by the other side"))
+        self._owner.lost(self, self._problem or str(error or "closed by the peer"))
 
     def send(self, head: bytes, frame: bytes, source: object) -> None:
-        """To the other host, if there is room for it and for its source."""
+        """Queue a frame for the other host, or drop it if ``source`` has used up its share of the queue."""
         if self._transport is None:
             return
         waiting = self._transport.get_write_buffer_size() + self._gathered
@@ -103,7 +102,7 @@ class Tunnel(asyncio.Protocol):
             self._put(pack(head, frame))
 
     def _put(self, message: bytes) -> None:
-        """Everything of one turn of the loop goes out together."""
+        """Queue a message. All messages of one loop iteration are written together."""
         if not self._outgoing:
             asyncio.get_running_loop().call_soon(self._flush)
         self._outgoing.append(message)
@@ -115,7 +114,7 @@ class Tunnel(asyncio.Protocol):
             self._transport.write(gathered)
 
     def close(self, problem: str) -> None:
-        """Idempotent. What waits is lost."""
+        """Abort the connection, discarding queued frames. Idempotent."""
         self._problem = self._problem or problem
         if self._transport is not None:
             self._transport.abort()

@@ -1,8 +1,8 @@
-"""The agent: what needs thought or may fail, apart from the keeper.
+"""The agent's main loop. The agent does all host work that is complex or may fail, so that the keeper does not.
 
-It keeps nothing that cannot be read again: what is wanted comes from the store, what runs from the keeper. So it may be
-killed at any time, and its successor goes on where it was. Its parts do not depend on each other: consoles are served
-without the store, and guests are looked after whoever controls.
+It is stateless: the desired state comes from the store and the running state from the keeper, so it can be killed at
+any time and its successor continues. Its tasks are independent: consoles work without the store, and guests are
+reconciled whichever host is the controller.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ log = get_logger("agent")
 
 
 async def run_agent(config: AgentConfig) -> None:
-    """The agent's process. Returns when the keeper is gone."""
+    """Run the agent until the keeper exits."""
     data_dir = DataDir(Path(config.host.data_dir))
     qemu = find_qemu()
     changed = asyncio.Event()
@@ -60,15 +60,13 @@ async def run_agent(config: AgentConfig) -> None:
             await guests.run()
 
         parts = {
-            "the watch over the keeper": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
+            "keeper watchdog": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
             "consoles": lambda: consoles.run(listener.dup()),
             "registration": registration.run,
-            "the ways to the disks": reach.run,
+            "storage reachability": reach.run,
             "guests": look_after_guests,
             "networks": networks.run,
-            "the controller": lambda: run_controller(
-                client, config.host.name, lambda: boottime_s() - keeper.view.since_s
-            ),
+            "controller": lambda: run_controller(client, config.host.name, lambda: boottime_s() - keeper.view.since_s),
         }
         running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]
         try:
@@ -80,18 +78,18 @@ async def run_agent(config: AgentConfig) -> None:
 
 
 async def _persist(name: str, part: Callable[[], Awaitable[None]]) -> None:
-    """Run it until cancelled, whatever happens: the other parts must not suffer from it."""
+    """Run one agent task until cancelled, restarting it after any failure so that the other tasks are unaffected."""
     problem = ""
     while True:
         try:
             await part()
             problem = ""
             await asyncio.sleep(_STORE_AGAIN_S)
-        except ClientError as error:  # nothing works without the store; it is asked again until it answers
+        except ClientError as error:  # retry until the store answers
             if str(error) != problem:
                 problem = str(error)
                 log.warning(f"{name}: waiting for the store", problem=problem)
             await asyncio.sleep(_STORE_AGAIN_S)
         except Exception:
-            log.error(f"{name}: failed, starting again", exc_info=True)
+            log.error(f"{name}: task failed; restarting it", exc_info=True)
             await asyncio.sleep(_FAILED_AGAIN_S)

@@ -1,6 +1,6 @@
-"""The cards of this host's guests that are on its bridges: made before QEMU starts, and removed some time after it.
+"""TAP interfaces for guests on bridges or OVN: created before QEMU starts, and removed some time after it exits.
 
-A file for each says that it is this host's: there may be another host on the machine.
+A marker file per interface records that it belongs to this host, because one machine may run several hosts.
 """
 
 import contextlib
@@ -15,18 +15,17 @@ from plasmacloud.vmc.network.names import bridge_of, tap_name
 
 
 def plug_in(vms: Path, spec: VmSpec) -> None:
-    """If the VM's card is to be on a bridge or on OVN. ``vms``: the directory of the VMs' files. Raises
-    `ConfigError`."""
+    """Create the VM's TAP interface if it is on a bridge or OVN. ``vms`` holds the markers. Raises `ConfigError`."""
     if bridge_of(spec.segment) or is_on_ovn(spec.segment):
         file, tap = vms / f"{file_stem(spec.name, spec.uuid)}.tap", tap_name(spec.uuid, spec.segment)
         with contextlib.suppress(OSError):
-            remove_tap(file.read_text())  # of its last network
+            remove_tap(file.read_text())  # left from its previous network
         file.write_text(tap)
         add_tap(tap, bridge_of(spec.segment))
 
 
 def unplug(vms: Path, here: Collection[str], starting: tuple[str, ...]) -> None:
-    """Remove those of VMs that are neither ``here`` (by `file_stem`) nor ``starting`` (how it begins).
+    """Remove the TAP interfaces of VMs that are neither ``here`` (file stems) nor ``starting`` (name prefixes).
 
     Raises `OSError`.
     """

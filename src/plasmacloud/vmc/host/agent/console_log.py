@@ -1,7 +1,7 @@
-"""What a guest wrote to its serial port: a file that QEMU appends to, of which the newest part is kept.
+"""A guest's serial console log: a file that QEMU appends to, of which only the newest part is kept.
 
-The older part is given back to the file system as a hole, while QEMU goes on writing. So a position in the file stays
-what it was, and says how much the guest has written in its life on this host.
+Older data is released by punching a hole while QEMU keeps writing. File offsets therefore stay valid, and count
+everything that the guest has written on this host.
 """
 
 import os
@@ -25,11 +25,11 @@ def trim(file: Path) -> None:
         try:
             punch_hole(log.fileno(), 0, end)
         except OSError:
-            os.ftruncate(log.fileno(), 0)  # a file system without holes: rather nothing kept than a full disk
+            os.ftruncate(log.fileno(), 0)  # no hole punching here: losing the log is better than filling the disk
 
 
 def tidy(directory: Path, wanted: Collection[str]) -> None:
-    """Trim all logs of a directory, and remove those of VMs that are gone. ``wanted``: their stems."""
+    """Trim the logs in a directory whose stems are in ``wanted``, and remove the others."""
     for file in directory.glob("*.console"):
         if file.stem in wanted:
             trim(file)
@@ -38,7 +38,7 @@ def tidy(directory: Path, wanted: Collection[str]) -> None:
 
 
 def size(file: Path) -> int:
-    """How much has been written so far."""
+    """Return the number of bytes written to the log so far."""
     try:
         return file.stat().st_size
     except FileNotFoundError:
@@ -46,13 +46,13 @@ def size(file: Path) -> int:
 
 
 def line_start(file: Path, position: int) -> int:
-    """The beginning of the first line from a position on, so that nobody sees half of one."""
+    """Return the offset of the first complete line after ``position``."""
     position, data = read(file, position)
     return position + data.find(b"\n") + 1 if position else 0
 
 
 def read(file: Path, position: int, max_bytes: int = 1 << 16) -> tuple[int, bytes]:
-    """What follows a position, as far as it is kept; returns where that begins. Nothing, where there is no file."""
+    """Return (actual offset, data) of the retained log from ``position`` on. A missing file reads as empty."""
     try:
         with file.open("rb") as log:
             size = os.fstat(log.fileno()).st_size

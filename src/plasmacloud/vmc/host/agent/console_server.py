@@ -1,15 +1,15 @@
-"""The consoles of this host's VMs as WebSockets: ``/v1/vms/NAME/console``, bytes both ways.
+"""The WebSocket server for the serial consoles of this host's VMs: ``/v1/vms/NAME/console``.
 
-A viewer first gets what is kept, then what the guest writes. All viewers read the same file (`console_log`), so there
-may be any number of them, and a slow one holds up nobody. What they type goes to QEMU over a socket that is open only
-meanwhile: as long as it is, a guest may have to wait for this process to read.
+A viewer receives the retained log, then live output. All viewers read the same file (`console_log`), so there can be
+any number of them and a slow one delays nobody. Input goes to QEMU over a socket that is open only during typing,
+because while it is open the guest may block until this process reads.
 
-``?from=N`` begins at position N of the log, ``?last=N`` with about the last N bytes, ``?run=1`` where this start of the
-VM began, and ``?once=1`` ends after what is kept. The answer's header ``console-position`` says where it really begins,
-so a viewer can go on where it was cut off. The connection ends with the guest. There is no authentication; browsers are
-refused, since any web page could ask them.
+``?from=N`` starts at log offset N, ``?last=N`` at roughly the last N bytes, and ``?run=1`` at the VM's latest start;
+``?once=1`` ends after the retained log. The response header ``console-position`` gives the actual offset, so that a
+viewer can resume. The connection closes when the guest exits. There is no authentication; browsers are refused, since
+any web page could make them connect.
 
-``/v1/vms/NAME/screen`` and ``…/screenshot``: see `screens`. ``…/ports/22``: see `gateways`.
+For ``/v1/vms/NAME/screen`` and ``…/screenshot`` see `screens`; for ``…/ports/22`` see `gateways`.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ _nowhere.disabled = True  # the library logs a traceback for each connection tha
 
 
 class SerialInput:
-    """Types into one guest's serial port, for all its viewers. ``path``: of QEMU's socket."""
+    """Sends all viewers' input to one guest's serial port through QEMU's socket at ``path``."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -58,7 +58,7 @@ class SerialInput:
         self._closing: asyncio.TimerHandle | None = None
 
     async def type(self, data: bytes) -> None:
-        """Send it to the guest. What a guest does not read in time is lost, as on any serial line."""
+        """Send input to the guest. As on a real serial line, input that the guest does not read in time is lost."""
         async with self._turn:
             if self._closing is not None:
                 self._closing.cancel()
@@ -70,13 +70,13 @@ class SerialInput:
                     self._writer.write(data)
                     await self._writer.drain()
             except OSError as error:  # TimeoutError is one
-                log.debug("input was lost", socket=self._path, problem=str(error))
+                log.debug("console input was lost", socket=self._path, problem=str(error))
                 self.close()
             else:
                 self._closing = asyncio.get_running_loop().call_later(_INPUT_IDLE_S, self.close)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the input socket. Idempotent."""
         if self._writer is not None and self._reading is not None:
             self._reading.cancel()
             self._writer.close()
@@ -84,14 +84,17 @@ class SerialInput:
 
 
 async def _discard(reader: asyncio.StreamReader) -> None:
-    """Read what the guest writes meanwhile: it is in the log, too."""
+    """Read and discard guest output, which also goes to the console log."""
     with contextlib.suppress(OSError):
         while await reader.read(1 << 16):
             pass
 
 
 class ConsoleServer:
-    """``guests``: what the keeper has, by VM. ``tls``: for viewers with a certificate; None: plain text."""
+    """Serves consoles, screens and port forwards.
+
+    ``guests`` returns the keeper's guests by VM name. With ``tls``, viewers need a client certificate.
+    """
 
     def __init__(
         self,
@@ -105,10 +108,10 @@ class ConsoleServer:
         self._data_dir = data_dir
         self._guests = guests
         self._screens = Screens(data_dir, guests)
-        self._inputs: dict[str, SerialInput] = {}  # of every QEMU that somebody has typed to; they are small
+        self._inputs: dict[str, SerialInput] = {}  # per QEMU process; small, so never removed
 
     async def run(self, listener: socket.socket) -> None:
-        """Until cancelled."""
+        """Serve connections until cancelled."""
         async with serve(
             self._show,
             sock=listener,
@@ -124,22 +127,22 @@ class ConsoleServer:
             await server.serve_forever()
 
     def _find(self, connection: ServerConnection, request: Request) -> Response | None:
-        """Answer in plain HTTP where there is no console."""
+        """Return an HTTP error if the request is invalid or its target is not on this host."""
         path = _PATH.fullmatch(urlsplit(request.path).path)
         if path is None:
             return connection.respond(http.HTTPStatus.NOT_FOUND, "consoles are at /v1/vms/NAME/console\n")
         if path[2].startswith("ports/"):
             there = self._gateways.leads_to(path[1])
             return (
-                None if there else connection.respond(http.HTTPStatus.NOT_FOUND, f"{path[1]} is on no network here\n")
+                None if there else connection.respond(http.HTTPStatus.NOT_FOUND, f"{path[1]} has no VM network here\n")
             )
         if path[2] != "console":
             there = self._screens.has(path[1])
-            return None if there else connection.respond(http.HTTPStatus.NOT_FOUND, f"{path[1]} has no screen here\n")
+            return None if there else connection.respond(http.HTTPStatus.NOT_FOUND, f"{path[1]} has no display here\n")
         if self._log_of(path[1]) is None:
             return connection.respond(http.HTTPStatus.NOT_FOUND, f"{path[1]} has not run on this host\n")
         if None in (_number(request.path, name) for name in _QUERY):
-            return connection.respond(http.HTTPStatus.BAD_REQUEST, f"{', '.join(_QUERY)} are numbers\n")
+            return connection.respond(http.HTTPStatus.BAD_REQUEST, f"{', '.join(_QUERY)} must be numbers\n")
         return None
 
     def _tell_position(self, _connection: ServerConnection, request: Request, response: Response) -> None:
@@ -148,7 +151,7 @@ class ConsoleServer:
         response.headers[POSITION_HEADER] = str(self._begin(request.path))
 
     def _begin(self, path: str) -> int:
-        """Where the viewer who asks for this wants to begin."""
+        """Return the log offset at which the request asks to start."""
         file = self._log_of(_name(path))
         if file is None:
             return 0
@@ -160,7 +163,7 @@ class ConsoleServer:
         return console_log.read(file, _number(path, "from") or 0, 0)[0]
 
     async def _show(self, viewer: ServerConnection) -> None:
-        """One viewer, until it goes or the guest has ended."""
+        """Serve one viewer until it disconnects or the guest exits."""
         assert viewer.request is not None
         assert viewer.response is not None
         vm = _name(viewer.request.path)
@@ -208,7 +211,7 @@ class ConsoleServer:
             await self._inputs[run].type(data.encode() if isinstance(data, str) else data)
 
     def _log_of(self, vm: str) -> Path | None:
-        """Of the VM that runs here under this name, or ran last."""
+        """Return the console log of the current or most recent VM with this name."""
         guest = self._guests().get(vm)
         if guest is not None:
             files = [self._data_dir.vms / f"{file_stem(guest.vm, guest.uuid)}.console"]
@@ -233,6 +236,6 @@ def _parts(path: str) -> re.Match[str]:
 
 
 def _number(path: str, name: str) -> int | None:
-    """From the query; 0: it is not there; None: it is no number."""
+    """Return a numeric query parameter: 0 if absent, None if not a number."""
     text = parse_qs(urlsplit(path).query).get(name, ["0"])[-1]
     return int(text) if text.isascii() and text.isdecimal() else None

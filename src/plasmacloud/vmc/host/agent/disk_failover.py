@@ -1,11 +1,10 @@
-"""Guests that run follow their disk when another server of the pool takes it over.
+"""Reconnects running guests to their disks when another storage server of the pool takes over.
 
-Nothing else about them changes: the export has the same name and generation, at another address. What a guest had asked
-of the old server fails within `vmc.host.qemu.nbd_connection.RECONNECT_S`; then it stands still, gets its new way, and
-asks again.
+The export keeps its name and generation; only the address changes. Requests to the old server fail within
+`vmc.host.qemu.nbd_connection.RECONNECT_S`; the guest then pauses, gets a new NBD connection, and retries them.
 
-A QEMU that was told to stop its guest waits for what that has asked, and listens to nobody meanwhile but its keeper. So
-the keeper breaks the old way off, first of all.
+A QEMU that was told to stop its guest waits for outstanding I/O and meanwhile answers only the keeper's monitor. So the
+first step is to have the keeper break the old connection.
 """
 
 import os
@@ -23,7 +22,7 @@ log = get_logger("agent")
 
 
 class DiskFollower:
-    """``monitor_path``: the agent's monitor of a guest."""
+    """Keeps guests connected to their disks' current servers. ``monitor_path`` locates a guest's agent monitor."""
 
     def __init__(self, keeper: KeeperClient, monitor_path: Callable[[GuestView], str], tls: HostTls) -> None:
         self._keeper = keeper
@@ -32,7 +31,7 @@ class DiskFollower:
         self._known: dict[str, tuple[int, str, str]] = {}  # by VM: see `_way_to`
 
     def is_behind(self, guest: GuestView | None, export: Export | None) -> bool:
-        """Whether the guest may use another server than the one that has its disk now, or an old certificate."""
+        """Return whether the guest may be using an outdated storage server or certificate."""
         if guest is None or export is None or not export.name:
             return False
         if (guest.uuid, guest.generation) != (export.uuid, export.generation):
@@ -43,29 +42,29 @@ class DiskFollower:
         return export.generation, export.address, self._tls.stamp(needed=export.tls)
 
     async def hang_up(self, guest: GuestView, export: Export) -> None:
-        """Have it wait no longer for a server that had its disk. Raises as `KeeperClient.order`."""
+        """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.order`."""
         keep = nbd_connection.way_name(export)
         await self._keeper.order(HangUp, vm=guest.vm, generation=guest.generation, keep=keep)
 
     async def follow(self, guest: GuestView, export: Export) -> None:
-        """Give it the way to the export, if it does not have it.
+        """Connect the guest to the export, unless it is connected already.
 
-        Raises `MonitorError` and `NoCertificate`, and as `hang_up`.
+        Raises `MonitorError`, `NoCertificate`, and the errors of `hang_up`.
         """
         way_to = self._way_to(export)
         await self.hang_up(guest, export)
         path = self._monitor_path(guest)
-        if _exists(path):  # else it is from an older release, and keeps the way that it has
+        if _exists(path):  # guests started by an older release keep their connection
             async with connect(path) as monitor:
                 way = nbd_connection.way(export, await self._tls.for_connecting(monitor, needed=export.tls))
                 if await nbd_connection.has_others(monitor, way):
                     log.info(
-                        "a guest gets another way to its disk",
+                        "reconnecting guest to its disk",
                         vm=guest.vm,
                         generation=guest.generation,
                         to=export.address,
                     )
-                    if guest.state is GuestState.RUNNING:  # QEMU would stand still until its requests have failed
+                    if guest.state is GuestState.RUNNING:  # QEMU would block until its requests have failed
                         await self._keeper.news_of(guest, nbd_connection.RECONNECT_S)
                     await nbd_connection.attach(monitor, way)
         self._known[guest.vm] = way_to

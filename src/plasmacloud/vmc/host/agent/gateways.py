@@ -1,6 +1,6 @@
-"""TCP connections to this host's guests on networks of VMs: as WebSockets, over a `network.gateway` for each network.
+"""Forwards TCP connections from WebSockets to guests on VM networks, through one `network.gateway` per network.
 
-A gateway is started when somebody wants a connection, and ends with the last guest that is on its network here.
+A gateway starts on demand and exits when this host has no guest left on its network.
 """
 
 import asyncio
@@ -32,16 +32,16 @@ log = get_logger("agent")
 
 
 class Gateways:
-    """``guests``: what the keeper has, by VM."""
+    """The gateway processes of this host. ``guests`` returns the keeper's guests by VM name."""
 
     def __init__(self, data_dir: DataDir, guests: Callable[[], Mapping[str, GuestView]]) -> None:
         self._data_dir = data_dir
         self._guests = guests
         self._running: dict[str, ManagedProcess] = {}  # by network
-        self.changed = asyncio.Event()  # there are other `cables`
+        self.changed = asyncio.Event()  # set when `cables` has changed
 
     def cables(self, networks: Collection[str]) -> tuple[Cable, ...]:
-        """To be connected by the switch. Gateways to other networks than these end."""
+        """Stop the gateways of networks not in ``networks``, and return the switch links of the remaining ones."""
         for network in self._running.keys() - networks:
             self._running.pop(network).kill()
             for ending in ("nic", "gate"):
@@ -49,12 +49,12 @@ class Gateways:
         return tuple(Cable(_path(network), network, gateway=True) for network in self._running)
 
     def leads_to(self, vm: str) -> bool:
-        """Whether it is here, and on a network of VMs."""
+        """Return whether the VM is on this host and attached to a VM network."""
         guest = self._guests().get(vm)
         return guest is not None and is_switched(guest.segment)
 
     async def show(self, viewer: ServerConnection, vm: str, port: int) -> None:
-        """One connection to a port of the guest."""
+        """Relay one WebSocket connection to a TCP port of the guest."""
         guest = self._guests().get(vm)
         if guest is None:
             return
@@ -64,8 +64,10 @@ class Gateways:
                 writer.write(f"{ip_address(guest)} {port}\n".encode())
                 problem = (await reader.readline()).decode().strip()
         except (OSError, ProcessError) as error:  # TimeoutError is an OSError
-            log.warning("no way into a network of VMs", network=guest.segment, problem=str(error) or "no answer")
-            await viewer.close(_FAILED, "its host has no way into the network")
+            log.warning(
+                "cannot reach the VM network's gateway", network=guest.segment, problem=str(error) or "no answer"
+            )
+            await viewer.close(_FAILED, "the VM's host cannot reach the VM's network")
             return
         if problem:
             writer.close()
@@ -74,7 +76,7 @@ class Gateways:
         await relay(viewer, reader, writer)
 
     async def _reach(self, segment: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """The gateway. Raises `ProcessError` when it cannot run here."""
+        """Connect to the network's gateway, starting it if needed. Raises `ProcessError` if it cannot run."""
         network = network_of(segment)
         process = self._running.get(network)
         if process is None or not process.running:
@@ -85,7 +87,7 @@ class Gateways:
                 return await asyncio.open_unix_connection(self._data_dir.socket_path(f"{_path(network)}.gate"))
             except OSError:
                 if not process.running:
-                    raise ProcessError(f"{process.name} has ended: see {process.log_path}") from None
+                    raise ProcessError(f"{process.name} exited; see {process.log_path}") from None
             await asyncio.sleep(_POLL_S)
 
     def _start(self, network: str, guest: str) -> ManagedProcess:
@@ -101,5 +103,5 @@ class Gateways:
 
 
 def _path(network: str) -> str:
-    """Of its sockets, without their endings. No VM's file has such a name."""
+    """Return the path of a gateway's sockets without the suffix. It cannot collide with a VM's files."""
     return f"vms/gateway@{network}"

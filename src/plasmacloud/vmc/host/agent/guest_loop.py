@@ -1,7 +1,7 @@
-"""Makes each guest of this host what the store says: looks, and has the keeper do what `reconcile` finds.
+"""The loop that reconciles this host's guests with the store, by having the keeper carry out `reconcile`'s plans.
 
-Each VM is looked at when anything about it changes, and every second. Before a guest is let run, or killed, its
-owner is read once more from the store, for the copy here may be behind.
+Each VM is checked whenever its state changes, and every second. Before a guest is started, resumed or killed, its owner
+record is read again from the store, because the local mirror may be stale.
 """
 
 import asyncio
@@ -65,7 +65,7 @@ _FIRST_DISK_RETRY_S = 0.05
 _SAID_BYTES = 2000
 _TIDY_EVERY_S = 5.0
 _WHILE_COPIED = (Step.NOTHING, Step.DEPART, Step.RESUME, Step.FOLLOW)
-"""Steps that leave a guest alone as long as it is copied."""
+"""Steps that must not disturb a guest during a live migration."""
 
 log = get_logger("agent")
 
@@ -73,9 +73,9 @@ View = Mapping[str, KeyValue]
 
 
 class GuestLoop:
-    """``changed``: set when the keeper has news. ``listen_host``: where others reach guests that arrive.
+    """Reconciles all guests of this host. Call `run` again if it fails.
 
-    Run it again when it fails.
+    ``changed`` is set when the keeper's view changes. ``listen_host`` is the address for incoming migrations.
     """
 
     def __init__(
@@ -103,17 +103,17 @@ class GuestLoop:
         )
         self._follower = DiskFollower(keeper, self._monitor_path, self._tls)
         self._busy: dict[str, asyncio.Task[None]] = {}
-        self._not_before: dict[str, float] = {}  # loop time of the next try, for VMs where one has failed
+        self._not_before: dict[str, float] = {}  # by VM: earliest retry after a failure, in loop time
         self._disk_retries: dict[str, tuple[float, float]] = {}  # by VM: time of the last retry, and the delay after it
-        self._problems: dict[str, str] = {}  # as logged last
+        self._problems: dict[str, str] = {}  # by VM: the last error logged
 
     async def run(self) -> None:
-        """Until the keeper is gone. Raises `ClientError` when the store cannot be read at first."""
+        """Reconcile until the keeper exits. Raises `ClientError` if the initial read of the store fails."""
         async with (
             self._client.mirror([OWNERS, EXPORTS, VMS, REPORTS, ARRIVALS, DEPARTURES]) as mirror,
             asyncio.TaskGroup() as tasks,
         ):
-            log.info("looking after VMs", host=self._host, guests=len(self._keeper.guests))
+            log.info("managing VMs", host=self._host, guests=len(self._keeper.guests))
             following = tasks.create_task(self._follow(mirror))
             tidied_s = 0.0
             while not self._keeper.gone.is_set():
@@ -132,7 +132,7 @@ class GuestLoop:
             self._changed.set()
 
     def _tidy(self, view: View) -> None:
-        """Console logs are kept short, and go with their VMs; seeds may hold secrets, and go with their guests."""
+        """Trim console logs and remove leftover files. Seed disks may hold secrets, so they go when the guest does."""
         here = {file_stem(guest.vm, guest.uuid) for guest in self._keeper.guests.values()}
         try:
             specs = (_record(view, key, VmSpec) for key in view if key.startswith(VMS))
@@ -145,10 +145,10 @@ class GuestLoop:
                 if seed.stem not in guests and not seed.name.startswith(starting):
                     seed.unlink(missing_ok=True)
         except (OSError, msgspec.MsgspecError) as error:
-            self._warn("", "files of VMs cannot be tidied", error)
+            self._warn("", "cannot clean up VM files", error)
 
     def _look(self, view: View, tasks: asyncio.TaskGroup) -> None:
-        """Begin what is to be done for each VM where nothing is under way."""
+        """Start the next step for each VM that has none in progress."""
         guests = self._keeper.guests
         owned = (key.removeprefix(OWNERS) for key in view if key.startswith(OWNERS))
         for vm in {*guests, *owned}:
@@ -157,8 +157,8 @@ class GuestLoop:
             guest = guests.get(vm)
             try:
                 wanted = _wanted(view, vm)
-            except msgspec.MsgspecError as error:  # written by a newer version, perhaps: no reason to touch a guest
-                self._warn(vm, "its records cannot be read, so it is left alone", error)
+            except msgspec.MsgspecError as error:  # perhaps written by a newer release: leave the guest alone
+                self._warn(vm, "cannot decode the VM's records; leaving it unchanged", error)
                 continue
             self._departures.check(vm, wanted.owner)
             behind = self._follower.is_behind(guest, wanted.export)
@@ -169,10 +169,10 @@ class GuestLoop:
             if planned.step is Step.DEPART and guest is not None and wanted.arrival is not None:
                 self._departures.begin(guest, wanted.arrival, wanted.departure, tasks)
             if self._departures.has(vm) and planned.step in _WHILE_COPIED:
-                if behind:  # to end the copy QEMU stops its guest, and so it waits for the disk
+                if behind:  # QEMU stops the guest to finish the migration, which waits for the disk
                     planned = ReconcilePlan(Step.HANG_UP)
                 elif planned.step in (Step.RESUME, Step.FOLLOW):
-                    continue  # the copy here is older than what this agent has done
+                    continue  # the mirror lags behind this agent's own writes
             said = planned.report in (None, wanted.report) and planned.arrival in (None, wanted.arrival)
             if planned.step in (Step.NOTHING, Step.DEPART) and said:
                 continue
@@ -189,7 +189,7 @@ class GuestLoop:
     async def _do(
         self, vm: str, planned: ReconcilePlan, wanted: Wanted, guest: GuestView | None, owner: KeyValue | None
     ) -> None:
-        """Report, and take the step. What fails is tried again a second later."""
+        """Write the planned report and carry out the step. A failure is retried after a second."""
         doing = "report"
         try:
             if planned.report is not None and planned.report != wanted.report and owner is not None:
@@ -201,7 +201,7 @@ class GuestLoop:
                 case Step.START if owner is not None:
                     await self._start(vm, wanted, owner)
                 case Step.PAUSE if guest is not None:
-                    log.info("pausing a guest, for its user or its disk", vm=vm, generation=guest.generation)
+                    log.info("pausing guest on request or for a disk move", vm=vm, generation=guest.generation)
                     await self._order(protocol.Pause, guest)
                     await self._keeper.news_of(guest, LOOK_EVERY_S)
                 case Step.PREPARE if owner is not None:
@@ -221,34 +221,34 @@ class GuestLoop:
                     within_s = self._config.host.stop_within_s
                     await self._order(protocol.PowerDown, guest, within_s=within_s)
                 case Step.KILL if guest is not None and await self._is_so(vm, owner):
-                    log.info("ending a guest that is not to run here", vm=vm, generation=guest.generation)
+                    log.info("killing a guest that must not run on this host", vm=vm, generation=guest.generation)
                     await self._order(protocol.End, guest)
                 case Step.FORGET if guest is not None:
                     await self._order(protocol.Forget, guest)
             self._problems.pop(vm, None)
         except (ClientError, OrderRefused, KeeperSilent, MonitorError, NoCertificate) as error:
             self._wait(vm)
-            self._warn(vm, f"could not {doing}, trying again", error)
+            self._warn(vm, f"could not {doing}; retrying", error)
         except KeeperGone:
-            pass  # so is everything else, in a moment
-        except Exception as error:  # noqa: BLE001  a defect that one VM brings out must not harm the others
+            pass  # the agent is about to exit too
+        except Exception as error:  # noqa: BLE001  a bug triggered by one VM must not affect the others
             self._wait(vm)
-            self._warn(vm, f"could not {doing}, a defect in the agent", error, exc_info=True)
+            self._warn(vm, f"could not {doing}: internal error in the agent", error, exc_info=True)
 
     def _wait(self, vm: str, delay_s: float = LOOK_EVERY_S) -> None:
-        """Let a second pass before the next step."""
+        """Delay the VM's next step by ``delay_s``."""
         loop = asyncio.get_running_loop()
         self._not_before[vm] = loop.time() + delay_s
         loop.call_later(delay_s, self._changed.set)
 
     def _warn(self, vm: str, event: str, error: Exception, **more: object) -> None:
-        """Once for each problem, not every second."""
+        """Log a warning, unless it repeats the VM's previous error."""
         if self._problems.get(vm) != str(error):
             self._problems[vm] = str(error)
             log.warning(event, vm=vm, problem=str(error), **more)
 
     async def _report(self, vm: str, report: Report, owner: KeyValue) -> None:
-        """Only while the owner is as it was: a host says nothing about a VM that another one has."""
+        """Write the VM's report if its owner record is unchanged, so that a former owner cannot report on it."""
         await self._say(REPORTS + vm, report, owner)
 
     async def _say(self, key: str, record: Report | Arrival, owner: KeyValue) -> None:
@@ -256,7 +256,7 @@ class GuestLoop:
         await self._client.txn(Txn().when(mod_revision(owner.key) == owner.mod_revision).then(write))
 
     async def _is_so(self, vm: str, owner: KeyValue | None) -> bool:
-        """Whether the store itself says of the owner what the copy here says."""
+        """Return whether the store still has the same owner record as the mirror."""
         now = (await self._client.get(OWNERS + vm)).kvs
         return (now[0].mod_revision if now else 0) == (owner.mod_revision if owner is not None else 0)
 
@@ -274,10 +274,10 @@ class GuestLoop:
             plug_in(self._data_dir.vms, spec)
             await prepare_seed(self._client, self._data_dir.vms, spec, wanted.owner.generation)
         except (UnusableSpecError, ConfigError) as error:
-            log.error("this VM cannot be started", vm=vm, problem=str(error))
+            log.error("cannot start VM", vm=vm, problem=str(error))
             await self._report(vm, never_ran(self._host, wanted.owner, str(error)), owner)
             return
-        log.info("starting", vm=vm, generation=wanted.owner.generation, export=wanted.export.name)
+        log.info("starting guest", vm=vm, generation=wanted.owner.generation, export=wanted.export.name)
         await self._launch(spec, wanted.owner.generation, epoch, argv)
 
     async def _launch(
@@ -297,7 +297,7 @@ class GuestLoop:
         )
 
     async def _prepare(self, vm: str, wanted: Wanted, owner: KeyValue) -> None:
-        """Start an empty guest, with the size and the devices that the running one has."""
+        """Start an empty migration target with the same size and devices as the running guest."""
         now = wanted.owner
         assert now is not None
         assert wanted.spec is not None
@@ -312,11 +312,11 @@ class GuestLoop:
         except (UnusableSpecError, ConfigError, MonitorError) as error:
             await self._say(ARRIVALS + vm, cannot_arrive(self._host, now, str(error)), owner)
             return
-        log.info("preparing for a guest that runs elsewhere", vm=vm, generation=now.next_generation, host=now.host)
+        log.info("preparing for an incoming migration", vm=vm, generation=now.next_generation, host=now.host)
         await self._launch(spec, now.next_generation, self._keeper.view.epoch, argv, arrives=True)
 
     async def _listen(self, guest: GuestView, wanted: Wanted, owner: KeyValue) -> None:
-        """Say where the guest waits for its memory."""
+        """Make the migration target listen, and publish its address."""
         assert wanted.export is not None
         here = own_address(self._listen_host, parse_address(wanted.export.address))
         address = await listen(self._monitor_path(guest), here, self._tls)
@@ -331,9 +331,9 @@ class GuestLoop:
         await self._say(ARRIVALS + guest.vm, arrival, owner)
 
     async def _take_over(self, guest: GuestView, wanted: Wanted, owner: KeyValue) -> None:
-        """Its memory is here, and the disk is open for it alone: it goes on where it stood still.
+        """Resume a migrated guest once its memory has arrived and the disk is exported to it alone.
 
-        A disk that cannot be reached now is tried again: the pool's server may come back, or be replaced.
+        An unreachable disk is retried, because the storage server may come back or be replaced.
         """
         assert wanted.export is not None
         epoch = self._keeper.view.epoch
@@ -341,8 +341,8 @@ class GuestLoop:
             return
         try:
             await take_over(self._monitor_path(guest), wanted.export, self._tls)
-        except MemoryLost as error:  # without it the guest is nothing; its disk is whole
-            log.error("a guest cannot go on here and is ended", vm=guest.vm, problem=str(error))
+        except MemoryLost as error:  # the guest cannot resume; its disk is intact
+            log.error("cannot resume the migrated guest; killing it", vm=guest.vm, problem=str(error))
             await self._order(protocol.End, guest)
             return
         await self._order(protocol.Resume, guest, epoch=epoch)
@@ -357,7 +357,7 @@ class GuestLoop:
         epoch = self._keeper.view.epoch
         if await self._is_so(guest.vm, owner):
             say = log.debug if guest.state is GuestState.BLOCKED else log.info  # that is retried until the disk works
-            say("letting a guest go on", vm=guest.vm, generation=guest.generation, was=guest.state.value)
+            say("resuming guest", vm=guest.vm, generation=guest.generation, was=guest.state.value)
             await self._order(protocol.Resume, guest, epoch=epoch)
             if guest.state is GuestState.BLOCKED:  # its disk may fail again at once
                 self._wait(guest.vm, self._disk_retry_delay(guest.vm))
@@ -376,7 +376,7 @@ class GuestLoop:
         await self._keeper.order(kind, vm=guest.vm, generation=guest.generation, **more)
 
     def _last_line(self, guest: GuestView | None) -> str:
-        """What an ended QEMU wrote last."""
+        """Return the last log line of a QEMU process that has exited."""
         if guest is None or guest.state is not GuestState.ENDED:
             return ""
         log_file = self._data_dir.vms / f"{run_stem(guest.vm, guest.uuid, guest.generation)}.log"

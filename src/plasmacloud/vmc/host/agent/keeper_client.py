@@ -14,19 +14,19 @@ _ANSWER_WITHIN_S = 10.0
 
 
 class KeeperGone(PlasmaError):
-    """The keeper has ended."""
+    """The keeper has exited or cannot be reached."""
 
 
 class KeeperSilent(PlasmaError):
-    """The keeper does not answer; it may still do what it was told."""
+    """The keeper did not answer in time; it may still carry out the request."""
 
 
 class OrderRefused(PlasmaError):
-    """The keeper did nothing, and says why."""
+    """The keeper refused a request and did nothing."""
 
 
 class KeeperClient:
-    """Use it with ``async with``. ``changed``: set with each new view, and when the keeper is gone."""
+    """A connection to the keeper, used with ``async with``. ``changed`` is set on each view and on disconnect."""
 
     def __init__(self, path: str, changed: asyncio.Event) -> None:
         self._path = path
@@ -34,7 +34,7 @@ class KeeperClient:
         self._waiting: dict[int, asyncio.Future[str]] = {}
         self._view: View | None = None
         self._first = asyncio.Event()
-        self._next = asyncio.Event()  # another one for each view
+        self._next = asyncio.Event()  # replaced after each view
         self._changed = changed
         self.gone = asyncio.Event()
 
@@ -59,44 +59,44 @@ class KeeperClient:
 
     @property
     def view(self) -> View:
-        """The last one."""
-        assert self._view is not None, "there is one from the beginning"
+        """The latest view received from the keeper."""
+        assert self._view is not None, "the first view arrives on connecting"
         return self._view
 
     @property
     def guests(self) -> dict[str, GuestView]:
-        """By VM."""
+        """The keeper's guests by VM name."""
         return {guest.vm: guest for guest in self.view.guests}
 
     async def order(self, kind: type[Order], *, answer_within_s: float = _ANSWER_WITHIN_S, **fields: Any) -> None:
-        """Give an order, such as ``order(Pause, vm="web", generation=3)``.
+        """Send a request, such as ``order(Pause, vm="web", generation=3)``, and wait for the answer.
 
-        Raises `OrderRefused`, `KeeperSilent`, `KeeperGone`.
+        Raises `OrderRefused`, `KeeperSilent` or `KeeperGone`.
         """
         number = next(self._ids)
         answer = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
             if self.gone.is_set():
-                raise KeeperGone("the keeper has ended")
+                raise KeeperGone("the keeper has exited")
             self._writer.write(protocol.encode(kind(id=number, **fields)))
             async with asyncio.timeout(answer_within_s):
                 refused = await answer
         except TimeoutError as error:
-            raise KeeperSilent(f"the keeper does not answer within {answer_within_s:g} s") from error
+            raise KeeperSilent(f"the keeper did not answer within {answer_within_s:g} s") from error
         finally:
             del self._waiting[number]
         if refused:
             raise OrderRefused(refused)
 
     async def news_of(self, guest: GuestView, within_s: float) -> None:
-        """Until the keeper says something else of the guest than this, or the time is over."""
+        """Wait up to ``within_s`` seconds for the keeper to report a change to the guest."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while self.guests.get(guest.vm) == guest and not self.gone.is_set():
                     await self._next.wait()
 
     async def other_than(self, view: View) -> None:
-        """Until the keeper has said something else."""
+        """Wait until the keeper sends a view newer than ``view``."""
         while self._view is view and not self.gone.is_set():
             await self._next.wait()
 
@@ -112,7 +112,7 @@ class KeeperClient:
                         self._next = asyncio.Event()
                     case protocol.Answer() as answer:
                         waiting = self._waiting.get(answer.id)
-                        if waiting is not None and not waiting.done():  # done: whoever waited has just given up
+                        if waiting is not None and not waiting.done():  # done: the caller has just timed out
                             waiting.set_result(answer.refused)
         finally:
             self.gone.set()
@@ -120,4 +120,4 @@ class KeeperClient:
             self._next.set()
             for waiting in self._waiting.values():
                 if not waiting.done():
-                    waiting.set_exception(KeeperGone("the keeper has ended"))
+                    waiting.set_exception(KeeperGone("the keeper has exited"))

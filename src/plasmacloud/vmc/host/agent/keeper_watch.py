@@ -1,8 +1,8 @@
-"""Keeper and agent watch each other.
+"""The agent's watchdog for the keeper.
 
-The keeper kills an agent that it does not hear. The other way round, a keeper that hangs cannot renew the host's lease,
-and cannot pause the guests before it runs out. So the agent does that for it, on QEMU's second monitor. It does not let
-them run again: that is done as after any other pause, when the keeper is back.
+The keeper kills an unresponsive agent. Conversely, a hung keeper can neither renew the host's lease nor pause the
+guests before it expires, so the agent pauses them through QEMU's second monitor. They are resumed in the usual way once
+the keeper responds again.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ log = get_logger("agent")
 
 
 class KeeperWatch:
-    """``ttl_s``: of the host's lease."""
+    """Pings the keeper and pauses its guests if it hangs. ``ttl_s`` is the TTL of the host's lease."""
 
     def __init__(self, keeper: KeeperClient, data_dir: DataDir, ttl_s: float) -> None:
         self._keeper = keeper
@@ -29,7 +29,7 @@ class KeeperWatch:
         self._answer_within_s = ttl_s / 3
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Watch the keeper until cancelled."""
         silent = False
         while True:
             try:
@@ -37,7 +37,7 @@ class KeeperWatch:
                 silent = False
             except KeeperSilent as error:
                 if not silent:
-                    log.error("the keeper hangs: pausing its guests", problem=str(error))
+                    log.error("the keeper is not responding; pausing its guests", problem=str(error))
                     running = [guest for guest in self._keeper.guests.values() if guest.state is GuestState.RUNNING]
                     await asyncio.gather(*map(self._pause, running), return_exceptions=True)
                 silent = True

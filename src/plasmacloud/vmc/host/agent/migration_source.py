@@ -1,7 +1,7 @@
-"""The host that a running VM moves away from: its memory is copied to the other host while it runs.
+"""The source side of a live migration.
 
-QEMU copies everything, then again what has changed meanwhile, until the rest is so little that the guest can stand
-still for it. Whatever goes wrong before the end, the guest runs on here.
+QEMU copies all memory, then repeatedly the pages changed since, until the rest is small enough to copy with the guest
+paused. If anything fails before completion, the guest keeps running here.
 """
 
 import asyncio
@@ -21,28 +21,28 @@ from plasmacloud.vmc.model.records import DEPARTURES, Arrival, Departure, Owner,
 _PROGRESS_S: Final = 1.0
 _AGAIN_S: Final = 0.1
 _UNLIMITED: Final = 1 << 40
-"""Bytes a second. QEMU's default is 128 MiB, less than a network can do."""
+"""The bandwidth limit in bytes per second. QEMU's default of 128 MiB/s is below network speed."""
 _PAUSES_MS: Final = ((0.0, 50), (20.0, 300), (60.0, 2000))
-"""How long the guest may stand still for the last copy, from so many seconds on: the longer a copy takes, the more."""
+"""(elapsed seconds, allowed downtime in ms): the longer a migration runs, the more downtime it may cause."""
 _LOSES_PAGES: Final = (9,)
-"""QEMU before this version loses changes of an emulated guest that is copied while it runs: it has to stand still."""
+"""Older QEMU versions lose writes of an emulated guest during live migration, so the guest must be paused."""
 
 
 log = get_logger("agent")
 
 
 def must_stand_still(accelerator: str, version: tuple[int, ...]) -> bool:
-    """Whether the guest has to be paused for the whole copy."""
+    """Return whether the guest must be paused for the whole migration."""
     return accelerator != "kvm" and version < _LOSES_PAGES
 
 
 def allowed_pause_ms(passed_s: float) -> int:
-    """The longest pause for the last copy."""
+    """Return the allowed downtime for a migration that has run for ``passed_s`` seconds."""
     return [pause_ms for since_s, pause_ms in _PAUSES_MS if passed_s >= since_s][-1]
 
 
 class Departures:
-    """The copies that are under way on this host. ``changed``: set when one ends."""
+    """The outgoing migrations of this host. ``changed`` is set when one finishes."""
 
     def __init__(
         self,
@@ -63,21 +63,21 @@ class Departures:
         self._copies: dict[str, tuple[int, asyncio.Task[None]]] = {}  # by VM: the migration's generation
 
     def check(self, vm: str, owner: Owner | None) -> None:
-        """Break a copy off that is not wanted any more. One that has ended is remembered as long as it is."""
+        """Cancel and forget the VM's migration once the owner record no longer requests it."""
         if vm in self._copies:
             generation, task = self._copies[vm]
             if owner is None or owner.phase is not Phase.MIGRATING or owner.next_generation != generation:
-                if not task.cancelling():  # a second time would keep it from telling QEMU, and from hanging up
+                if not task.cancelling():  # a second cancel would interrupt the cleanup in QEMU
                     task.cancel()
                 if task.done():
                     del self._copies[vm]
 
     def has(self, vm: str) -> bool:
-        """Whether a copy was begun, however far it is: only the controller may let the guest go on then."""
+        """Return whether a migration of the VM was started. If so, only the controller may resume the guest."""
         return vm in self._copies
 
     def begin(self, guest: GuestView, arrival: Arrival, before: Departure | None, tasks: asyncio.TaskGroup) -> None:
-        """Copy the guest to where ``arrival`` says, once. ``before``: what the store says about it already."""
+        """Start migrating the guest to ``arrival``, at most once. ``before`` is the departure record in the store."""
         if guest.vm in self._copies:
             return
         begun = before is not None and (before.uuid, before.generation) == (arrival.uuid, arrival.generation)
@@ -93,16 +93,16 @@ class Departures:
             await work(guest, arrival)
         except (MonitorError, NoCertificate) as error:
             await self._say(guest, _departure(arrival, self._host, problem=str(error)))
-        except Exception as error:  # a defect that one VM brings out must not harm the others
-            log.error("a defect: a guest is not copied", vm=guest.vm, exc_info=True)
-            await self._say(guest, _departure(arrival, self._host, problem=f"a defect: {error}"))
+        except Exception as error:  # a bug triggered by one VM must not affect the others
+            log.error("migration failed with an internal error", vm=guest.vm, exc_info=True)
+            await self._say(guest, _departure(arrival, self._host, problem=f"internal error: {error}"))
 
     async def _give_up(self, guest: GuestView, arrival: Arrival) -> None:
-        """An agent before this one has begun it, and nobody knows how far it came."""
+        """Cancel a migration started by a previous agent process, since its progress is unknown."""
         with contextlib.suppress(MonitorError):
             async with connect(self._monitor_path(guest)) as monitor:
                 await monitor.execute("migrate_cancel")
-        await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted meanwhile"))
+        await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted during the migration"))
 
     async def _copy(self, guest: GuestView, arrival: Arrival) -> None:
         # A controller of 0.2.0 orders migrations without regard to hardware versions, so this check has the last word.
@@ -111,25 +111,25 @@ class Departures:
             await self._say(guest, _departure(arrival, self._host, problem=problem))
             return
         await self._say(guest, _departure(arrival, self._host))
-        log.info("copying a guest while it runs", vm=guest.vm, to=arrival.host, address=arrival.address)
+        log.info("starting live migration", vm=guest.vm, to=arrival.host, address=arrival.address)
         async with connect(self._monitor_path(guest)) as monitor:
             try:
                 credentials = await self._tls.for_connecting(monitor, needed=arrival.tls)
-                # The host may have another QEMU by now than the one that was started for this guest.
+                # QEMU may have been upgraded on this host since the guest started.
                 version = (await monitor.execute("query-version"))["qemu"]
                 pause = must_stand_still(self._accelerator, (version["major"], version["minor"]))
                 stopped_ns = await _begin(monitor, arrival.address, credentials, pause=pause)
                 async for status in _follow(monitor):
                     await self._say(guest, _read(arrival, self._host, status, stopped_ns))
             except asyncio.CancelledError:
-                with contextlib.suppress(MonitorError):  # nobody asks for this copy any more
+                with contextlib.suppress(MonitorError):  # the migration is no longer wanted
                     await monitor.execute("migrate_cancel")
                 raise
 
     async def _say(self, guest: GuestView, departure: Departure) -> None:
-        """Until the store has it: the guest may be standing still."""
+        """Write the departure record, retrying until it succeeds because the guest may be paused."""
         if departure.complete or departure.problem:
-            log.info("a copy has ended", vm=guest.vm, problem=departure.problem or "none")
+            log.info("migration ended", vm=guest.vm, problem=departure.problem or "none")
         told = False
         while True:
             try:
@@ -137,13 +137,13 @@ class Departures:
                 return
             except ClientError as error:
                 if not told:
-                    log.warning("the store does not hear how far a copy is", vm=guest.vm, problem=str(error))
+                    log.warning("cannot store migration progress; retrying", vm=guest.vm, problem=str(error))
                 told = True
                 await asyncio.sleep(_AGAIN_S)
 
 
 async def _begin(monitor: GuestMonitor, address: str, credentials: str, *, pause: bool) -> int:
-    """Returns since when the guest stands still; 0: it runs."""
+    """Start the migration. Return the time at which the guest was paused, or 0 if it keeps running."""
     capabilities = [{"capability": name, "state": True} for name in ("events", "auto-converge")]
     await monitor.execute("migrate-set-capabilities", {"capabilities": capabilities})
     limits: dict[str, object] = {"max-bandwidth": _UNLIMITED, "downtime-limit": allowed_pause_ms(0.0)}
@@ -158,9 +158,9 @@ async def _begin(monitor: GuestMonitor, address: str, credentials: str, *, pause
 
 
 async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
-    """How far it is every second, and how it ended.
+    """Yield the migration status every second, and finally its outcome.
 
-    A guest whose disk fails is not copied any further: while it is, nobody may let it go on when the disk is back.
+    The migration is cancelled if the guest's disk fails, because the guest cannot be resumed during a migration.
     """
     began_s, allowed_ms, blocked = time.monotonic(), allowed_pause_ms(0.0), False
     told_s = began_s
@@ -168,7 +168,7 @@ async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
         status = await monitor.migration_status(within_s=_PROGRESS_S)
         now_s = time.monotonic()
         if status.get("status") in FINAL:
-            yield {**status, "error-desc": "its disk could not be reached"} if blocked else status
+            yield {**status, "error-desc": "the VM's disk could not be reached"} if blocked else status
             return
         if not blocked and (await monitor.execute("query-status")).get("status") == "io-error":
             blocked = True
@@ -186,10 +186,10 @@ def _departure(arrival: Arrival, host: str, **more: Any) -> Departure:
 
 
 def _read(arrival: Arrival, host: str, status: dict[str, Any], stopped_ns: int) -> Departure:
-    """What QEMU's `query-migrate` means."""
+    """Convert the result of QEMU's `query-migrate` to a departure record."""
     memory, ended = status.get("ram", {}), status.get("status")
     if ended in ("failed", "cancelled"):
-        return _departure(arrival, host, problem=status.get("error-desc", "the copy was broken off"))
+        return _departure(arrival, host, problem=status.get("error-desc", "the migration was aborted"))
     complete = ended == "completed"
     since_ns = stopped_ns or time.time_ns() - int(status.get("downtime", 0)) * 1_000_000
     return _departure(

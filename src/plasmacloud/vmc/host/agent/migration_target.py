@@ -1,8 +1,8 @@
-"""The host that a running VM moves to: an empty guest, which waits for the memory of the one that runs elsewhere.
+"""The target side of a live migration: an empty guest that waits for the source's memory.
 
-It is started for the generation that the migration has taken, without a way to the disk, and stays paused. When that
-generation is in the store, and the pool has opened the disk for it, it gets its way and goes on where the other one
-stood still. If the migration is given up it is ended like every guest that has no owner.
+The target starts paused and without a disk connection, under the generation reserved for the migration. Once that
+generation is committed and the pool has exported the disk to it, it connects and resumes. If the migration is
+abandoned, it is killed like any guest without an owner.
 """
 
 import asyncio
@@ -21,10 +21,10 @@ from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connec
 from plasmacloud.vmc.model.records import Export, Owner, Report, VmSpec
 
 _COMPLETE_S: Final = 5.0
-"""After the other side has said that it has sent everything."""
+"""How long to wait for completion after the source has reported that it sent everything."""
 _POLL_S: Final = 0.005
 _ANNOUNCEMENTS: Final[dict[str, object]] = {"initial": 10, "step": 50, "max": 200, "rounds": 5}
-"""Milliseconds: some may be lost."""
+"""Parameters of `announce-self`, in milliseconds. Announcements are repeated because some may be lost."""
 
 
 class MemoryLost(MonitorError):
@@ -32,7 +32,7 @@ class MemoryLost(MonitorError):
 
 
 def as_started(spec: VmSpec, owner: Owner) -> VmSpec:
-    """With the size and the devices that belong to this generation; its user may want others by now."""
+    """Return the spec with the size and devices of this generation; the user may have changed them since."""
     size = {"cpus": owner.cpus or spec.cpus, "memory_mib": owner.memory_mib or spec.memory_mib}
     card = {} if owner.network is None else {"network": owner.network, "segment": owner.segment}
     screen = spec.screen if owner.screen is None else owner.screen
@@ -47,13 +47,13 @@ def as_running(spec: VmSpec, owner: Owner, report: Report | None) -> VmSpec:
 
 
 def own_address(listen: str, pool: Address) -> str:
-    """Where other hosts reach this one. Raises `MonitorError` when they cannot.
+    """Return the address at which other hosts reach this one. Raises `MonitorError` if there is none.
 
-    ``listen``: the address of its consoles, for that one was chosen by the operator. If it stands for all addresses,
-    the one towards the ``pool`` is taken: all hosts reach that.
+    ``listen`` is the console address, which the operator chose. If it is a wildcard, the local address on the route to
+    ``pool`` is used, since all hosts reach the pool.
     """
     if is_loopback(listen) and not is_loopback(pool.host):
-        raise MonitorError(f"it can only be reached from its own machine: it listens on {listen}")
+        raise MonitorError(f"the host is unreachable from other machines: it listens on {listen}")
     if not ipaddress.ip_address(listen).is_unspecified:
         return listen
     family = socket.AF_INET6 if ":" in pool.host else socket.AF_INET
@@ -63,13 +63,13 @@ def own_address(listen: str, pool: Address) -> str:
 
 
 async def listen(path: str, host: str, tls: HostTls) -> str:
-    """Have the guest wait for its memory at an address of this host, and return it with the port.
+    """Make the guest listen for an incoming migration on ``host``, and return the address with its port.
 
-    ``path``: of its monitor. Raises `MonitorError`.
+    ``path`` is the guest's monitor socket. Raises `MonitorError`.
     """
     async with connect(path) as monitor:
         status = await monitor.execute("query-migrate")
-        if not status.get("socket-address"):  # else an agent before this one has done it
+        if not status.get("socket-address"):  # otherwise a previous agent has done it
             await monitor.execute("migrate-set-parameters", {"tls-creds": await tls.for_listening(monitor)})
             await monitor.execute("migrate-incoming", {"uri": f"tcp:{Address(host, 0)}"})
             status = await monitor.execute("query-migrate")
@@ -78,9 +78,9 @@ async def listen(path: str, host: str, tls: HostTls) -> str:
 
 
 async def take_over(path: str, export: Export, tls: HostTls) -> None:
-    """Give a guest whose memory is complete its way to the disk. It can run then.
+    """Wait for the migration to complete, then connect the guest to its disk so that it can run.
 
-    Raises `MemoryLost`; any other `MonitorError`, and `NoCertificate`, may be over when it is tried again.
+    Raises `MemoryLost`, which is permanent. Other `MonitorError` and `NoCertificate` errors may be retried.
     """
     async with connect(path) as monitor:
         await _wait_until_complete(monitor)
@@ -89,9 +89,9 @@ async def take_over(path: str, export: Export, tls: HostTls) -> None:
 
 
 async def announce(path: str) -> None:
-    """Have the card of a guest that has just moved say where it is now, so that switches send its frames here.
+    """Announce a migrated guest's MAC address, so that switches send its frames to this host.
 
-    QEMU says so as well when the memory is complete; but then the guest stands still, and its card is silent.
+    QEMU also announces when the memory is complete, but the guest is still paused then and its NIC sends nothing.
     """
     async with connect(path) as monitor:
         await monitor.execute("announce-self", _ANNOUNCEMENTS)
@@ -101,5 +101,5 @@ async def _wait_until_complete(monitor: GuestMonitor) -> None:
     deadline_s = time.monotonic() + _COMPLETE_S
     while (status := (await monitor.execute("query-migrate")).get("status")) != "completed":
         if status in ("failed", "cancelled", "none", None) or time.monotonic() > deadline_s:
-            raise MemoryLost(f"the guest's memory did not arrive: {status or 'nothing came'}")
+            raise MemoryLost(f"the guest's memory did not arrive: {status or 'no data received'}")
         await asyncio.sleep(_POLL_S)

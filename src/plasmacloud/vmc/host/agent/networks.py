@@ -1,7 +1,7 @@
-"""The agent's part in the networks of VMs: it tells its host's switch which guests and which hosts to connect.
+"""Configures this host's virtual switch with the local guests and the other hosts to connect.
 
-There is a switch from the first guest on that needs it. It goes on without the agent. When it has died, or hangs, the
-next one gets the same orders, and no guest notices more than lost frames.
+The switch is started for the first guest that needs it, and keeps running without the agent. If it dies or hangs, a new
+one gets the same configuration, and guests notice only lost frames.
 """
 
 import asyncio
@@ -34,21 +34,21 @@ log = get_logger("agent")
 
 
 def tunnel_address(listen: str, store: Client) -> str:
-    """Where the switches of other hosts reach this one; nothing: they cannot.
+    """Return the address at which other hosts' switches reach this one, or "" if there is none.
 
-    ``listen``: the address of the host's consoles, for that one was chosen by its operator. If it stands for all
-    addresses, the one towards the store is taken.
+    ``listen`` is the console address, which the operator chose. If it is a wildcard, the local address on the route to
+    the store is used.
     """
     endpoints = [parse_address(endpoint) for endpoint in store.endpoints]
     outside = [endpoint for endpoint in endpoints if not is_loopback(endpoint.host)]
     try:
         return own_address(listen, (outside or endpoints)[0])
-    except (MonitorError, OSError):  # it listens on loopback only; it has no network now
+    except (MonitorError, OSError):  # listens on loopback only, or has no route
         return ""
 
 
 def switch_config(config: AgentConfig, address: str) -> SwitchConfig:
-    """For a switch that is started by this agent, the keeper's child."""
+    """Return the configuration for a switch started by this agent, which must be the keeper's child."""
     host = config.host
     store = host.store
     complete = store.cert and store.key and store.cacert
@@ -66,7 +66,7 @@ def switch_config(config: AgentConfig, address: str) -> SwitchConfig:
 
 
 class Networks:
-    """``listen``: as for `tunnel_address`."""
+    """Keeps the switch's configuration current. ``listen`` is passed to `tunnel_address`."""
 
     def __init__(
         self,
@@ -84,10 +84,10 @@ class Networks:
         self._gateways = gateways
         self._config = switch_config(config, tunnel_address(listen, client) or "127.0.0.1")
         self._switch = SwitchClient(self._config, data_dir)
-        self._said: Switch | None = None  # to the other hosts
+        self._said: Switch | None = None  # last published in the store
 
     async def run(self) -> None:
-        """Until cancelled. Raises `ClientError` when the store cannot be read at first."""
+        """Run until cancelled. Raises `ClientError` if the initial read of the store fails."""
         try:
             async with self._client.mirror([ALIVE, SWITCHES]) as mirror:
                 used = False
@@ -108,7 +108,7 @@ class Networks:
             self._switch.close()
 
     def _guests(self) -> tuple[Cable, ...]:
-        """All that are on a network of ours, those that are about to arrive included."""
+        """Return the switch links of all guests on VM networks, including migration targets."""
         return tuple(
             Cable(
                 f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}",
@@ -120,7 +120,7 @@ class Networks:
         )
 
     def _others(self, view: Mapping[str, KeyValue]) -> dict[str, OtherSwitch]:
-        """Where the switches of the living hosts are."""
+        """Return the switch addresses of the other live hosts."""
         found = {}
         for key, kv in view.items():
             host = key.removeprefix(SWITCHES)
@@ -140,7 +140,7 @@ class Networks:
         try:
             answer = await self._switch.tell(cabling)
         except SwitchGone as error:
-            log.warning("guests have no network for a moment", problem=str(error))
+            log.warning("the switch is unavailable; guest networking is interrupted", problem=str(error))
             return
         here = Switch(
             incarnation=self._incarnation,

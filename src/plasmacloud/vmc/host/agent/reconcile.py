@@ -1,6 +1,6 @@
-"""What the agent does with each VM, from what the store says and what runs here: one pure function, a table in words.
+"""A pure function that plans the agent's next step for a VM from its records and its local guest.
 
-A guest is **ours** when the store names this host, this life of its keeper, and this generation as the owner. Whatever
+A guest is **ours** when its owner record names this host, this keeper incarnation and this generation. A guest that
 runs and is not ours is killed: its disk is closed to it, and another host may run the VM.
 
 =================  ====================================  ==============================
@@ -10,15 +10,15 @@ nothing            start, once its disk can be reached   report that it has ende
                    (report that it is gone, if it ran)
 starting           wait                                  kill
 running            report                                power down
-paused             let it go on where it was             let it go on, to power down
-disk failed        try again where it was                power down
+paused             resume                                resume, then power down
+disk failed        resume to retry the I/O               power down
 ended              report; the controller decides        report
 =================  ====================================  ==============================
 
-``force`` in the VM's record turns "power down" into "kill"; ``paused`` has it stand still, whatever paused it first. A
-guest that stands still cannot shut down, so it goes on for that.
+``force`` in the VM's record turns "power down" into "kill"; ``paused`` keeps it paused, whatever paused it first. A
+paused guest cannot shut down, so it is resumed first.
 
-A guest that moves while it runs: `_arriving`, `_departing`.
+For live migration, see `_arriving` and `_departing`.
 """
 
 import re
@@ -31,7 +31,7 @@ from plasmacloud.vmc.model.records import Arrival, Departure, Export, Owner, Pha
 
 
 class Step(Enum):
-    """What to have the keeper do."""
+    """The next action for a guest. Its value appears in log messages."""
 
     NOTHING = "nothing"
     START = "start"
@@ -49,7 +49,7 @@ class Step(Enum):
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """One VM's records."""
+    """The records of one VM in the store."""
 
     owner: Owner | None = None
     spec: VmSpec | None = None
@@ -60,7 +60,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReconcilePlan(msgspec.Struct, frozen=True):
-    """``report``, ``arrival``: what the store should say before the step is taken; None: what it says may stay."""
+    """A step, and the ``report`` and ``arrival`` records to write before it. None leaves a record unchanged."""
 
     step: Step = Step.NOTHING
     report: Report | None = None
@@ -68,7 +68,7 @@ class ReconcilePlan(msgspec.Struct, frozen=True):
 
 
 _OF_WHICH_OPTION = re.compile(r"^qemu-\S+: (-\S+ \{.*\}: )?")
-"""What QEMU puts before the reason: its name, and an option that we gave it."""
+"""The prefix of QEMU's error messages: the program name and the offending option."""
 _STATES = {
     GuestState.RUNNING: RunState.RUNNING,
     GuestState.PAUSED: RunState.PAUSED,
@@ -80,7 +80,10 @@ _STATES = {
 def plan(
     host: str, incarnation: str, wanted: Wanted, guest: GuestView | None, said: str = "", *, behind: bool = False
 ) -> ReconcilePlan:
-    """For one VM. ``said``: the last thing that an ended QEMU said. ``behind``: its disk may be elsewhere by now."""
+    """Plan the next step for one VM.
+
+    ``said`` is the last log line of an exited QEMU. ``behind`` means that the disk may have moved to another server.
+    """
     owner = wanted.owner
     here = owner is not None and (owner.host, owner.incarnation) == (host, incarnation)
     arrives = owner is not None and is_next(owner, host, incarnation)
@@ -128,12 +131,12 @@ def plan(
 
 
 def is_next(owner: Owner, host: str, incarnation: str) -> bool:
-    """Whether the VM is to move to this host while it runs."""
+    """Return whether this host is the target of the VM's live migration."""
     return owner.phase is Phase.MIGRATING and (owner.next_host, owner.next_incarnation) == (host, incarnation)
 
 
 def _arriving(host: str, owner: Owner, wanted: Wanted, guest: GuestView | None, said: str) -> ReconcilePlan:
-    """A guest waits here for the memory of the one that runs. If there can be none, the store says why."""
+    """Plan for a migration target: prepare it and make it listen, or record why that failed."""
     told = wanted.arrival
     if told is not None and (told.uuid, told.generation) != (owner.uuid, owner.next_generation):
         told = None
@@ -144,20 +147,20 @@ def _arriving(host: str, owner: Owner, wanted: Wanted, guest: GuestView | None, 
     if guest is None and told is None:
         known = wanted.spec is not None and wanted.export is not None and bool(wanted.export.address)
         return ReconcilePlan(Step.PREPARE if known else Step.NOTHING)
-    problem = "its guest is gone" if guest is None else how_it_ended(guest, said)[0]
+    problem = "the target's QEMU process is gone" if guest is None else how_it_ended(guest, said)[0]
     return ReconcilePlan(arrival=cannot_arrive(host, owner, problem))
 
 
 def cannot_arrive(host: str, owner: Owner, problem: str) -> Arrival:
-    """What the store should say."""
+    """Return an arrival record that reports why the migration target failed."""
     return Arrival(uuid=owner.uuid, generation=owner.next_generation, host=host, problem=problem)
 
 
 def _departing(owner: Owner, wanted: Wanted, report: Report, *, to_pause: bool) -> ReconcilePlan:
-    """It is copied from here. At the end of that it stands still, and nobody may let it go on; before, it runs.
+    """Plan for a migration source. The guest runs until the final copy, after which it must not be resumed.
 
-    One that stands still before the copy has begun does so since an earlier attempt, since the lease was lost, or since
-    its disk could not be reached.
+    A guest that is paused before the migration has begun is resumed: it was paused by an earlier attempt, a lost lease
+    or an unreachable disk.
     """
     arrival, told = wanted.arrival, wanted.departure
     attempt = (owner.uuid, owner.next_generation)
@@ -190,19 +193,19 @@ def _without_guest(host: str, owner: Owner, wanted: Wanted) -> ReconcilePlan:
     if over and told is not None and told.state is RunState.ENDED:
         return ReconcilePlan()  # a generation runs once
     if owner.phase is Phase.STOPPING:
-        return ReconcilePlan(report=never_ran(host, owner, "it was stopped before it ran", clean=True))
+        return ReconcilePlan(report=never_ran(host, owner, "stopped before it ran", clean=True))
     if owner.phase in (
         Phase.RUNNING,
         Phase.MIGRATING,
-    ):  # it ran, and the keeper knows nothing of it: only a new generation can help
-        return ReconcilePlan(report=never_ran(host, owner, "it is not here any more"))
+    ):  # it ran, but the keeper does not know it: a new generation is needed
+        return ReconcilePlan(report=never_ran(host, owner, "the guest is no longer on its host"))
     if owner.phase is Phase.STARTING and _reachable(owner, wanted) and wanted.spec is not None:
         return ReconcilePlan(Step.START)
     return ReconcilePlan()
 
 
 def _reachable(owner: Owner, wanted: Wanted) -> bool:
-    """Whether the disk is open for the owner's generation."""
+    """Return whether the disk is exported to the owner's generation."""
     export = wanted.export
     if export is None or not export.name:
         return False
@@ -210,14 +213,14 @@ def _reachable(owner: Owner, wanted: Wanted) -> bool:
 
 
 def never_ran(host: str, owner: Owner, status: str, *, clean: bool = False) -> Report:
-    """For a generation that is over before it began."""
+    """Return the final report for a generation that has no guest process."""
     return Report(
         uuid=owner.uuid, generation=owner.generation, host=host, state=RunState.ENDED, status=status, clean=clean
     )
 
 
 def report_of(host: str, guest: GuestView, said: str) -> Report:
-    """What the store should say about a guest that has run."""
+    """Return the report for a guest that has run."""
     status, clean = ("", False) if guest.state is not GuestState.ENDED else how_it_ended(guest, said)
     return Report(
         uuid=guest.uuid,
@@ -233,7 +236,7 @@ def report_of(host: str, guest: GuestView, said: str) -> Report:
 
 
 def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
-    """In words, and whether that was meant to be."""
+    """Return a description of how the guest exited, and whether the exit was intended."""
     if guest.cause == "guest-shutdown":
         return "powered off", True
     if guest.ordered:
@@ -243,4 +246,4 @@ def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
         return f"signal {-code}", False
     if code > 0:
         return f"exit {code}: {_OF_WHICH_OPTION.sub('', said)}" if said else f"exit {code}", False
-    return f"QEMU quit: {guest.cause or 'for no reason that it gave'}", False
+    return f"QEMU quit: {guest.cause or 'no reason given'}", False

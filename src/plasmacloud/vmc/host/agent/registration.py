@@ -1,14 +1,15 @@
-"""What the agent says of its host, and again whenever that changes."""
+"""Publishes the host's record in the store, and updates it when it changes."""
 
 import asyncio
 import time
 from typing import Final
 
+from plasmacloud.base.boot_id import boot_id
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.config import AgentConfig
-from plasmacloud.vmc.host.qemu.accelerator import boot_id, cpu_model
+from plasmacloud.vmc.host.qemu.accelerator import cpu_model
 from plasmacloud.vmc.host.qemu.hardware_probe import supported_hardware
 from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostLease, HostRecord, decode_record, encode_record
 from plasmacloud.vmc.network.bridges import has_ovn, usable_bridges
@@ -20,7 +21,7 @@ _LOOK_EVERY_S: Final = 5.0
 
 
 class Registration:
-    """``done``: the host is registered. ``listen``: the address of its consoles."""
+    """Keeps the host's record current. ``done`` is set after the first write; ``listen`` is the console address."""
 
     def __init__(self, config: AgentConfig, qemu: Qemu, client: Client, listen: str, reach: DiskReach) -> None:
         self._reach = reach
@@ -34,7 +35,7 @@ class Registration:
         self.done = asyncio.Event()
 
     async def run(self) -> None:
-        """Until cancelled. Raises `ClientError`."""
+        """Publish the record until cancelled. Raises `ClientError`."""
         said: HostRecord | None = None
         while True:
             record = self._record()
@@ -67,7 +68,7 @@ class Registration:
         )
 
     async def _say(self, record: HostRecord) -> bool:
-        """Only when the keeper has the host's lease: until then, the name may be another host's."""
+        """Write the record only if this keeper holds the host's lease; until then the name may be another host's."""
         alive = ALIVE + record.name
         found = (await self._client.get(alive)).kvs
         if not found or decode_record(found[0].value, HostLease).incarnation != record.incarnation:

@@ -1,7 +1,7 @@
-"""The screens of this host's VMs: QEMU's VNC server as a WebSocket, and pictures.
+"""Graphical consoles of this host's VMs: VNC over WebSocket, and screenshots.
 
-QEMU serves VNC (RFC 6143) on a unix socket that only this user reaches. What arrives on the WebSocket goes there, and
-back, as it is. Any number of viewers may look.
+QEMU serves VNC (RFC 6143) on a Unix socket that only this user can open. Bytes are relayed unchanged, for any number of
+viewers.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ _REASON_BYTES: Final = 120
 
 
 class Screens:
-    """``guests``: what the keeper has, by VM."""
+    """Serves VNC sessions and screenshots. ``guests`` returns the keeper's guests by VM name."""
 
     def __init__(self, data_dir: DataDir, guests: Callable[[], Mapping[str, GuestView]]) -> None:
         self._data_dir = data_dir
         self._guests = guests
 
     def has(self, vm: str) -> bool:
-        """Whether it runs here with a screen."""
+        """Return whether the VM runs on this host with a VNC server."""
         run = self._run(vm)
         return bool(run) and (self._data_dir.vms / f"{run}.vnc").exists()
 
@@ -41,17 +41,17 @@ class Screens:
         return run_stem(guest.vm, guest.uuid, guest.generation)
 
     async def show(self, viewer: ServerConnection, vm: str) -> None:
-        """Until the viewer goes or the guest has ended."""
+        """Relay a VNC session until the viewer disconnects or the guest exits."""
         try:
             reader, writer = await asyncio.open_unix_connection(self._data_dir.socket_path(f"vms/{self._run(vm)}.vnc"))
         except OSError as error:
-            await viewer.close(_FAILED, f"its VNC server does not answer: {error.strerror}")
+            await viewer.close(_FAILED, f"cannot connect to the VM's VNC server: {error.strerror}")
             return
 
         await relay(viewer, reader, writer)
 
     async def send_picture(self, viewer: ServerConnection, vm: str) -> None:
-        """One message: a PNG file."""
+        """Send a PNG screenshot as one message."""
         run = self._run(vm)
         name = f"vms/{run}.{secrets.token_hex(4)}.png"  # QEMU runs in the data directory
         file = self._data_dir.path / name

@@ -1,6 +1,6 @@
-"""Which servers of disks this host reaches. A guest whose requests get lost just waits, so somebody has to ask.
+"""Probes which storage servers this host can reach, since a guest whose requests are lost just waits.
 
-What is asked for lies on no disk: a slow disk makes no difference here.
+The probe touches no disk, so a slow disk does not affect it.
 """
 
 from typing import Final
@@ -15,19 +15,19 @@ _EVERY_S: Final = 2.0
 
 
 class DiskReach:
-    """Knows nothing before `run`."""
+    """Tracks the reachability of all storage servers while `run` is running."""
 
     def __init__(self, client: Client, tls: PoolTls) -> None:
         self._client = client
         self._links = Links(lambda _server, _up: None, tls, every_s=_EVERY_S)
 
     def answers(self) -> dict[str, bool]:
-        """For `HostRecord.reaches`."""
+        """Return the reachability by address, for `HostRecord.reaches`."""
         up = self._links.up
         return {address: address in up for address in sorted(self._links.addresses)}
 
     async def run(self) -> None:
-        """Until cancelled. Raises `ClientError` when the store cannot be read at first."""
+        """Probe until cancelled. Raises `ClientError` if the initial read of the store fails."""
         async with self._client.mirror([SERVERS]) as mirror:
             try:
                 while True:

@@ -1,4 +1,4 @@
-"""The agent's connection to the switch of its host, which it starts where there is none."""
+"""The agent's connection to the host's virtual switch, which it starts if none is running."""
 
 import asyncio
 import os
@@ -19,27 +19,27 @@ from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Ans
 _STARTED_WITHIN_S: Final = 10.0
 _ANSWER_WITHIN_S: Final = 10.0
 _POLL_S: Final = 0.02
-_CREDENTIALS: Final = struct.Struct("3i")  # of SO_PEERCRED: the process, its user and group
+_CREDENTIALS: Final = struct.Struct("3i")  # SO_PEERCRED: pid, uid, gid
 
 log = get_logger("agent")
 
 
 class SwitchGone(PlasmaError):
-    """There is no switch, or it did not answer and was killed. The next order starts another one."""
+    """The switch is not running, or hung and was killed. The next request starts a new one."""
 
 
 class SwitchClient:
-    """``config``: for a switch that has to be started."""
+    """A client of the switch's control socket. ``config`` is used when a switch must be started."""
 
     def __init__(self, config: SwitchConfig, data_dir: DataDir) -> None:
         self._config = config
         self._path = data_dir.socket_path(SOCKET)
         self._log_path = data_dir.path / "switch.log"
-        self._process: subprocess.Popen[bytes] | None = None  # started by this agent, not by one before
+        self._process: subprocess.Popen[bytes] | None = None  # only if this agent started it
         self._connection: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def tell(self, cabling: Cabling) -> Answer:
-        """Have the switch do this. Raises `SwitchGone`."""
+        """Send the switch its configuration and return its answer. Raises `SwitchGone`."""
         reader, writer = self._connection = self._connection or await self._connect()
         try:
             writer.write(msgspec.json.encode(cabling) + b"\n")
@@ -47,19 +47,19 @@ class SwitchClient:
                 return msgspec.json.decode(await reader.readline(), type=Answer)
         except (OSError, msgspec.DecodeError) as error:  # TimeoutError is an OSError
             if isinstance(error, TimeoutError):
-                log.error("the switch hangs and is killed")
+                log.error("the switch is not responding; killing it")
                 _kill(writer)
             self.close()
-            raise SwitchGone("the switch has ended") from error
+            raise SwitchGone("the switch has exited") from error
 
     def close(self) -> None:
-        """The switch goes on."""
+        """Close the connection. The switch keeps running."""
         if self._connection is not None:
             self._connection[1].close()
             self._connection = None
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """To the one that runs, or to a new one."""
+        """Connect to the running switch, or start one."""
         try:
             async with asyncio.timeout(_STARTED_WITHIN_S):
                 while True:
@@ -69,10 +69,10 @@ class SwitchClient:
                         self._start()
                     await asyncio.sleep(_POLL_S)
         except TimeoutError:
-            raise SwitchGone("the switch does not start") from None
+            raise SwitchGone("the switch did not start in time") from None
 
     def _start(self) -> None:
-        """In a session of its own, and not bound to this process: it ends with the keeper."""
+        """Start the switch in its own session, so that it outlives the agent and exits with the keeper."""
         if self._process is not None and self._process.poll() is None:
             return
         log.info("starting the switch")
@@ -89,7 +89,7 @@ class SwitchClient:
 
 
 def _kill(writer: asyncio.StreamWriter) -> None:
-    """The process at the other end of the connection, and no other that has got its number since."""
+    """Kill the process at the other end of the connection, using a pidfd to guard against PID reuse."""
     connection = writer.get_extra_info("socket")
     pid, _, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     try:

@@ -1,7 +1,7 @@
-"""What of a host's guests crosses the network over TLS: their disks, and their memory when they move.
+"""TLS credentials for guests' disk connections and live migrations.
 
-Whoever listens decides: a pool's server for the disks (`Export.tls`), the next host for the memory (`Arrival.tls`). A
-host that has no certificate is told so by name.
+The listening side decides whether TLS is required: the storage server for disks (`Export.tls`), the target host for
+migrations (`Arrival.tls`).
 """
 
 from pathlib import Path
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 
 class NoCertificate(ConfigError):
-    """The other side speaks TLS only."""
+    """The peer requires TLS, but this host has no certificate."""
 
 
 class HostTls:
-    """``required``: this host takes memory over TLS only. ``credentials`` None: it has no certificate."""
+    """A host's TLS settings. ``required`` demands TLS for incoming migrations; ``credentials`` may be None."""
 
     def __init__(self, host: str, credentials: TlsCredentials | None, *, required: bool) -> None:
         self._host = host
@@ -28,26 +28,28 @@ class HostTls:
         self.required = required
 
     def stamp(self, *, needed: bool) -> str:
-        """Of the certificate, if one is needed: another one after a renewal."""
+        """Return a value that changes when the certificate is renewed, or "" if TLS is not needed."""
         if not needed:
             return ""
         return "missing" if self.credentials is None else str(self.credentials.as_client()["id"])
 
     def as_client(self) -> dict[str, object]:
-        """For a connection from here, as QEMU's command line wants it. Raises `NoCertificate`."""
+        """Return the client credentials as a QEMU ``-object``. Raises `NoCertificate`."""
         if self.credentials is None:
             raise NoCertificate(
-                f"{self._host} has no certificate, and the other side speaks TLS only: "
-                f"start its `plasma host run` with {FLAGS}"
+                f"{self._host} has no certificate, but the peer requires TLS: start its `plasma host run` with {FLAGS}"
             )
         return self.credentials.as_client()
 
     async def for_connecting(self, monitor: "GuestMonitor", *, needed: bool) -> str:
-        """Name of what a running QEMU has to use; empty: plain text. Raises `NoCertificate` and `MonitorError`."""
+        """Load client credentials into QEMU and return their ID, or "" for plain text.
+
+        Raises `NoCertificate` or `MonitorError`.
+        """
         return await add_credentials(monitor.execute, self.as_client()) if needed else ""
 
     async def for_listening(self, monitor: "GuestMonitor") -> str:
-        """The same for what comes to this host. Raises `MonitorError`."""
+        """Load server credentials into QEMU and return their ID, or "" for plain text. Raises `MonitorError`."""
         if not self.required:
             return ""
         assert self.credentials is not None
@@ -55,7 +57,7 @@ class HostTls:
 
 
 def host_tls(config: HostConfig, directory: Path) -> HostTls:
-    """``directory``: for `TlsCredentials`. Raises `ConfigError`."""
+    """Build the host's TLS settings, with `TlsCredentials` kept in ``directory``. Raises `ConfigError`."""
     files = config.store.tls_files
     credentials = TlsCredentials(files, directory) if is_complete(files) else None
     return HostTls(config.name, credentials, required=config.tls)

@@ -1,4 +1,4 @@
-"""Bytes between a WebSocket and a stream, both ways."""
+"""A bidirectional relay between a WebSocket and a stream."""
 
 import asyncio
 from typing import Final
@@ -9,7 +9,7 @@ _READ_BYTES: Final = 1 << 16
 
 
 async def relay(viewer: Connection, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Until one side ends. The stream is closed then; the WebSocket is not."""
+    """Relay bytes until either side closes. Then close the stream, but not the WebSocket."""
 
     async def to_viewer() -> None:
         while data := await reader.read(_READ_BYTES):

@@ -1,4 +1,4 @@
-"""The agent as a child of the keeper: started again whenever it ends, and killed when it hangs."""
+"""Supervision of the agent by the keeper: it is restarted when it exits, and killed when it hangs."""
 
 import contextlib
 import signal
@@ -9,19 +9,19 @@ from plasmacloud.vmc.host.keeper.priority import make_ordinary
 FIRST_WAIT_S = 0.1
 MAX_WAIT_S = 10.0
 STEADY_S = 30.0
-"""An agent that ran for so long is started again at once."""
+"""An agent that ran this long is restarted with the shortest delay."""
 SILENT_S = 20.0
-"""A healthy agent asks the keeper something every second."""
+"""The agent is killed after this much silence; a healthy one pings the keeper about every second."""
 
 
 class Restarts:
-    """When to start something again that ended: later each time, unless it ran well in between."""
+    """Exponential restart backoff, which is reset by a stable run."""
 
     def __init__(self) -> None:
         self._wait_s = FIRST_WAIT_S
 
     def after(self, ran_s: float) -> float:
-        """Seconds to wait now that it has ended after running for ``ran_s``."""
+        """Return the restart delay in seconds for a process that exited after ``ran_s`` seconds."""
         if ran_s >= STEADY_S:
             self._wait_s = FIRST_WAIT_S
         wait_s, self._wait_s = self._wait_s, min(MAX_WAIT_S, self._wait_s * 2)
@@ -39,7 +39,7 @@ class AgentProcess:
         self._heard_s = now_s
 
     def heard(self, now_s: float) -> None:
-        """It has asked for something."""
+        """Record that the agent has sent a request."""
         self._heard_s = now_s
 
     def _start(self, now_s: float) -> str:
@@ -55,12 +55,12 @@ class AgentProcess:
     def _again(self, now_s: float) -> str:
         wait_s = self._restarts.after(now_s - self._started_s)
         self._start_at_s = now_s + wait_s
-        return f"starting it again in {wait_s:g} s"
+        return f"restarting it in {wait_s:g} s"
 
     def tick(self, now_s: float, gap_s: float) -> str:
-        """Do what is due; returns what happened, in words for the log, or nothing.
+        """Start or kill the agent as needed, and return a log message or "".
 
-        ``gap_s``: how long the keeper itself was away, which is no silence of the agent's.
+        ``gap_s`` is how long the keeper itself was not running, which does not count as silence of the agent.
         """
         if gap_s > 1.0:
             self._heard_s = max(self._heard_s, now_s - 1.0)
@@ -74,5 +74,5 @@ class AgentProcess:
             self._heard_s = now_s
             with contextlib.suppress(ProcessError):  # it has just ended
                 self._process.signal(signal.SIGKILL)
-            return f"the agent was killed: it had not been heard of for {SILENT_S:g} s"
+            return f"the agent was killed: it was unresponsive for {SILENT_S:g} s"
         return ""

@@ -1,10 +1,10 @@
-"""One QEMU process, as its keeper sees it: a child, and one end of a socket pair that is its QMP monitor.
+"""The keeper's handle for one QEMU process: a child process, and a socket pair that serves as its QMP monitor.
 
-The monitor needs no file, is there before QEMU is, and nobody else can take it. QMP is documented at
-https://www.qemu.org/docs/master/interop/qmp-spec.html. Orders go out at once; what they bring about is learned from
-QEMU's events. After `stop` the event STOP says that no processor runs any more; the answer itself may take as long as
-the disk does, when the way to it is interrupted. Until then QEMU takes no other order, and no new connection to any of
-its monitors, except for what it does "out of band", on a monitor that is open already: this one (`Guest.hang_up`).
+This monitor needs no file, exists before QEMU does, and cannot be taken by another client. QMP is documented at
+https://www.qemu.org/docs/master/interop/qmp-spec.html. Commands are sent without waiting, and their effects are learned
+from events. After `stop`, the STOP event means that no vCPU runs, but the reply can take as long as an unreachable disk
+does. Until then QEMU accepts no other command and no new monitor connection, except for out-of-band commands on a
+monitor that is already open, such as this one (`Guest.hang_up`).
 """
 
 import contextlib
@@ -27,10 +27,10 @@ from plasmacloud.vmc.host.protocol import GuestState, GuestView, Start
 from plasmacloud.vmc.host.qemu import nbd_connection
 
 QUIT_WITHIN_S = 2.0
-"""QEMU writes out what it has and ends; one whose disk cannot be reached would wait for it."""
+"""How long QEMU gets to flush and exit; with an unreachable disk it would wait forever."""
 
 PRESS_EVERY_S = 5.0
-"""A guest that is still booting forgets that its power button was pressed. One that shuts down takes no notice."""
+"""The power button is pressed repeatedly, because a booting guest misses it. Repeats do not disturb a shutdown."""
 
 _MAX_LINE_BYTES = 1 << 20
 _POWER_BUTTON = "i/h 0x602"
@@ -40,7 +40,7 @@ _PORT_VALUE = re.compile(r"= 0x([0-9a-f]+)")
 
 
 class _Message(msgspec.Struct, frozen=True):
-    """What of QEMU's lines matters here."""
+    """The fields of a QMP message that the keeper uses."""
 
     event: str = ""
     data: dict[str, Any] = {}
@@ -54,14 +54,14 @@ FACTS: Final = (
     *("changed_s", "ready", "resets", "_started_ns", "_running_ns", "_cause", "_ordered", "_killed", "_disk_failed"),
     *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered"),
 )
-"""Attributes of a `Guest` that change, and are plain."""
+"""The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
 
 class KeptGuest(msgspec.Struct, frozen=True, kw_only=True):
-    """What the next program of the keeper's process needs to know of a guest.
+    """A guest's state as handed over to the next keeper version.
 
-    ``monitor``, ``exit_fd``: numbers of descriptors; -1: it has none any more. ``received``: the beginning of a line.
-    ``facts``: what has happened to it, see `Guest`; what the next program does not know is left out.
+    ``monitor`` and ``exit_fd`` are file descriptors, or -1 if closed. ``received`` is an incomplete QMP line. ``facts``
+    holds the `FACTS` attributes; the next version ignores those that it does not know.
     """
 
     order: Start
@@ -76,7 +76,7 @@ class KeptGuest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Guest:
-    """From `start` or `inherit`."""
+    """One QEMU process. Create it with `start` or `inherit`."""
 
     def __init__(self, order: Start, data_dir: DataDir, monitor: LineSocket, process: ManagedProcess) -> None:
         self._order = order
@@ -92,8 +92,8 @@ class Guest:
         self.state = GuestState.STARTING
         self.mentioned = GuestState.STARTING  # the state that was logged last
         self.changed_s = 0.0  # when the keeper has seen that state first
-        self.ready = False  # QEMU takes orders
-        self.resets = 0  # how often the guest has started anew by itself
+        self.ready = False  # QMP negotiation is done
+        self.resets = 0  # number of guest-initiated reboots
         self._started_ns = time.time_ns()
         self._running_ns = 0
         self._cause = ""
@@ -104,13 +104,13 @@ class Guest:
         self._kill_at_s: float | None = None
         self._press_at_s: float | None = None
         self._keep_way = ""
-        self._unanswered = ""  # `stop` or `cont`, whichever was said last
+        self._unanswered = ""  # the last `stop` or `cont`, until QEMU replies
         self._directory: Path = data_dir.vms
         self._stem = run_stem(order.vm, order.uuid, order.generation)
 
     @classmethod
     def start(cls, order: Start, data_dir: DataDir, lock: int) -> Self:
-        """Start QEMU. ``lock``: a descriptor that it inherits and never uses. Raises `ProcessError`."""
+        """Start QEMU, which inherits the descriptor ``lock`` but never uses it. Raises `ProcessError`."""
         ours, theirs = socket.socketpair()
         with theirs:
             monitor = f"socket,id=keeper,fd={theirs.fileno()}"
@@ -134,13 +134,13 @@ class Guest:
         except OSError as error:
             process.signal(signal.SIGKILL)
             guest.monitor.close()
-            raise ProcessError(f"cannot look after {process.name}: {error.strerror}") from error
+            raise ProcessError(f"cannot monitor {process.name}: {error.strerror}") from error
         guest._say("qmp_capabilities", {"enable": ["oob"]})
         return guest
 
     @classmethod
     def inherit(cls, kept: KeptGuest, data_dir: DataDir) -> Self:
-        """One that an earlier program of this process has started."""
+        """Take over a guest that the previous keeper version started."""
         sock = socket.socket(socket.AF_UNIX) if kept.monitor < 0 else socket.socket(fileno=kept.monitor)
         monitor = LineSocket(sock, max_line_bytes=_MAX_LINE_BYTES, received=kept.received)
         if kept.monitor < 0:
@@ -154,7 +154,7 @@ class Guest:
         return guest
 
     def keep(self) -> KeptGuest:
-        """For `inherit`."""
+        """Return the state that `inherit` needs."""
         ended = self.state is GuestState.ENDED
         return KeptGuest(
             order=self._order,
@@ -169,7 +169,7 @@ class Guest:
         )
 
     def view(self) -> GuestView:
-        """For the agent."""
+        """Return the guest's state for the agent."""
         return GuestView(
             vm=self.vm,
             uuid=self.uuid,
@@ -189,27 +189,27 @@ class Guest:
         )
 
     def run(self) -> None:
-        """Let the processors run."""
+        """Resume the vCPUs."""
         self._let("cont")
 
     def pause(self) -> None:
-        """Stop them; `GuestState.PAUSED` follows."""
+        """Stop the vCPUs; `GuestState.PAUSED` follows."""
         self._let("stop")
 
     def hang_up(self, keep: str) -> None:
-        """Break off all ways to its disk but this one, whatever QEMU is waiting for."""
+        """Break all disk connections except ``keep``, even while QEMU is blocked."""
         self._keep_way = keep
         self._say("query-yank", at_once=True)
 
     def kill(self, *, ordered: bool) -> None:
-        """SIGKILL. ``ordered``: it was to end."""
+        """Send SIGKILL. ``ordered`` marks the exit as requested."""
         self._ordered = self._ordered or ordered
         self._killed = True
         with contextlib.suppress(ProcessError):  # it has just ended
             self.process.signal(signal.SIGKILL)
 
     def power_down(self, now_s: float, within_s: float) -> None:
-        """Press the power button where the guest listens to it, else quit at once."""
+        """Press the ACPI power button if the guest has enabled it; otherwise quit immediately."""
         self._ordered = True
         if self.state is GuestState.RUNNING:
             self._quit_at_s = now_s + within_s
@@ -218,7 +218,7 @@ class Guest:
             self._quit(now_s)
 
     def wake_at(self) -> float:
-        """When `tick` has something to do."""
+        """Return the time at which `tick` next has work."""
         times = (self._quit_at_s, self._kill_at_s, self._press_at_s, float("inf"))
         return min(at_s for at_s in times if at_s is not None)
 
@@ -228,17 +228,17 @@ class Guest:
             self._kill_at_s = None
             self.kill(ordered=True)
         elif self._quit_at_s is not None and (now_s >= self._quit_at_s or self.state is not GuestState.RUNNING):
-            self._quit(now_s)  # its time is over, or it stands still and can do nothing about it
+            self._quit(now_s)  # timed out, or paused and unable to shut down
         elif self._press_at_s is not None and now_s >= self._press_at_s:
             self._press_power_button(now_s)
 
     def hear(self, now_s: float) -> None:
-        """Take what QEMU has said. Raises `Disconnected` when it will say no more."""
+        """Process pending QMP messages. Raises `Disconnected` when the monitor closes."""
         for line in self.monitor.receive():
             try:
                 message = _decoder.decode(line)
             except msgspec.MsgspecError:
-                continue  # whatever is wrong with it, the others must not suffer
+                continue  # one guest's bad output must not affect the others
             if message.event:
                 self._on_event(message.event, message.data)
             elif message.id == "qmp_capabilities":
@@ -252,7 +252,7 @@ class Guest:
                 self._on_power_button(now_s, str(message.value))
 
     def ended(self) -> None:
-        """The process is gone: take its exit code, and remove what belonged to it."""
+        """Reap the exited process and remove its sockets and seed disk."""
         self.process.wait(1.0)
         self.state = GuestState.ENDED
         self._quit_at_s = self._kill_at_s = self._press_at_s = None
@@ -260,7 +260,7 @@ class Guest:
         self._remove("qmp", "ctl", "tty", "nic", "vnc", "seed")
 
     def forget(self) -> None:
-        """Remove what it left."""
+        """Remove the process's log file."""
         self._remove("log")
 
     def _remove(self, *kinds: str) -> None:
@@ -299,15 +299,15 @@ class Guest:
         self._say("quit")
 
     def _let(self, command: str) -> None:
-        """Not twice in a row while QEMU is busy: it listens to nobody any more when eight orders wait."""
+        """Send `stop` or `cont` unless it is already pending: QEMU stops reading when eight commands are queued."""
         if command != self._unanswered:
             self._unanswered = command
             self._say(command)
 
     def _say(self, command: str, arguments: Mapping[str, object] | None = None, *, at_once: bool = False) -> None:
-        """``at_once``: also while QEMU is busy with another command. Few commands can do that."""
+        """Send a QMP command. ``at_once`` sends it out of band, which only a few commands support."""
         order = {"exec-oob" if at_once else "execute": command, "arguments": arguments or {}, "id": command}
         try:
             self.monitor.send(msgspec.json.encode(order) + b"\n")
         except Disconnected:
-            pass  # its exit tells the rest; one that lives on without a monitor is killed when it has to stop
+            pass  # its exit is handled separately; a QEMU without a monitor is killed when it must stop

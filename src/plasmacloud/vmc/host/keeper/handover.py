@@ -1,17 +1,16 @@
-"""Another version of the keeper takes over the host: the same process begins to run another program.
+"""Live upgrade of the keeper: the process executes the new version with ``exec``.
 
-So the guests stay its children, and notice nothing. What the next program needs is in a file in memory, and in
-descriptors that stay open (`Inheritance`). The order makes sure that at every moment somebody watches the lease:
+The guests remain its children and are unaffected. State is passed in a memory file and in inherited descriptors
+(`Inheritance`). The sequence ensures that the lease is watched at all times:
 
-1. The next program is started once for a trial, as a child: it reads the inheritance, and ends. If it cannot, nothing
-   has happened.
-2. The lease was renewed just now. A `stand_in` watches it from here on.
-3. The process begins to run the next program. If the kernel refuses, the old one goes on.
-4. That program looks after the guests, and then relieves the stand-in. It takes a lease of its own, to which the host's
-   key moves: the key is never missing, so the host never was.
+1. The new version does a dry run as a child: it reads the state and exits. If that fails, nothing changes.
+2. Right after a lease renewal, a forked `handover_guard` starts watching the lease.
+3. The process executes the new version. If ``exec`` fails, the old version continues.
+4. The new version takes over the guests and dismisses the guard. It gets its own lease and moves the host's key
+   to it, so the key never disappears and the host never looks dead.
 
-A process that is killed in between takes its guests along, as always. A program that does not get so far within
-`BEGINS_WITHIN_S` is killed by a timer of the kernel, which goes on across step 3.
+If the process is killed in between, its guests die with it, as always. If the new version does not reach step 4 within
+`BEGINS_WITHIN_S`, it is killed by a kernel timer that survives ``exec``.
 """
 
 import os
@@ -36,20 +35,20 @@ from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, HeldLease
 
 BEGINS_WITHIN_S: Final = 60.0
 REPLACES: Final = signal.SIGUSR2
-"""Tells the keeper that there is another version of it."""
+"""The signal that tells the keeper to upgrade to the installed version."""
 _PREPARED_WITHIN_S: Final = 60.0
 _WATCHES_WITHIN_S: Final = 0.3
 _FRESH: Final = 0.8
-"""Of the lease, when it is handed over: the next program has the most time then."""
+"""The fraction of the lease that must remain at handover, to give the new version the most time."""
 
 log = get_logger("keeper")
 
 
 class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a keeper knows and has. A later version reads it as well: new fields have defaults.
+    """The keeper's complete state at handover. Later releases read it too, so new fields need defaults.
 
-    ``lock`` of the data directory, ``consoles``, ``stand_in``: numbers of descriptors. ``running``: guests that run,
-    under the ``lease``; the other fields about it as in `LeaseGuard`.
+    ``lock`` (of the data directory), ``consoles`` and ``stand_in`` are file descriptors. ``running`` lists the guests
+    that run under ``lease``; ``epoch`` and ``since_s`` are as in `LeaseGuard`.
     """
 
     config: HostConfig
@@ -68,20 +67,23 @@ class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def descriptors(self) -> tuple[int, ...]:
-        """All that have to stay open."""
+        """The file descriptors that must stay open across ``exec``."""
         guests = (number for guest in self.guests for number in (guest.monitor, guest.exit_fd))
         return tuple(number for number in (self.lock, self.consoles, self.stand_in, *guests) if number >= 0)
 
 
 def _command(inheritance: Inheritance) -> tuple[int, list[str]]:
-    """The file in memory, and the command line of the program that reads it."""
+    """Write the state to a memory file; return its descriptor and the command line that reads it."""
     file = os.memfd_create("keeper")
     os.write(file, msgspec.json.encode(inheritance))
     return file, [sys.executable, "-m", "plasmacloud", "host", "take-over", str(file)]
 
 
 class Succession:
-    """``look``: what there is to inherit now; None: this is no moment for it. ``let_go``: called before the end."""
+    """Drives a handover to a new keeper version.
+
+    ``look`` returns the current state, or None if a handover is not possible now. ``let_go`` is called before ``exec``.
+    """
 
     def __init__(self, data_dir: DataDir, look: Callable[[], Inheritance | None], let_go: Callable[[], None]) -> None:
         self._data_dir = data_dir
@@ -92,19 +94,19 @@ class Succession:
         self._until_s = 0.0
 
     def ask(self) -> None:
-        """There is another version. `tick` does the rest."""
+        """Request a handover, which `tick` carries out."""
         self._asked = True
 
     def tick(self, now_s: float) -> None:
-        """Do what is due. Does not return when the other version takes over."""
+        """Advance a requested handover. Does not return if the new version takes over."""
         if self._asked and self._trial is None:
             self._asked = False
             self._begin_trial(now_s)
         elif self._trial is not None and now_s > self._until_s:
             self._trial.kill()
-            self._stay(f"this was not possible within {_PREPARED_WITHIN_S:g} s")
+            self._stay(f"the handover did not start within {_PREPARED_WITHIN_S:g} s")
         elif self._trial is not None and self._trial.returncode:
-            self._stay(f"it cannot take over: {self._last_words()}")
+            self._stay(f"the new version cannot take over: {self._last_words()}")
         elif self._trial is not None and self._trial.returncode == 0:
             inheritance = self._look()
             lease = inheritance.lease if inheritance is not None else None
@@ -116,9 +118,9 @@ class Succession:
     def _begin_trial(self, now_s: float) -> None:
         inheritance = self._look()
         if inheritance is None:
-            self._stay("the host has no lease now, or is just talking to its guests")
+            self._stay("the host has no lease, or a command to a guest is still being sent")
             return
-        log.info("another version is to take over")
+        log.info("starting handover to a new keeper version")
         file, argv = _command(inheritance)
         trial = ManagedProcess("the next keeper", [*argv, "--trial"], log_path=self._log, pass_fds=(file,))
         try:
@@ -131,7 +133,7 @@ class Succession:
             os.close(file)
 
     def _hand_over(self, inheritance: Inheritance, lease: HeldLease) -> None:
-        """Returns when it has failed."""
+        """Start the guard and execute the new version. Returns only on failure."""
         self._let_go()
         times = GuardTimes.of(inheritance.config.lease_ttl_s)
         guests = (guest for guest in inheritance.guests if guest.order.vm in inheritance.running)
@@ -140,7 +142,7 @@ class Succession:
             pause_at_s=lease.valid_until_s - times.pause_before_s,
             kill_at_s=lease.valid_until_s - times.kill_before_s,
         )
-        problem = "nobody would watch the lease meanwhile"
+        problem = "the process that guards the lease during the handover did not start"
         try:
             door.settimeout(_WATCHES_WITHIN_S)
             if door.recv(1) == stand_in.READY:
@@ -153,7 +155,7 @@ class Succession:
 
     def _stay(self, problem: str) -> None:
         self._trial = None
-        log.error("no other version takes over; this one goes on", problem=problem)
+        log.error("keeper handover failed; the current version keeps running", problem=problem)
 
     @property
     def _log(self) -> Path:
@@ -168,11 +170,11 @@ class Succession:
 
 
 def begin(inheritance: Inheritance) -> NoReturn:
-    """Run the next program in this process. Raises ``OSError`` when the kernel refuses; then all is as before."""
+    """Execute the new keeper version. If ``exec`` fails, restore the process state and raise `OSError`."""
     file, argv = _command(inheritance)
     kept = (file, *inheritance.descriptors)
     signals = {*stopping_signals(), REPLACES}
-    signal.pthread_sigmask(signal.SIG_BLOCK, signals)  # they wait: nobody would power the guests down
+    signal.pthread_sigmask(signal.SIG_BLOCK, signals)  # deferred until the new version can handle them
     signal.setitimer(signal.ITIMER_REAL, BEGINS_WITHIN_S)
     try:
         for number in kept:
@@ -187,14 +189,14 @@ def begin(inheritance: Inheritance) -> NoReturn:
 
 
 def inherit(file: int) -> Inheritance:
-    """What the program before this one has left. Raises `msgspec.MsgspecError`."""
+    """Read the state left by the previous keeper version. Raises `msgspec.MsgspecError`."""
     inheritance = msgspec.json.decode(os.pread(file, os.fstat(file).st_size, 0), type=Inheritance)
     os.close(file)
     return inheritance
 
 
 def is_here(inheritance: Inheritance) -> None:
-    """This program looks after the guests: call off the timer, and relieve the stand-in."""
+    """Complete the handover: cancel the timer and dismiss the guard process."""
     signal.setitimer(signal.ITIMER_REAL, 0)
     for number in inheritance.descriptors:
         os.set_inheritable(number, False)

@@ -1,9 +1,8 @@
-"""Looks after the guests while the keeper's process begins to run another program (`handover`).
+"""A forked process that fences the guests while the keeper executes a new version (`handover`).
 
-A child of that process, made just before, which does one thing: when the host's lease is about to run out, it has the
-guests pause, and kills those that do not. It reads nothing of what QEMU says, which is for the next program; it only
-looks whether STOP is among it. When that program has begun to look after the guests itself, it says so, and this
-process ends. It ends as well when the keeper does, and so do the guests.
+When the host's lease is about to expire, it pauses the guests and kills those that do not pause. It only peeks at
+QEMU's output for a STOP event, leaving the data for the new keeper. It exits when the new keeper has taken over the
+guests, or when the keeper dies, which also kills the guests.
 """
 
 import contextlib
@@ -26,14 +25,14 @@ _PEEK_BYTES: Final = 1 << 20
 
 
 class RunningGuest(msgspec.Struct, frozen=True):
-    """Descriptors of its monitor and of its process."""
+    """The descriptors of a running guest's monitor and process."""
 
     monitor: int
     process: int
 
 
 def begin(guests: tuple[RunningGuest, ...], *, pause_at_s: float, kill_at_s: float) -> tuple[int, socket.socket]:
-    """Fork it. Returns its PID, and a socket on which it says `READY` when it watches."""
+    """Fork the guard. Return its PID and a socket on which it sends `READY` once it is watching."""
     ours, theirs = socket.socketpair()
     parent = os.getpid()
     pid = os.fork()
@@ -46,11 +45,11 @@ def begin(guests: tuple[RunningGuest, ...], *, pause_at_s: float, kill_at_s: flo
         ours.close()
         _watch(guests, theirs, pause_at_s, kill_at_s)
     finally:
-        os._exit(1)  # whatever happens: this is no second keeper
+        os._exit(1)  # never return into the keeper's code
 
 
 def relieve(stand_in: socket.socket, timeout_s: float) -> None:
-    """Whoever calls this looks after the guests. Returns when the other one does not any more, or cannot be asked."""
+    """Dismiss the guard, and wait until it has exited or cannot be reached."""
     stand_in.settimeout(timeout_s)
     with contextlib.suppress(OSError), stand_in:
         stand_in.sendall(RELIEVED)
@@ -59,14 +58,14 @@ def relieve(stand_in: socket.socket, timeout_s: float) -> None:
 
 
 def end(pid: int) -> None:
-    """Kill it, if it is still there; it is a child of this process."""
+    """Kill and reap the guard if it still exists."""
     with contextlib.suppress(OSError):
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
 
 
 def stands_still(said: bytes) -> bool:
-    """Whether a guest that ran has stopped, from what its QEMU has said since."""
+    """Return whether QEMU's output shows that a running guest has stopped."""
     return said.rfind(b'"STOP"') > said.rfind(b'"RESUME"')
 
 

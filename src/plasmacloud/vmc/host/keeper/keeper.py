@@ -1,9 +1,9 @@
 """The keeper: parent of this host's QEMU processes, and holder of the host's lease.
 
-One loop, which never waits for anybody. Each time it wakes up it first asks `LeaseGuard` whether guests must be paused
-or killed; then it looks at QEMU, at orders, and at its own child, the agent. So a host that was frozen and thaws pauses
-its guests before it does anything else. What could block is elsewhere: the store in a thread (`lease_holder`),
-everything that takes thought in the agent.
+It is a single non-blocking loop. On every wakeup it first asks `LeaseGuard` whether guests must be paused or killed,
+and only then handles QEMU events, requests and the agent. So a host that resumes after a freeze pauses its guests
+before anything else. Blocking work happens elsewhere: store access in a thread (`lease_holder`), all complex logic in
+the agent.
 """
 
 import contextlib
@@ -30,11 +30,11 @@ from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.protocol import GuestState
 
 _TICK_S = 0.1
-"""Longest sleep: timers of the kernel do not run while the machine sleeps, and the lease is held by another thread."""
+"""The longest sleep. Kernel timers stop while the machine is suspended, and another thread holds the lease."""
 _MAX_CLIENTS = 8
 _FINAL_READS = 64  # reads from the monitor of a QEMU: as much as a socket holds
 _STEADY_S = 5.0
-"""A guest whose disk is away is let go on again and again. It runs when it has not stopped by then."""
+"""A guest with a failed disk is resumed repeatedly; it is logged as running once it has run this long."""
 _AGENT_ENDS_WITHIN_S = 2.0
 _LEASE_RETURNS_WITHIN_S = 3.0
 
@@ -42,9 +42,9 @@ log = get_logger("keeper")
 
 
 class Keeper:
-    """``estate``: what this program begins with: nothing, or the guests of the one before it.
+    """The keeper's main loop. ``estate`` is its initial state, with any guests of the previous version.
 
-    Call `run` on the main thread, which must not end.
+    Call `run` on the main thread, which must not exit.
     """
 
     def __init__(
@@ -67,11 +67,11 @@ class Keeper:
         self._clients: set[LineSocket] = set()
         self._selector = selectors.DefaultSelector()
         self._said = b""  # the last view
-        self._answers: list[tuple[LineSocket, protocol.Answer]] = []  # to the orders of this turn
-        self._stops = 0  # how often the keeper was told to stop
+        self._answers: list[tuple[LineSocket, protocol.Answer]] = []  # answers to this iteration's requests
+        self._stops = 0  # number of stop signals received
 
     def run(self) -> None:
-        """Until a signal says stop, and all guests have ended. A second signal kills them."""
+        """Run until a stop signal arrives and all guests have exited. A second signal kills them."""
         with self._listen(), self._signals():
             self._lease.start()
             self._inherit()
@@ -84,7 +84,7 @@ class Keeper:
             self._shut_down()
 
     def _turn(self) -> float:
-        """Sleep, wake up, and do what is due. Returns when it woke up."""
+        """Run one loop iteration and return its wakeup time."""
         sleep_s = min([_TICK_S, *(at_s - boottime_s() for at_s in self._times())])
         ready = self._selector.select(max(0.0, sleep_s))
         now_s = boottime_s()
@@ -93,7 +93,7 @@ class Keeper:
             try:
                 key.data(now_s)
             except Exception:  # all guests would end with this process
-                log.error("a defect in the keeper", exc_info=True)
+                log.error("internal error in the keeper", exc_info=True)
         for guest in self._guests.values():
             guest.tick(now_s)
             self._mention(guest, now_s)
@@ -111,17 +111,17 @@ class Keeper:
         for vm in due.kill:
             self._guests[vm].kill(ordered=False)
         if could_run and not self._guard.may_run and not self._lease.given_back:
-            log.warning("the lease may run out: no guest may run", paused=",".join(due.pause))
+            log.warning("the host's lease may expire; pausing all guests", paused=",".join(due.pause))
         if due.kill:
             log.error("guests that did not pause in time were killed", guests=",".join(due.kill))
         if self._guard.may_run and not could_run:
-            log.info("guests may run", epoch=self._guard.epoch)
+            log.info("the lease is valid; guests may run", epoch=self._guard.epoch)
 
     def _look_after_agent(self, now_s: float, gap_s: float) -> None:
         if self._lease.name_taken and self._guard.epoch == 0:
             raise ConfigError(
-                "another host of this name is alive",
-                hint="each host has a name of its own: --name; see `plasma host list`",
+                "another live host has this name",
+                hint="choose a unique name with --name; see `plasma host list`",
             )
         happened = self._agent.tick(now_s, gap_s)
         if happened:
@@ -135,7 +135,7 @@ class Keeper:
         before, was_ready, resets = guest.state, guest.ready, guest.resets
         try:
             guest.hear(now_s)
-        except Disconnected:  # it is ending; its exit tells the rest
+        except Disconnected:  # QEMU is exiting; `_on_exit` follows
             self._close_monitor(guest)
         if guest.state is GuestState.RUNNING is not before:
             self._guard.set_running(guest.vm)
@@ -143,16 +143,16 @@ class Keeper:
             self._guard.set_stopped(guest.vm)
         if guest.ready and not was_ready and not guest.arrives:
             if self._not_now(guest.epoch):
-                guest.state = GuestState.PAUSED  # the lease was lost meanwhile; the agent knows what becomes of it
+                guest.state = GuestState.PAUSED  # the lease was lost meanwhile; the agent decides
             else:
                 self._let_run(guest)
         if guest.resets != resets:
-            log.info("guest: started anew by itself", vm=guest.vm, generation=guest.generation)
+            log.info("guest: rebooted", vm=guest.vm, generation=guest.generation)
         if guest.state is not before:
             guest.changed_s = now_s
 
     def _mention(self, guest: Guest, now_s: float) -> None:
-        """Log the guest's state when it is another one; its end is told elsewhere."""
+        """Log a change of the guest's state. `_on_exit` logs its exit."""
         if guest.state in (guest.mentioned, GuestState.ENDED):
             return
         since_s = now_s - guest.changed_s
@@ -188,7 +188,7 @@ class Keeper:
             cause=view.cause or "unknown",
         )
 
-    # Orders
+    # Requests
 
     def _accept(self, server: socket.socket) -> None:
         try:
@@ -213,7 +213,7 @@ class Keeper:
             try:
                 order = protocol.decode_order(line)
             except msgspec.MsgspecError as error:
-                log.warning("an order was not understood", problem=str(error))
+                log.warning("invalid request on the keeper's socket", problem=str(error))
                 self._drop(client)
                 return
             self._agent.heard(now_s)
@@ -229,7 +229,7 @@ class Keeper:
             self._drop(client)
 
     def _tell_all(self) -> None:
-        """Send a view to everybody, if it has changed; then the answers, so that it shows what they did."""
+        """Broadcast the view if it has changed, then send the answers, so that the view already shows their effects."""
         view = protocol.View(
             incarnation=self._estate.incarnation,
             epoch=self._guard.epoch,
@@ -256,14 +256,14 @@ class Keeper:
             client.close()
 
     def _obey(self, order: protocol.Order, now_s: float) -> str:
-        """Do it; returns why not."""
+        """Carry out a request. Return the reason if it is refused, otherwise ""."""
         if isinstance(order, protocol.Look):
             return ""
         guest = self._guests.get(order.vm)
         if isinstance(order, protocol.Start):
             return self._start(order, guest)
         if guest is None or guest.generation != order.generation:
-            return f"generation {order.generation} of {order.vm} is not here"
+            return f"generation {order.generation} of {order.vm} is not on this host"
         alive = guest.state is not GuestState.ENDED
         match order:
             case protocol.Forget():
@@ -288,22 +288,22 @@ class Keeper:
         return ""
 
     def _not_now(self, epoch: int) -> str:
-        """Why nothing may run that was decided on in this epoch."""
+        """Return why a guest may not run on a decision made in ``epoch``, or "" if it may."""
         if self._stops:
             return "the host is being stopped"
         if not self._guard.may_run:
             return "the host has no lease"
         if epoch != self._guard.epoch:
-            return f"decided in epoch {epoch}, and this is {self._guard.epoch}: look again"
+            return f"the request is from epoch {epoch}, but the current epoch is {self._guard.epoch}"
         return ""
 
     def _start(self, order: protocol.Start, there: Guest | None) -> str:
         if refused := self._not_now(order.epoch):
             return refused
         if there is not None and there.state is not GuestState.ENDED:
-            return f"generation {there.generation} of {order.vm} is still here"
+            return f"generation {there.generation} of {order.vm} is still running"
         if there is not None and there.generation >= order.generation and there.uuid == order.uuid:
-            return f"generation {there.generation} of {order.vm} has ended, and none that is older may begin"
+            return f"generation {there.generation} of {order.vm} has ended, and only a newer one may start"
         try:
             guest = Guest.start(order, self._data_dir, self._estate.lock)
         except ProcessError as error:
@@ -320,7 +320,7 @@ class Keeper:
         if guest.monitor.fileno() >= 0:
             self._selector.register(guest.monitor, selectors.EVENT_READ, lambda now_s: self._hear_guest(guest, now_s))
 
-    # From one version to the next: `handover`
+    # Handover between versions
 
     def _inherit(self) -> None:
         for kept in self._estate.guests:
@@ -331,10 +331,10 @@ class Keeper:
         if self._estate.lease is not None:
             self._guard_guests(boottime_s())
             is_here(self._estate)
-            log.info("this version has taken over", guests=len(self._guests))
+            log.info("the new keeper version has taken over", guests=len(self._guests))
 
     def _leave(self) -> Inheritance | None:
-        """None: the host has no lease, or something for QEMU is not sent yet."""
+        """Return the state to hand over, or None if the host has no lease or a QMP command is still unsent."""
         lease = self._lease.held
         if lease is None or not self._guard.may_run or any(guest.monitor.wants_to_write for guest in self._alive()):
             return None
@@ -349,16 +349,16 @@ class Keeper:
         )
 
     def _drop_all(self) -> None:
-        """The agent ends then, and another one follows; silence it would take for a keeper that hangs."""
+        """Disconnect all clients. The agent then exits and is restarted, instead of taking silence for a hang."""
         for client in tuple(self._clients):
             self._drop(client)
 
-    # Coming and going
+    # Startup and shutdown
 
     @contextlib.contextmanager
     def _listen(self) -> Iterator[None]:
         with socket.socket(socket.AF_UNIX) as server:
-            (self._data_dir.path / "keeper.sock").unlink(missing_ok=True)  # of the program before this one
+            (self._data_dir.path / "keeper.sock").unlink(missing_ok=True)  # left by the previous version
             server.bind(self._data_dir.socket_path("keeper.sock"))
             server.listen()
             server.setblocking(False)
@@ -367,7 +367,7 @@ class Keeper:
 
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:
-        """Those that stop the host in order."""
+        """Handle the stop and upgrade signals for the duration of the block."""
         awake, wake = socket.socketpair()
         with awake, wake:
             awake.setblocking(False)
@@ -376,7 +376,7 @@ class Keeper:
             signals = (*stopping_signals(), REPLACES)
             for number in signals:
                 signal.signal(number, self._on_signal)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)  # they have waited while this program began
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)  # blocked since the handover
             self._selector.register(awake, selectors.EVENT_READ, lambda _: awake.recv(64))
             try:
                 yield
@@ -386,11 +386,14 @@ class Keeper:
     def _on_signal(self, number: int, _frame: object) -> None:
         if number == REPLACES:
             self._succession.ask()
-        elif number != signal.SIGHUP or not self._stops:  # a terminal that closes may say so more than once
+        elif number != signal.SIGHUP or not self._stops:  # a closing terminal may send SIGHUP twice
             self._stops += 1
 
     def _shut_down(self) -> None:
-        """The agent first: it would report that the guests were meant to end for good. The lease last."""
+        """Stop the agent, power down the guests, then release the lease.
+
+        The agent stops first, because it would report the guests as permanently stopped.
+        """
         log.info("stopping", guests=sum(guest.state is not GuestState.ENDED for guest in self._guests.values()))
         self._end_agent()
         for guest in self._alive():

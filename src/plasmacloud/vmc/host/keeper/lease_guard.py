@@ -1,13 +1,13 @@
-"""Which guests may run, judged by the host's lease.
+"""Decides from the host's lease which guests may run.
 
-While a host has its lease in the store, nobody starts its VMs elsewhere. So before the lease can run out there, every
-guest here stands still, or its process has been killed. "Can run out" is counted from the time at which the last
-answered renewal was sent: the store counts from when it received it, which is later.
+While a host holds its lease, its VMs are not started elsewhere. So every guest here must be paused or killed before the
+lease can expire in the store. Expiry is counted from when the last acknowledged renewal was sent; the store counts from
+when it was received, which is later.
 
-The guard is a plain object. The keeper tells it which guests run, asks it what is due each time it wakes up, before
-anything else, and sleeps until `LeaseGuard.wake_at` at the latest. Clocks: CLOCK_BOOTTIME, in seconds.
+The guard does no I/O. The keeper tells it which guests run, calls `LeaseGuard.check` first on every wakeup, and sleeps
+no longer than `LeaseGuard.wake_at`. Times are CLOCK_BOOTTIME seconds.
 
-Each time that guests may run again, an **epoch** begins. An order to run a guest names the epoch in which it was
+A new **epoch** begins whenever guests may run again. A request to run a guest carries the epoch in which it was
 decided, so that nothing runs on a decision from before the interruption.
 """
 
@@ -20,9 +20,9 @@ _NEVER = math.inf
 
 
 class HeldLease(msgspec.Struct, frozen=True):
-    """The lease as its holder knows it. ``valid_until_s``: send time of the last answered renewal, plus its TTL.
+    """The lease as its holder knows it. ``valid_until_s`` is the last acknowledged renewal's send time plus the TTL.
 
-    ``follows``: the lease that it has replaced without a gap: the host's key was never missing in the store.
+    ``follows`` is the lease that this one replaced without the host's key ever disappearing from the store.
     """
 
     id: int
@@ -38,21 +38,19 @@ class GuardTimes(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, ttl_s: float) -> "GuardTimes":
-        """For a lease of this length. QEMU pauses within milliseconds; on a busy host it may take a hundred times as
-        long.
-        """
+        """Return the times for a lease TTL. QEMU pauses in milliseconds, but a busy host can be 100 times slower."""
         return cls(pause_before_s=ttl_s / 4, kill_before_s=ttl_s / 15)
 
 
 class Due(msgspec.Struct, frozen=True):
-    """What has to be done now, in this order."""
+    """The guests to pause and then those to kill, now."""
 
     pause: tuple[str, ...] = ()
     kill: tuple[str, ...] = ()
 
 
 class LeaseGuard:
-    """Knows which guests run. Guests are named by their VM."""
+    """Tracks the running guests, by VM name, and decides when to fence them."""
 
     def __init__(self, times: GuardTimes) -> None:
         assert 0 < times.kill_before_s < times.pause_before_s
@@ -62,12 +60,12 @@ class LeaseGuard:
         self.may_run = False
         """Whether guests may run, as of the last `check`."""
         self.epoch = 0
-        """Grows each time that guests may run again."""
+        """A counter that increases each time guests may run again."""
         self.since_s = 0.0
-        """When that was for the first time."""
+        """When guests were first allowed to run."""
 
     def inherit(self, lease: HeldLease, epoch: int, since_s: float, running: Iterable[str]) -> None:
-        """Go on where another guard was, under which guests could run."""
+        """Continue from the state of a previous guard under which guests could run."""
         self._lease, self.may_run, self.epoch, self.since_s = lease, True, epoch, since_s
         self._running = dict.fromkeys(running, _NEVER)
 
@@ -77,15 +75,15 @@ class LeaseGuard:
         return tuple(self._running)
 
     def set_running(self, vm: str) -> None:
-        """A guest is about to be told to run, or was found running."""
+        """Record that a guest is running or is about to be resumed."""
         self._running[vm] = _NEVER
 
     def set_stopped(self, vm: str) -> None:
-        """A guest has stopped running, or its process has ended."""
+        """Record that a guest has paused or exited."""
         self._running.pop(vm, None)
 
     def check(self, now_s: float, lease: HeldLease | None) -> Due:
-        """What is due, with the lease as it is now."""
+        """Return the guests to pause or kill now, given the current lease."""
         same = lease is not None and self._lease is not None and self._lease.id in (lease.id, lease.follows)
         fresh = lease is not None and now_s < lease.valid_until_s - self._times.pause_before_s
         if same or (fresh and not self.may_run):
@@ -93,7 +91,7 @@ class LeaseGuard:
         if self.may_run:
             self.may_run = same and fresh
         elif fresh:
-            if same:  # renewed at the last moment: it never ended, so whoever is slow to pause may live
+            if same:  # renewed just in time: the lease never expired, so guests slow to pause are spared
                 self._running = dict.fromkeys(self._running, _NEVER)
             self.may_run = True
             self.epoch += 1
@@ -105,17 +103,17 @@ class LeaseGuard:
         return Due(pause, kill)
 
     def wake_at(self) -> float:
-        """When to `check` again at the latest. Infinite: nothing can become due."""
+        """Return the latest time for the next `check`, or infinity if nothing can become due."""
         at_s = min(self._running.values(), default=_NEVER)
         if self.may_run and self._lease is not None:
             at_s = min(at_s, self._lease.valid_until_s - self._times.pause_before_s)
         return at_s
 
     def _pause(self, now_s: float) -> tuple[str, ...]:
-        """Those that have not been told to pause. By when must they have done so?
+        """Return the guests not yet told to pause, and set the deadline at which they are killed.
 
-        Before the lease ends. When it has ended already, as after the host was frozen, haste saves nothing: QEMU has
-        just woken up as well, and gets the time that it always has.
+        The deadline falls before the lease expires. If it has expired already, as after a host freeze, hurrying gains
+        nothing: QEMU has only just woken up too, and gets the usual time.
         """
         told = tuple(vm for vm, at_s in self._running.items() if at_s == _NEVER)
         kill_at_s = now_s + self._times.pause_before_s - self._times.kill_before_s

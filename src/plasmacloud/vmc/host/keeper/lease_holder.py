@@ -1,7 +1,7 @@
-"""Holds the host's lease in the store, with the key that says that the host is alive.
+"""Holds the host's lease and liveness key in the store.
 
-In a thread with an event loop of its own: whatever a connection does, the keeper's loop comes round in time. The keeper
-reads `LeaseHolder.held` each time it has to know.
+It runs in a thread with its own event loop, so that no connection problem can delay the keeper's loop. The keeper polls
+`LeaseHolder.held`.
 """
 
 import asyncio
@@ -23,9 +23,10 @@ log = get_logger("keeper")
 
 
 class LeaseHolder:
-    """``before``: incarnation of the keeper before this one. Its guests are gone, so its key may be replaced.
+    """Acquires and renews the host's lease.
 
-    ``inherited``: the lease that the program before this one had. It counts until this one has its own.
+    ``before`` is the previous keeper's incarnation; its guests are gone, so its key may be replaced. ``inherited`` is
+    the lease from a handover, which counts until this holder has its own.
     """
 
     def __init__(
@@ -50,15 +51,15 @@ class LeaseHolder:
         self._work: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
         self.name_taken = False
-        """Another keeper that is alive holds a lease under this host's name."""
+        """Whether another live keeper holds a lease under this host's name."""
 
     def start(self) -> None:
-        """Begin to ask for the lease, for as long as it takes."""
+        """Start the thread, which retries until it gets the lease."""
         self._thread.start()
 
     @property
     def held(self) -> HeldLease | None:
-        """The lease, as soon as the host's key is in the store; None when there is none. Ask all the time."""
+        """The current lease once the host's key is stored, or None. It must be read regularly to keep the lease."""
         self._asked_s = boottime_s()
         lease = self._lease
         if lease is None:
@@ -89,16 +90,16 @@ class LeaseHolder:
             await self._work
 
     async def _hold(self) -> None:
-        """Until cancelled, whatever happens."""
+        """Hold the lease until cancelled, retrying after any error."""
         while True:
             try:
                 await self._hold_leases()
             except Exception:
-                log.error("a defect where the lease is held", exc_info=True)
+                log.error("internal error while holding the host's lease", exc_info=True)
             await asyncio.sleep(_AGAIN_AFTER_S)
 
     async def _hold_leases(self) -> None:
-        """One after the other."""
+        """Acquire a lease, and a new one whenever it is lost."""
         said = ""
         async with self._store.connect() as client:
             while True:
@@ -113,25 +114,27 @@ class LeaseHolder:
                 except ClientError as error:
                     if str(error) != said:
                         said = str(error)
-                        log.warning("the host gets no lease", host=self._host, problem=said)
+                        log.warning("cannot acquire the host's lease; retrying", host=self._host, problem=said)
                 finally:
                     self._lease = None
                 await asyncio.sleep(_AGAIN_AFTER_S)
 
     async def _until_over(self, lease: Lease) -> None:
-        """Until it is lost, or has to be given up: a keeper that cannot pause its guests must not keep them."""
+        """Wait until the lease is lost or the keeper hangs: a keeper that cannot pause its guests must not keep
+        them.
+        """
         while not lease.lost.is_set():
             if boottime_s() - self._asked_s > self._ttl_s:
-                log.error("the keeper's loop stands still, so the host gives its lease up", host=self._host)
+                log.error("the keeper's loop is stalled; giving up the host's lease", host=self._host)
                 return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._ttl_s / 4):
                     await lease.lost.wait()
 
     async def _claim(self, client: Client, lease: Lease) -> bool:
-        """Put the host's key under the lease. False: the lease ended before that could be done.
+        """Attach the host's key to the lease. Return False if the lease ends first.
 
-        A key of somebody else is waited for: it may be of a keeper that died and had another data directory.
+        Another keeper's key is waited out, since it may belong to a dead keeper that used another data directory.
         """
         key = ALIVE + self._host
         record = HostLease(incarnation=self._ours[0], since_ns=time.time_ns())
@@ -149,6 +152,6 @@ class LeaseHolder:
                     return True
             elif not self.name_taken and boottime_s() > taken_at_s:
                 self.name_taken = True
-                log.error("another host of this name is alive", host=self._host)
+                log.error("another live host has this name", host=self._host)
             await asyncio.sleep(_AGAIN_AFTER_S)
         return False

@@ -1,7 +1,7 @@
-"""Lines over a stream socket that never blocks.
+"""Non-blocking line-based I/O on a stream socket.
 
-The keeper reads and writes all its sockets in one loop that must always come round in time. So little is read at a
-time, and the rest waits in the kernel; whoever does not read, or sends a line without end, loses the connection.
+The keeper serves all its sockets in one loop that must never be late. So reads are small, and a peer that does not read
+or sends an overlong line is disconnected.
 """
 
 import socket
@@ -11,12 +11,14 @@ READ_BYTES: Final = 4096
 
 
 class Disconnected(Exception):
-    """The other side has gone, or broke the rules."""
+    """The peer closed the connection or exceeded a limit."""
 
 
 class LineSocket:
-    """``max_line_bytes``: longest line taken. ``max_unsent_bytes``: what may wait for a slow reader. ``received``: the
-    beginning of the next line, if that is known.
+    """A non-blocking socket that sends and receives lines.
+
+    ``max_line_bytes`` limits incoming lines, and ``max_unsent_bytes`` the buffer for a slow reader. ``received`` is the
+    already read start of the next line.
     """
 
     def __init__(
@@ -30,12 +32,12 @@ class LineSocket:
         self._unsent = bytearray()
 
     def fileno(self) -> int:
-        """For a selector; -1 when it is closed."""
+        """Return the file descriptor, or -1 if the socket is closed."""
         return self._sock.fileno()
 
     @property
     def received(self) -> bytes:
-        """Of a line whose end has not come yet."""
+        """The start of an incomplete line."""
         return bytes(self._received)
 
     @property
@@ -44,7 +46,7 @@ class LineSocket:
         return bool(self._unsent)
 
     def receive(self) -> list[bytes]:
-        """The next few lines, as far as they have arrived. Raises `Disconnected`."""
+        """Read once and return the completed lines. Raises `Disconnected`."""
         try:
             data = self._sock.recv(READ_BYTES)
         except BlockingIOError:
@@ -52,11 +54,11 @@ class LineSocket:
         except OSError as error:
             raise Disconnected(str(error)) from error
         if not data:
-            raise Disconnected("closed")
+            raise Disconnected("the peer closed the connection")
         first, *others = data.split(b"\n")
         self._received += first
         if len(self._received) > self._max_line_bytes:
-            raise Disconnected(f"a line of more than {self._max_line_bytes} bytes")
+            raise Disconnected(f"received a line of more than {self._max_line_bytes} bytes")
         if not others:
             return []
         lines = [bytes(self._received), *others[:-1]]
@@ -68,7 +70,7 @@ class LineSocket:
         self._unsent += line
         self.flush()
         if len(self._unsent) > self._max_unsent_bytes:
-            raise Disconnected("does not read")
+            raise Disconnected("the peer does not read")
 
     def flush(self) -> None:
         """Send what can be sent now. Raises `Disconnected`."""
@@ -81,5 +83,4 @@ class LineSocket:
             raise Disconnected(str(error)) from error
 
     def close(self) -> None:
-        """Idempotent."""
         self._sock.close()

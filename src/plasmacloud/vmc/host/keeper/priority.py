@@ -1,4 +1,4 @@
-"""The keeper's standing with the kernel: it must be there in time, also when the machine has too much to do."""
+"""Scheduling and memory priority for the keeper, which must react in time even on an overloaded machine."""
 
 import contextlib
 import ctypes
@@ -13,10 +13,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def protect_this_process() -> None:
-    """For this process, as far as it may; most of it is for administrators only.
+    """Protect this process as far as its privileges allow; most of this needs root.
 
-    It gets a name of its own, so that nobody ends it together with all of Python; the kernel ends others first when
-    memory runs out; it is not swapped out, and does not wait for its turn behind the guests.
+    It gets its own name, so that killing all Python processes spares it. It also gets a low OOM score, locked memory,
+    and a higher CPU priority than the guests.
     """
     _libc.prctl(_PR_SET_NAME, b"plasma-keeper", 0, 0, 0)
     _libc.mlockall(_MLOCK_AS_USED)
@@ -27,7 +27,7 @@ def protect_this_process() -> None:
 
 
 def make_ordinary(pid: int) -> None:
-    """For a child that has just begun: none of that is inherited for good."""
+    """Reset the OOM score and CPU priority that a new child has inherited."""
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_text("0")
     with contextlib.suppress(OSError):

@@ -1,8 +1,8 @@
-"""Whether this machine runs guests with KVM or with emulation (TCG), proven by running one.
+"""Chooses between KVM and emulation (TCG) by booting a test guest.
 
-That /dev/kvm can be opened proves nothing: below some hypervisors a guest then takes seconds to its first instruction,
-or dies. So the smallest guest there is has to tick, with each accelerator in turn, within a time that a good one needs
-a tenth of. The answer holds until the machine boots again, or another QEMU is used.
+Being able to open /dev/kvm proves nothing: under some hypervisors a nested guest takes seconds to start, or dies. So a
+minimal guest must print a tick with each accelerator in turn, within ten times the normal time. The result is cached
+until the machine reboots or QEMU changes.
 """
 
 import os
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from plasmacloud.base.boot_id import boot_id as boot_id
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import ManagedProcess
@@ -36,19 +37,14 @@ class _Proof(msgspec.Struct, frozen=True, kw_only=True):
     accelerator: str
 
 
-def boot_id() -> str:
-    """Of this machine's kernel, new at each boot."""
-    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-
-
 def cpu_model() -> str:
-    """Of this machine's processors, as the kernel names it."""
+    """Return the CPU model name from /proc/cpuinfo."""
     lines = Path("/proc/cpuinfo").read_text(errors="replace").splitlines()
     return next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "")
 
 
 def find_accelerator(qemu: "Qemu", remembered: Path) -> str:
-    """``kvm`` or ``tcg``. ``remembered``: the file that keeps the answer. Raises `ConfigError` when no guest runs."""
+    """Return ``kvm`` or ``tcg``, cached in the file ``remembered``. Raises `ConfigError` if neither works."""
     if qemu.version < _OLDEST:
         raise ConfigError(f"{qemu} is too old to run VMs", hint=f"{'.'.join(map(str, _OLDEST))} or newer is needed")
     known = _Proof(boot_id=boot_id(), qemu=str(qemu.system), version=qemu.version, accelerator="")
@@ -64,18 +60,18 @@ def find_accelerator(qemu: "Qemu", remembered: Path) -> str:
         problem = _boot(qemu, accelerator)
         if not problem:
             took_ms = round((time.monotonic() - began_s) * 1000)
-            log.info("a guest runs", accelerator=accelerator, first_tick_ms=took_ms)
+            log.info("accelerator verified with a test guest", accelerator=accelerator, first_tick_ms=took_ms)
             remembered.write_bytes(msgspec.json.encode(msgspec.structs.replace(known, accelerator=accelerator)))
             return accelerator
-        log.warning("no guest runs with this accelerator", accelerator=accelerator, problem=problem)
+        log.warning("the test guest does not run with this accelerator", accelerator=accelerator, problem=problem)
     raise ConfigError(
-        f"{qemu.system} runs no guest: {problem}",
-        hint="other programs may keep this machine too busy; else try another QEMU: PLASMA_QEMU=DIRECTORY",
+        f"{qemu.system} cannot run a test guest: {problem}",
+        hint="the machine may be overloaded; otherwise try another QEMU with PLASMA_QEMU=DIRECTORY",
     )
 
 
 def _boot(qemu: "Qemu", accelerator: str) -> str:
-    """Why the guest did not tick in time; nothing: it did."""
+    """Boot the test guest. Return why it did not tick in time, or "" on success."""
     from plasmacloud.guests import ticker
 
     with tempfile.TemporaryDirectory(prefix="plasma-") as name:

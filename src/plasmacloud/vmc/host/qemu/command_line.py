@@ -1,8 +1,8 @@
-"""QEMU's command line for one generation of a VM, from its records.
+"""Builds QEMU's command line for one generation of a VM.
 
-A pure function. What users write (the VM's name, numbers) is checked first, and reaches QEMU only where it can be
-nothing but a value. The disk is the NBD export that belongs to this generation: an older copy of the VM has another
-one, which is closed, and so it can connect again as often as it likes and never write.
+User input (the VM's name, numbers) is validated first, and reaches QEMU only as plain values. The disk is the NBD
+export of this generation. An older instance of the VM uses another export, which is closed, so it can reconnect any
+number of times but never write.
 """
 
 import re
@@ -33,7 +33,7 @@ class UnusableSpecError(PlasmaError):
 
 
 class Program(msgspec.Struct, frozen=True, kw_only=True):
-    """QEMU as it is run here. ``accelerator``: ``kvm`` or ``tcg``."""
+    """The QEMU executable and its base options. ``accelerator`` is ``kvm`` or ``tcg``."""
 
     path: Path
     arguments: tuple[str, ...] = ()
@@ -48,11 +48,10 @@ def qemu_command(
     credentials: Mapping[str, object] | None = None,
     arrives: bool = False,
 ) -> tuple[str, ...]:
-    """For a QEMU that is started in the host's data directory. The guest waits for `cont`.
+    """Return the command line for a QEMU started in the host's data directory. The guest waits for `cont`.
 
-    ``credentials``: QEMU's object for the way to the disk, if that speaks TLS.
-    ``arrives``: it takes over the memory of one that runs elsewhere, and gets its way to the disk later; of ``export``
-    only the generation counts. Raises `UnusableSpecError`.
+    ``credentials`` is the TLS object for the disk connection, if any. With ``arrives``, the guest is a migration target
+    that gets its disk later, and only the generation of ``export`` is used. Raises `UnusableSpecError`.
     """
     _check(spec, export, arrives=arrives)
     hardware = VERSIONS[spec.hardware]
@@ -104,12 +103,12 @@ def hardware_of_command(argv: Iterable[str]) -> int:
 
 
 def _serial(hardware: Hardware, serial: str) -> str:
-    """A serial number does not depend on the VM, so that a restored backup finds its disks under the same names."""
+    """Return a disk's serial option. It is the same for all VMs, so a restored backup keeps its disk names."""
     return f",serial={serial}" if hardware.disk_serials else ""
 
 
 def _seed(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
-    """The disk of `seed_disk`."""
+    """Return the options for the cloud-init disk of `seed_disk`."""
     if not spec.cloud_init:
         return ()
     node = {"driver": "file", "node-name": "seed", "filename": f"{run}.seed", "read-only": True}
@@ -118,9 +117,9 @@ def _seed(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
 
 
 def _network(spec: VmSpec, run: str) -> tuple[str, ...]:
-    """The same address of the card on every host. Guests boot from their disk, so the card needs no firmware.
+    """Return the NIC's options. The MAC address is the same on every host, and no boot ROM is needed.
 
-    Datagrams to the switch need no connection that could break: when it is started anew the guest goes on sending.
+    The link to the switch uses datagrams, so it survives a restart of the switch.
     """
     if bridge_of(spec.segment):
         cable = f"tap,id=net0,ifname={tap_name(spec.uuid)},script=no,downscript=no"
@@ -146,15 +145,15 @@ def _screen(spec: VmSpec, run: str) -> tuple[str, ...]:
 
 def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
     if _NAME.fullmatch(spec.name) is None:
-        raise UnusableSpecError(f"{spec.name!r} cannot be the name of a VM")
+        raise UnusableSpecError(f"{spec.name!r} is not a valid VM name")
     try:
         plain = str(uuid.UUID(spec.uuid)) == spec.uuid
     except ValueError:
         plain = False
     if not plain:
-        raise UnusableSpecError(f"{spec.name}: {spec.uuid!r} is no UUID")
+        raise UnusableSpecError(f"{spec.name}: {spec.uuid!r} is not a valid UUID")
     if not 1 <= spec.cpus <= MAX_CPUS:
-        raise UnusableSpecError(f"{spec.name}: {spec.cpus} processors are not possible", hint=f"1 to {MAX_CPUS}")
+        raise UnusableSpecError(f"{spec.name}: invalid vCPU count {spec.cpus}", hint=f"use 1 to {MAX_CPUS}")
     try:
         stored(network_of(spec.segment) or "none")
     except ConfigError as error:
@@ -162,6 +161,6 @@ def _check(spec: VmSpec, export: Export, *, arrives: bool) -> None:
     if spec.hardware not in VERSIONS:
         raise UnusableSpecError(f"{spec.name} needs hardware version {spec.hardware}; this host knows up to {NEWEST}")
     if spec.memory_mib < 1:
-        raise UnusableSpecError(f"{spec.name}: {spec.memory_mib} MiB of memory are not possible")
+        raise UnusableSpecError(f"{spec.name}: invalid memory size {spec.memory_mib} MiB")
     if (not export.name and not arrives) or export.uuid != spec.uuid:
-        raise UnusableSpecError(f"{spec.name}: there is no way to its disk")
+        raise UnusableSpecError(f"{spec.name}: its disk has no NBD export")

@@ -46,7 +46,7 @@ def running_hardware(guest: GuestView) -> int:
 
 @functools.lru_cache(maxsize=1024)
 def _read_hardware(pid: int, _started_ns: int) -> int:
-    """The start time is part of the cache key because process IDs are reused."""
+    """Read a process's hardware version. The start time is part of the cache key because PIDs are reused."""
     command = Path(f"/proc/{pid}/cmdline").read_bytes()
     if not command:  # The process is just starting or has ended, so this answer must not be cached.
         raise ProcessLookupError(pid)

@@ -1,6 +1,6 @@
-"""The agent's own monitor of a guest: for what takes several steps, such as moving it while it runs.
+"""The agent's QMP connection to a guest, for multi-step operations such as live migration.
 
-Pausing, letting run and ending a guest is the keeper's business, on a monitor of its own.
+The keeper pauses, resumes and stops guests through a separate monitor.
 """
 
 import asyncio
@@ -19,35 +19,35 @@ _AGAIN_S: Final = 0.02
 
 
 FINAL: Final = ("completed", "failed", "cancelled")
-"""How a migration can end."""
+"""The final states of a migration."""
 
-logging.getLogger("qemu.qmp").setLevel(logging.CRITICAL + 1)  # what it has to say comes as an error
+logging.getLogger("qemu.qmp").setLevel(logging.CRITICAL + 1)  # its errors reach us as exceptions
 
 
 class MonitorError(PlasmaError):
-    """QEMU said no, did not answer in time, or is gone."""
+    """QEMU rejected a command, did not answer in time, or has exited."""
 
 
 class GuestMonitor:
-    """A connection; from `connect`."""
+    """An open QMP connection, created by `connect`."""
 
     def __init__(self, client: QMPClient) -> None:
         self._client = client
 
     async def execute(self, command: str, arguments: dict[str, object] | None = None) -> Any:
-        """The answer. Raises `MonitorError`."""
+        """Run a QMP command and return its result. Raises `MonitorError`."""
         try:
             async with asyncio.timeout(ANSWER_S):
                 return await self._client.execute(command, arguments)
         except ExecuteError as error:
             raise MonitorError(f"QEMU refused {command}: {error}") from error
         except QMPError as error:
-            raise MonitorError(f"QEMU is gone: {error}") from error
+            raise MonitorError(f"lost the connection to QEMU: {error}") from error
         except TimeoutError:
             raise MonitorError(f"QEMU did not answer {command} within {ANSWER_S:g} s") from None
 
     async def migration_status(self, *, within_s: float) -> dict[str, Any]:
-        """What `query-migrate` says: as soon as the migration has ended, or gets another status, or time is over."""
+        """Return `query-migrate`'s result once the migration ends, changes status, or ``within_s`` has passed."""
         with self._client.listener("MIGRATION") as events:
             status: dict[str, Any] = await self.execute("query-migrate")
             if status.get("status") not in FINAL:
@@ -62,7 +62,7 @@ class GuestMonitor:
 
 @asynccontextmanager
 async def connect(path: str) -> AsyncIterator[GuestMonitor]:
-    """To the monitor at a socket, which may be about to be made. Raises `MonitorError`."""
+    """Connect to the monitor socket at ``path``, waiting briefly for it to appear. Raises `MonitorError`."""
     problem = "no answer"
     try:
         async with asyncio.timeout(_CONNECT_S):
@@ -75,11 +75,11 @@ async def connect(path: str) -> AsyncIterator[GuestMonitor]:
                     problem = str(error)
                 await asyncio.sleep(_AGAIN_S)
     except TimeoutError:
-        raise MonitorError(f"QEMU cannot be asked: {problem}") from None
+        raise MonitorError(f"cannot connect to QEMU's monitor: {problem}") from None
     try:
         yield GuestMonitor(client)
     finally:
         try:
             await client.disconnect()
         except (QMPError, OSError, EOFError):
-            pass  # how the connection ended: QEMU has
+            pass  # QEMU has already closed the connection

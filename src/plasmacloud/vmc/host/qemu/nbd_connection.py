@@ -1,7 +1,7 @@
-"""The way from a guest to its disk: an export of the pool, behind a node of QEMU that stays.
+"""A guest's NBD connection to its disk, as QEMU block nodes.
 
-The guest's device sits on the node `disk`, which only passes on what it gets. What is below it can be changed while the
-guest is there, paused or running: a guest that arrives from another host gets its way when it has one.
+The guest's device is attached to the pass-through node `disk`. The NBD node below it can be replaced while the guest is
+paused or running; a migration target starts without one.
 """
 
 import zlib
@@ -17,10 +17,12 @@ if TYPE_CHECKING:
 DISK: Final = "disk"
 DEVICE: Final = "disk0"
 RECONNECT_S: Final = 3
-"""How long the guest's requests wait for the pool's server to come back. Then the guest stands still, until they are
-tried again: where they were, or on the server that has taken the disk over."""
+"""How long I/O waits for the storage server to come back.
+
+The guest then pauses until the I/O is retried, on the same server or on the one that has taken over.
+"""
 CONNECT_S: Final = 5
-"""The same at the start."""
+"""How long the initial connection waits for the storage server."""
 
 _WAY: Final = "way-"
 
@@ -28,14 +30,14 @@ Node = dict[str, Any]
 
 
 def way_name(export: Export) -> str:
-    """How the names of all nodes that reach this export begin."""
+    """Return the name prefix of all block nodes that connect to this export."""
     return f"{_WAY}{zlib.crc32(f'{export.address}/{export.name}'.encode()):08x}"
 
 
 def way(export: Export, credentials: str = "") -> Node:
-    """The node that reaches this export. ``credentials``: QEMU's name for them, where the server speaks TLS.
+    """Return the NBD block node for an export. ``credentials`` is the ID of QEMU's TLS object, if any.
 
-    Another export has a node of another name, and so has the same one with other credentials.
+    The node name depends on both the export and the credentials.
     """
     server = parse_address(export.address, what="address of the pool")
     return {
@@ -51,42 +53,41 @@ def way(export: Export, credentials: str = "") -> Node:
 
 
 def no_way() -> Node:
-    """For a guest that must not reach its disk yet, and does not run."""
+    """Return a placeholder node for a paused guest that must not reach its disk yet."""
     return {"driver": "null-co", "node-name": f"{_WAY}none", "size": 512}
 
 
 def disk(below: Node) -> Node:
-    """The guest's disk, on top of a way."""
+    """Return the guest's disk node on top of the node ``below``."""
     return {"driver": "raw", "node-name": DISK, "file": below["node-name"], "discard": "unmap"}
 
 
 async def has_others(monitor: "GuestMonitor", wanted: Node) -> bool:
-    """Whether the guest has other ways than this one. Raises `MonitorError`."""
+    """Return whether the guest has disk connections other than ``wanted``. Raises `MonitorError`."""
     nodes = await monitor.execute("query-named-block-nodes", {"flat": True})
     ways = {str(node["node-name"]) for node in nodes if str(node["node-name"]).startswith(_WAY)}
     return not ways <= {wanted["node-name"]}
 
 
 def broken_off(connections: Iterable[Node], keep: str) -> list[Node]:
-    """Of the connections that QEMU can be told to break off (`query-yank`): those to the disk, but for one export.
+    """Select from `query-yank`'s result the disk connections whose node names do not start with ``keep``.
 
-    ``keep``: how the names of that one's nodes begin (`way_name`).
-    What waits for them fails `RECONNECT_S` later, and is tried again on the way that the guest has then.
+    I/O on a yanked connection fails `RECONNECT_S` later, and is retried on the guest's current connection.
     """
     ways = [each for each in connections if str(each.get("node-name", "")).startswith(_WAY)]
     return [each for each in ways if not each["node-name"].startswith(keep)]
 
 
 async def attach(monitor: "GuestMonitor", wanted: Node) -> None:
-    """Let the guest reach its disk by this way, and by no other. Raises `MonitorError`.
+    """Make ``wanted`` the guest's only disk connection. Raises `MonitorError`.
 
-    It may be interrupted and begun again. While requests are under way on the old way it waits for them.
+    This is safe to interrupt and repeat. It waits for I/O in flight on the old connection.
     """
     name = wanted["node-name"]
     nodes = {node["node-name"] for node in await monitor.execute("query-named-block-nodes", {"flat": True})}
     if name not in nodes:
         await monitor.execute("blockdev-add", wanted)
-    # `blockdev-reopen` would flush the old way first, and fail when its server is gone. So the device changes its node.
+    # `blockdev-reopen` would flush the old connection and fail if its server is gone, so switch the device's node.
     await _use(monitor, name)
     if DISK in nodes:
         await monitor.execute("blockdev-del", {"node-name": DISK})

@@ -1,6 +1,6 @@
-"""The small read-only disk on which cloud-init finds what it is told: ISO 9660, labelled ``cidata``.
+"""The read-only cloud-init seed disk: ISO 9660, labelled ``cidata``.
 
-What users wrote is only ever the content of its files. The names of the files, and that of the image, are ours.
+User input only ever becomes file content, never the name of a file or of the image.
 """
 
 import asyncio
@@ -19,23 +19,23 @@ LABEL: Final = "cidata"
 
 
 async def prepare_seed(client: Client, directory: Path, spec: VmSpec, generation: int) -> None:
-    """Write it into the directory of the VMs' files, if this VM has one. Raises `UnusableSpecError`."""
+    """Write the VM's seed disk into ``directory`` if it uses cloud-init. Raises `UnusableSpecError`."""
     if not spec.cloud_init:
         return
     seed = await stored_seed(client, spec)
     if seed is None:
-        raise UnusableSpecError(f"{spec.name}: its cloud-init is not in the store as it was written")
+        raise UnusableSpecError(f"{spec.name}: its cloud-init data in the store is missing or has changed")
     image = await asyncio.to_thread(seed_image, files_of(seed, spec.name, spec.uuid))
     file = directory / f"{run_stem(spec.name, spec.uuid, generation)}.seed"
     try:
         file.touch(mode=0o600)
         file.write_bytes(image)
     except OSError as error:  # another host may have room
-        raise UnusableSpecError(f"{spec.name}: cannot write its cloud-init: {error.strerror}") from error
+        raise UnusableSpecError(f"{spec.name}: cannot write its cloud-init disk: {error.strerror}") from error
 
 
 def seed_image(files: Mapping[str, bytes]) -> bytes:
-    """A file system with these files, under their names for Linux (Rock Ridge) and for Windows (Joliet)."""
+    """Return an ISO image of the files, with Rock Ridge (Linux) and Joliet (Windows) names."""
     import pycdlib
 
     image, out = pycdlib.PyCdlib(), io.BytesIO()
