@@ -1,4 +1,4 @@
-"""S3's errors, by their codes."""
+"""S3 error codes and their HTTP statuses."""
 
 from typing import Final
 
@@ -30,7 +30,7 @@ _STATUS: Final = {
 
 
 class S3Error(PlasmaError):
-    """With every code but ``InternalError`` nothing was changed. ``headers``: of the answer."""
+    """An S3 error, with ``headers`` for its response. Nothing was changed, unless the code is ``InternalError``."""
 
     def __init__(self, code: str, message: str, headers: dict[str, str] | None = None) -> None:
         super().__init__(message)
@@ -40,10 +40,9 @@ class S3Error(PlasmaError):
 
 
 def not_implemented(what: str) -> S3Error:
-    """Nothing that a client asks for is ignored."""
-    return S3Error("NotImplemented", f"LightningStor does not have {what}")
+    """Return a NotImplemented error. Unsupported features are always rejected, never ignored."""
+    return S3Error("NotImplemented", f"LightningStor does not support {what}")
 
 
 def no_such_bucket(name: str) -> S3Error:
-    """For everybody who looks for one."""
     return S3Error("NoSuchBucket", f"there is no bucket {name}")

@@ -1,4 +1,4 @@
-"""Carries out the lifecycle of buckets. A scan only finds candidates: each is judged again in its own transaction."""
+"""Applies bucket lifecycle rules. A scan only finds candidates; each is checked again in its own transaction."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ Candidate = tuple[str, Callable[[ObjectChange], Awaitable[None]]]
 
 
 async def expire(catalog: Catalog, at_ms: int) -> None:
-    """All that is due then. What is locked stays. Raises `ClientError`."""
+    """Expire all versions and uploads that are due at ``at_ms``, except locked ones. Raises `ClientError`."""
     for bucket in filter(rules_of, await catalog.buckets()):
         for find in (_older_versions, _heads):
             changes = []

@@ -1,4 +1,4 @@
-"""How the objects are, in one sentence, from what servers and the healer have written down. Pure."""
+"""Summarizes the object store's health from the records of the servers and the healer."""
 
 from typing import NamedTuple
 
@@ -9,7 +9,7 @@ from plasmacloud.lightningstor.records import ObjectDisk
 
 
 class ObjectHealth(NamedTuple):
-    """``safe``: any one machine may die. ``serving``: all can be read, and more be written."""
+    """A health summary. ``safe``: any one machine may die. ``serving``: all objects are readable and writes work."""
 
     safe: bool
     serving: bool
@@ -17,7 +17,7 @@ class ObjectHealth(NamedTuple):
 
 
 def judge_objects(layout: DiskLayout) -> ObjectHealth:
-    """The worst that there is to say."""
+    """Return the object store's health, describing its most severe problem."""
     last, copies = layout.healing.last, layout.healing.copies
     machines, needed = len({disk.server for disk in layout.writable(b"")}), copies // 2 + 1
     away = sorted({disk.server for disk in layout.disks.values() if disk.id not in layout.free_bytes})
@@ -26,11 +26,11 @@ def judge_objects(layout: DiskLayout) -> ObjectHealth:
     if last is not None and last.unreadable:
         return ObjectHealth(False, False, f"{last.unreadable} of {last.stripes} stripes of objects cannot be read")
     if machines < needed:
-        return ObjectHealth(False, False, f"Objects cannot be written: {machines} of {needed} machines have room")
+        return ObjectHealth(False, False, f"Objects cannot be written: {machines} of {needed} machines have space")
     if away:
         return ObjectHealth(False, True, f"Objects are served without disks of {', '.join(away)}")
     if copies < 3 or machines == needed:
-        return ObjectHealth(False, True, "Objects are served, and no machine can be spared")
+        return ObjectHealth(False, True, "Objects are served, but no machine failure can be tolerated")
     if last is not None and last.degraded:
         return ObjectHealth(False, True, f"{last.degraded} of {last.stripes} stripes of objects lack a copy")
     changes = [
@@ -42,7 +42,7 @@ def judge_objects(layout: DiskLayout) -> ObjectHealth:
 
 
 def describe_healing(layout: DiskLayout) -> str:
-    """Of the pass under way; empty: there is none."""
+    """Describe the progress of the current healing pass, or return "" if none is running."""
     running = layout.healing.running
     if running is None:
         return ""
@@ -54,7 +54,7 @@ def describe_healing(layout: DiskLayout) -> str:
 
 
 def disk_rows(layout: DiskLayout) -> list[list[str]]:
-    """ID, machine, path, state, size and free space."""
+    """Return a table row per disk: ID, machine, path, state, size and free space."""
     return [
         [
             disk.id,
@@ -69,7 +69,7 @@ def disk_rows(layout: DiskLayout) -> list[list[str]]:
 
 
 def disk_state(layout: DiskLayout, disk: ObjectDisk) -> str:
-    """In a word."""
+    """Return a disk's state: ``well``, ``full``, ``leaving``, ``failed`` or ``away``."""
     if disk.leaving:
         return "leaving"
     if disk.id not in layout.free_bytes:

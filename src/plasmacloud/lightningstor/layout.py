@@ -1,7 +1,7 @@
-"""The disks of one moment, and which of them a blob prefers. Pure.
+"""A snapshot of the cluster's disks, and the placement of blobs on them.
 
-Weighted rendezvous hashing: a disk that comes or goes moves its own share and nothing else. A piece is good wherever it
-lies, so servers need not agree on the layout.
+Placement uses weighted rendezvous hashing, so adding or removing a disk moves only that disk's share. A piece is valid
+wherever it is stored, so servers need not agree on the layout.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ _PARTITION_BITS: Final = 12
 
 
 class DiskLayout:
-    """``free_bytes``: of the disks that work and whose server is there."""
+    """The disks and servers at one revision. ``free_bytes`` covers the working disks of online servers."""
 
     def __init__(self, view: Mapping[str, KeyValue], before: "DiskLayout | None" = None) -> None:
         self.view = view
@@ -45,28 +45,28 @@ class DiskLayout:
             self._rankings = before._rankings
 
     def ranking(self, blob_id: bytes) -> list[ObjectDisk]:
-        """All disks, the preferred first."""
+        """Return all disks in the blob's order of preference."""
         partition = partition_of(blob_id)
         if partition not in self._rankings:
             self._rankings[partition] = sorted(self.disks.values(), key=lambda disk: _distance(partition, disk))
         return self._rankings[partition]
 
     def writable(self, blob_id: bytes) -> list[ObjectDisk]:
-        """Those that take new pieces, the preferred first."""
+        """Return the disks that accept new pieces, in the blob's order of preference."""
         return [disk for disk in self.ranking(blob_id) if self.free_bytes.get(disk.id) and not disk.leaving]
 
     def changed_at(self, key: str) -> int:
-        """The revision of a record; 0: there is none."""
+        """Return a record's mod revision, or 0 if it does not exist."""
         return self.view[key].mod_revision if key in self.view else 0
 
 
 def partition_of(blob_id: bytes) -> int:
-    """The blobs of one prefer the same disks."""
+    """Return a blob's partition. All blobs of a partition prefer the same disks."""
     return int.from_bytes(blob_id[:2]) >> (16 - _PARTITION_BITS)
 
 
 def one_of_each_server(disks: Iterable[ObjectDisk]) -> list[ObjectDisk]:
-    """The first of each, in their order."""
+    """Return the first disk of each server, keeping the order."""
     first: dict[str, ObjectDisk] = {}
     for disk in disks:
         first.setdefault(disk.server, disk)

@@ -1,4 +1,4 @@
-"""What an operator asks of the disks and of the keys. Whoever may write to the store may do it."""
+"""Administrative operations on disks and access keys. They need only write access to the store."""
 
 import asyncio
 import re
@@ -20,12 +20,12 @@ from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk
 
 
 async def read_layout(client: Client) -> DiskLayout:
-    """As it is now."""
+    """Read the current disk layout from the store."""
     return DiskLayout({kv.key.decode(): kv for kv in await client.get(records.CLUSTER, prefix=True)})
 
 
 async def heal_now(client: Client, tell: Callable[[str], None], *, scrub: bool, within_s: float) -> DiskLayout:
-    """Returns after a whole pass that began after this call. Raises `PlasmaError`."""
+    """Request a healing pass, and wait for a full pass that began after this call. Raises `PlasmaError`."""
 
     def is_healed(layout: DiskLayout) -> bool:
         return layout.healing.last is not None and layout.healing.last.revision > order
@@ -33,7 +33,7 @@ async def heal_now(client: Client, tell: Callable[[str], None], *, scrub: bool, 
     deadline_s = time.monotonic() + within_s
     async with client.mirror([records.CLUSTER]) as mirror:
         if scrub:
-            tell("every disk reads all that it has")
+            tell("scrubbing all disks")
             order = (await client.put(records.SCRUB_WANTED)).header.revision
             await _until(mirror, lambda now: all(s.scrubbed >= order for s in now.servers.values()), tell, deadline_s)
         order = (await client.put(records.HEAL_WANTED)).header.revision
@@ -48,9 +48,9 @@ async def _until(
     told_s = time.monotonic()
     while not holds(layout := DiskLayout(mirror.view)):
         if not layout.servers:
-            raise PlasmaError("no machine serves objects", hint="plasma s3 serve --help")
+            raise PlasmaError("no S3 server is running", hint="see plasma s3 serve --help")
         if time.monotonic() > deadline_s:
-            raise PlasmaError("it is not done yet, and goes on", hint="plasma s3 status")
+            raise PlasmaError("healing is not finished and continues", hint="follow it with plasma s3 status")
         if time.monotonic() - told_s > 5 and (progress := describe_healing(layout)):
             tell(progress)
             told_s = time.monotonic()
@@ -59,7 +59,7 @@ async def _until(
 
 
 async def name_lost(client: Client) -> list[tuple[str, str, str]]:
-    """Bucket, key and version of what the last pass of the healer could not read. It looks at all metadata."""
+    """Return (bucket, key, version) of the objects that the last healing pass could not read. Scans all metadata."""
     last, catalog, found = (await read_layout(client)).healing.last, Catalog(client, ""), []
     lost = set() if last is None else last.lost
     for bucket in await catalog.buckets() if lost else ():
@@ -72,15 +72,17 @@ async def name_lost(client: Client) -> list[tuple[str, str, str]]:
 
 
 async def set_leaving(client: Client, name: str, *, leaving: bool) -> list[ObjectDisk]:
-    """Of the disk with this ID, or of all of a machine. Raises `ConfigError`."""
+    """Start or cancel draining one disk, by ID, or all disks of a machine. Raises `ConfigError`."""
     layout = await read_layout(client)
     meant = [disk for disk in layout.disks.values() if name in (disk.id, disk.server)]
     if not meant:
-        raise ConfigError(f"there is no disk and no machine {name}", hint="plasma s3 status")
+        raise ConfigError(f"no disk or machine is named {name}", hint="see plasma s3 status")
     left = {disk.server for disk in layout.disks.values() if disk not in meant and not disk.leaving}
     needed = max(layout.healing.copies, layout.healing.last.widest if layout.healing.last else 0)
     if leaving and len(left) < needed:
-        raise ConfigError(f"objects here need {needed} machines, and {len(left)} would be left", hint="add one first")
+        raise ConfigError(
+            f"objects need {needed} machines, but only {len(left)} would be left", hint="add a machine first"
+        )
     for disk in meant:
         key, record = records.DISKS + disk.id, msgspec.json.encode(msgspec.structs.replace(disk, leaving=leaving))
         await client.txn(Txn().when(exists(key)).then(put(key, record)))
@@ -90,7 +92,7 @@ async def set_leaving(client: Client, name: str, *, leaving: bool) -> list[Objec
 async def add_key(
     client: Client, user: str, policies: dict[str, str], *, iam: bool = False, access_key: str = "", secret: str = ""
 ) -> AccessKey:
-    """What is not given is random. Raises `PlasmaError`."""
+    """Create an access key, with a random ID and secret unless they are given. Raises `PlasmaError`."""
     since_s = None
     if iam:
         if (found := (await client.get(USERS + user)).first) is None:
@@ -105,25 +107,25 @@ async def add_key(
     )
     if not re.fullmatch(r"[\w.@+-]{3,128}", key.id, re.ASCII) or len(key.secret) < 8:
         raise ConfigError(
-            "an access key has 3 to 128 letters, digits and . _ @ + -, and its secret 8 characters or more"
+            "an access key must be 3 to 128 letters, digits and . _ @ + -, and its secret at least 8 characters"
         )
     name = ACCESS_KEYS + key.id.encode()
     if not (await client.txn(Txn().when(missing(name)).then(put(name, msgspec.json.encode(key))))).succeeded:
-        raise ConfigError(f"there is an access key {key.id} already")
+        raise ConfigError(f"access key {key.id} already exists")
     return key
 
 
 async def list_keys(client: Client) -> list[AccessKey]:
-    """By their users."""
+    """Return all access keys, sorted by user."""
     found = [records.decode_access_key(kv.value) async for kv in client.scan(ACCESS_KEYS, prefix=True, page=50)]
     return sorted(found, key=lambda key: key.user)
 
 
 async def set_policies(client: Client, name: str, policies: dict[str, str] | None) -> list[AccessKey]:
-    """Of the key with this ID, or of all of a user; None removes the keys. Raises `ConfigError`."""
+    """Replace the policies of one key, by ID, or all keys of a user. None removes the keys. Raises `ConfigError`."""
     meant = [key for key in await list_keys(client) if name in (key.id, key.user)]
     if not meant:
-        raise ConfigError(f"there is no user and no access key {name}", hint="plasma s3 user list")
+        raise ConfigError(f"no user or access key is named {name}", hint="see plasma s3 user list")
     for key in meant:
         at = ACCESS_KEYS + key.id.encode()
         if policies is None:

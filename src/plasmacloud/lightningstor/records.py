@@ -1,6 +1,6 @@
-"""What LightningStor keeps in the store. The number in a prefix is that of the format.
+"""LightningStor's keys and records in the store. The number in a prefix is the format version.
 
-What there is one of for each object is an array in MessagePack, and grows only at its end; the rest is JSON.
+Per-object records are MessagePack arrays, to which fields may only be appended. All others are JSON.
 """
 
 import time
@@ -12,7 +12,7 @@ import msgspec
 from plasmacloud.common.s3_protocol.accounts import S3Account
 
 CLUSTER: Final = "/plasmacloud/s3/v1/"
-"""Small and without secrets: servers and consoles have a copy."""
+"""The prefix of the cluster state, which is small and has no secrets: servers and consoles mirror it."""
 DISKS: Final = CLUSTER + "disks/"
 SERVERS: Final = CLUSTER + "servers/"
 EPOCH: Final = CLUSTER + "epoch"
@@ -21,7 +21,7 @@ HEAL_WANTED: Final = CLUSTER + "heal-wanted"
 SCRUB_WANTED: Final = CLUSTER + "scrub-wanted"
 
 PREFIX: Final = b"/lightningstor/v1/"
-"""Far from `CLUSTER`, so that no watch of the control plane spans it."""
+"""The prefix of all other records. It is far from `CLUSTER`, so that no control plane watch spans it."""
 ELECTION: Final = PREFIX.decode() + "leader"
 INSTALLATION: Final = PREFIX + b"installation"
 ACCESS_KEYS: Final = PREFIX + b"keys/"
@@ -37,42 +37,42 @@ pack: Final = msgspec.msgpack.Encoder().encode
 
 
 def now_ms() -> int:
-    """By the wall clock, which S3's dates are."""
+    """Return the wall-clock time in milliseconds, as used for S3's dates."""
     return time.time_ns() // 1_000_000
 
 
 def head_key(bucket: str, key: str = "") -> bytes:
-    """Of the newest `Version`. Every change of any version of the object writes it."""
+    """Return the store key of an object's newest `Version`. Every change to any of its versions writes this key."""
     return PREFIX + f"o/{bucket}/{key}".encode()
 
 
 def older_key(bucket: str, key: str = "", place: str | None = None) -> bytes:
-    """Of the other versions, which follow each other from new to old."""
+    """Return the store key of a noncurrent version. These keys sort from newest to oldest."""
     return PREFIX + (f"v/{bucket}/{key}" + ("" if place is None else f"\0{place}")).encode()
 
 
 def upload_key(bucket: str, key: str = "", upload_id: str | None = None) -> bytes:
-    """Of an `Upload`."""
+    """Return the store key of an `Upload`."""
     return PREFIX + (f"u/{bucket}/{key}" + ("" if upload_id is None else f"\0{upload_id}")).encode()
 
 
 def part_key(upload_id: str, number: int | None = None) -> bytes:
-    """Of a `Part` of an upload that is not complete."""
+    """Return the store key of a `Part` of an incomplete upload."""
     return PARTS + (f"{upload_id}/" + ("" if number is None else f"{number:05d}")).encode()
 
 
 def usage_key(bucket: str, server: str = "") -> bytes:
-    """Of what one server has added to a bucket."""
+    """Return the store key of one server's contribution to a bucket's usage."""
     return PREFIX + f"usage/{bucket}/{server}".encode()
 
 
 def outbox_key(bucket: str, key: str = "") -> bytes:
-    """It is there while the other site may not have the object as it is."""
+    """Return the store key that exists while an object's replica at the remote site may be out of date."""
     return PREFIX + f"outbox/{bucket}/{key}".encode()
 
 
 class Installation(msgspec.Struct, frozen=True, kw_only=True):
-    """``secret``: by which servers know each other."""
+    """The settings that all servers share. They authenticate each other with ``secret``."""
 
     id: str
     secret: str
@@ -83,14 +83,17 @@ class Installation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BlobEpoch(msgspec.Struct, frozen=True):
-    """Blobs of this epoch and of the one before can be committed; pieces of older ones without a record are garbage."""
+    """The current blob epoch.
+
+    Blobs of this epoch and the previous one can be committed; older pieces without a record are garbage.
+    """
 
     number: int
     since_ms: int
 
 
 class ObjectDisk(msgspec.Struct, frozen=True, kw_only=True):
-    """``leaving``: it gets nothing new, and is forgotten when others have all that it had."""
+    """A registered disk. A ``leaving`` disk gets no new data, and is unregistered once it is drained."""
 
     id: str
     server: str
@@ -100,10 +103,10 @@ class ObjectDisk(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
-    """On a lease. ``free_bytes``: of each disk that works; 0: it is full.
+    """A live server's record, attached to a lease.
 
-    ``scrubbed``: the revision of the last order to scrub that all of them have carried out. ``last_call``: the newest
-    `DiskCall` that it knows; 0: those up to ``REBUILD``.
+    ``free_bytes`` covers its working disks; 0 means full. ``scrubbed`` is the revision of the last scrub request that
+    all of them have completed. ``last_call`` is the newest `DiskCall` that it supports; 0 means up to ``REBUILD``.
     """
 
     name: str
@@ -116,10 +119,10 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HealTally(msgspec.Struct, kw_only=True):
-    """Of one pass over all blobs. ``revision``: of the store at its beginning.
+    """The statistics of one healing pass, which began at the store's ``revision``.
 
-    ``widest``: the most machines that one stripe needs. ``lost``: the first hundred blobs that cannot be read. The last
-    four count stripes.
+    ``widest`` is the most machines that one stripe needs. ``lost`` holds the first 100 unreadable blobs. The last four
+    fields count stripes.
     """
 
     began_ms: int
@@ -136,7 +139,7 @@ class HealTally(msgspec.Struct, kw_only=True):
 
 
 class Healing(msgspec.Struct, frozen=True, kw_only=True):
-    """The pass under way, and the last one that came to its end."""
+    """The healing pass in progress, and the last completed one."""
 
     copies: int = 3
     running: HealTally | None = None
@@ -144,8 +147,10 @@ class Healing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AccessKey(msgspec.Struct, frozen=True, kw_only=True):
-    """``policies``: by name, in AWS's language. ``iam_since_s``: it is that user's of IAM who was made then, and has
-    his roles."""
+    """An S3 access key with its ``policies`` by name.
+
+    If ``iam_since_s`` is set, the key belongs to the IAM user created at that time, and has that user's roles.
+    """
 
     id: str
     secret: str
@@ -158,7 +163,7 @@ class AccessKey(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RemoteBucket(msgspec.Struct, frozen=True):
-    """Where a bucket is replicated to. ``seeded``: what it had before is in the outbox, or has been."""
+    """A bucket's replication target. ``seeded`` means that the existing objects have been put into the outbox."""
 
     account: S3Account
     bucket: str
@@ -168,7 +173,7 @@ class RemoteBucket(msgspec.Struct, frozen=True):
 
 
 class Bucket(msgspec.Struct, frozen=True, kw_only=True):
-    """``settings``: documents as they were put, by their subresource. ``quota_bytes`` 0: it has none."""
+    """A bucket. ``settings`` holds its configuration documents by subresource; a ``quota_bytes`` of 0 is no limit."""
 
     name: str
     owner: str
@@ -181,7 +186,7 @@ class Bucket(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BucketUsage(msgspec.Struct, frozen=True, array_like=True):
-    """``commit``: random; tells its server whether a transaction was executed."""
+    """A bucket's size and version count. The random ``commit`` tells a server whether its transaction was executed."""
 
     size: int = 0
     versions: int = 0
@@ -189,7 +194,10 @@ class BucketUsage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Blob(msgspec.Struct, frozen=True, array_like=True):
-    """The body of one request. ``id``: twelve bytes of `blob_ids`, its epoch in four. ``coded``: 4+2, not copies."""
+    """The data of one upload request.
+
+    ``id`` is twelve bytes from `blob_ids` and four of epoch. ``coded`` means 4+2 erasure coding instead of copies.
+    """
 
     id: bytes
     size: int
@@ -197,7 +205,7 @@ class Blob(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """Of a multipart upload. A manifest is a list of them, without the last two fields."""
+    """One part of a multipart upload. A manifest is a list of parts without the last two fields."""
 
     number: int
     blob: Blob
@@ -207,7 +215,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class ListedVersion(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """What a listing of objects reads."""
+    """The leading fields of a `Version`, which are all that an object listing needs."""
 
     size: int = 0
     etag: str = ""
@@ -215,7 +223,7 @@ class ListedVersion(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
 
 
 class VersionSummary(ListedVersion, frozen=True, array_like=True, omit_defaults=True, gc=False):
-    """And one of versions. ``place``: among those of its key; the newer, the smaller."""
+    """The fields that a version listing needs. ``place`` orders a key's versions: newer ones sort first."""
 
     place: str = ""
     null: bool = False
@@ -223,14 +231,15 @@ class VersionSummary(ListedVersion, frozen=True, array_like=True, omit_defaults=
 
     @property
     def id(self) -> str:
-        """As clients know it."""
+        """The S3 version ID."""
         return NULL if self.null else self.place
 
 
 class Version(VersionSummary, frozen=True, array_like=True, omit_defaults=True):
-    """Its bytes are ``blob``, or the parts in the manifest of ``upload_id``.
+    """One object version. Its data is ``blob``, or the parts in the manifest of ``upload_id``.
 
-    ``null_place``: in the head, where the null version is among the older ones. ``replaced_ms``: of an older one.
+    In the head, ``null_place`` locates the null version among the noncurrent ones. ``replaced_ms`` is when a version
+    became noncurrent.
     """
 
     blob: Blob | None = None
@@ -247,7 +256,10 @@ class Version(VersionSummary, frozen=True, array_like=True, omit_defaults=True):
 
 
 class Upload(msgspec.Struct, frozen=True, array_like=True):
-    """``draft``: the version that it will be, without bytes. ``checksum_type``: COMPOSITE or FULL_OBJECT."""
+    """An incomplete multipart upload.
+
+    ``draft`` is its future version; ``checksum_type`` is COMPOSITE or FULL_OBJECT.
+    """
 
     draft: Version
     initiator: str
@@ -255,7 +267,7 @@ class Upload(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Trash(msgspec.Struct, frozen=True, array_like=True):
-    """What nothing refers to any more. Its key begins with the time."""
+    """Blobs and manifests that are no longer referenced. The store key starts with the deletion time."""
 
     blobs: list[bytes]
     manifests: list[str]
@@ -275,5 +287,5 @@ _decode_listed: Final = msgspec.msgpack.Decoder(list[ListedVersion]).decode
 
 
 def decode_listed(records: Sequence[bytes]) -> list[ListedVersion]:
-    """In one call: behind the head of an array in MessagePack they are its elements."""
+    """Decode many records in one call, by prefixing them with a MessagePack array header."""
     return _decode_listed(b"".join([b"\xdd", len(records).to_bytes(4), *records]))

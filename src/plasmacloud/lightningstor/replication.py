@@ -1,8 +1,7 @@
-"""Keeps a bucket of any other S3 up to date, without ever holding up a write.
+"""Asynchronous replication of a bucket to any other S3 service.
 
-A change puts its key into the outbox, in its own transaction. The leader sends the object as it is by then, and takes
-the key out unless it was put in again. So an outage of any length costs one record for each key, and repeating does no
-harm.
+Each change adds its key to an outbox in the same transaction. The leader sends the object's current state, and removes
+the key unless it was added again. So an outage of any length costs one record per key, and repeats are harmless.
 """
 
 import asyncio
@@ -26,16 +25,16 @@ _PAGES_A_TURN: Final = 200
 
 
 class BucketReplicator:
-    """For one leadership."""
+    """The replicator for one term of leadership."""
 
     def __init__(self, catalog: Catalog, blobs: Blobs) -> None:
         self._catalog = catalog
         self._client = catalog.client
         self._blobs = blobs
-        self._next: dict[str, bytes] = {}  # where each bucket's turn has ended: a refused key holds up no other
+        self._next: dict[str, bytes] = {}  # by bucket: where to resume, so that a rejected key blocks no other
 
     async def step(self) -> None:
-        """A turn for each bucket. Raises the first error when all have had theirs."""
+        """Replicate a batch from each bucket, then raise the first error, if any."""
         problems: list[BaseException] = []
         for bucket in await self._catalog.buckets():
             if bucket.remote is not None:

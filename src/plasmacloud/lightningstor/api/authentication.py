@@ -1,6 +1,6 @@
-"""Who a request says it is from, and whether its signature proves that.
+"""Request authentication: parsing and verifying AWS signatures.
 
-Version 2 is taken for presigned URLs and forms only: that is what boto3 makes unless it is told otherwise.
+Signature Version 2 is accepted only for presigned URLs and forms, where boto3 uses it by default.
 """
 
 import functools
@@ -32,7 +32,7 @@ _PAYLOAD: Final = "x-amz-content-sha256"
 
 
 class SignatureClaim(NamedTuple):
-    """``scope`` empty: of version 2."""
+    """The unverified signature fields of a request. ``scope`` is empty for Signature Version 2."""
 
     access_key: str
     signature: str
@@ -43,11 +43,11 @@ class SignatureClaim(NamedTuple):
 
 
 def read_claim(request: S3Request) -> SignatureClaim | None:
-    """None: it is anonymous. Refuses one that is malformed or out of date."""
+    """Parse a request's signature, or return None if it is anonymous. Rejects malformed and expired ones."""
     header, query = request.headers.get("authorization"), request.query
     in_query = "X-Amz-Algorithm" in query or "X-Amz-Signature" in query
     if (header is not None) + in_query + ("AWSAccessKeyId" in query) > 1:
-        raise S3Error("InvalidArgument", "a request is signed in one way only")
+        raise S3Error("InvalidArgument", "only one authentication mechanism is allowed")
     if header is not None:
         return _of_header(request, header)
     if in_query:
@@ -60,7 +60,7 @@ def read_claim(request: S3Request) -> SignatureClaim | None:
 
 
 def find_key(request: S3Request, access_key: str, record: bytes | None) -> AccessKey:
-    """``record``: what the store has under that name."""
+    """Return the root key if ``access_key`` names it, or else the key decoded from its store ``record``."""
     root = request.backend.root
     if root is not None and root.id == access_key:
         return root
@@ -70,7 +70,7 @@ def find_key(request: S3Request, access_key: str, record: bytes | None) -> Acces
 
 
 async def verify(request: S3Request, claim: SignatureClaim, key: AccessKey, subresources: Collection[str]) -> None:
-    """Makes the key the request's caller. ``subresources``: the parameters that choose an operation."""
+    """Verify the signature and set the request's caller. ``subresources`` are the operation-selecting parameters."""
     query = request.query if claim.presigned else {}
     hoisted = {name.lower(): value for name, value in query.items() if name.lower().startswith("x-amz-")}
     if claim.scope:
@@ -81,19 +81,19 @@ async def verify(request: S3Request, claim: SignatureClaim, key: AccessKey, subr
         why = "is the secret key right?"
         if request.early_body:
             why += f" With curl -T, add the header {_PAYLOAD}: {UNSIGNED}"
-        raise S3Error("SignatureDoesNotMatch", f"the signature is not that of this request: {why}")
-    if claim.presigned:  # but a checksum there is that of no body, in what the SDK for JavaScript makes
+        raise S3Error("SignatureDoesNotMatch", f"the request's signature does not match: {why}")
+    if claim.presigned:  # except checksums: the JavaScript SDK presigns that of an empty body
         request.headers |= {name: value for name, value in hoisted.items() if "checksum" not in name}
     request.caller = key
 
 
 def sign_version_2(key: AccessKey, text: str) -> str:
-    """In base64."""
+    """Return the Version 2 signature of ``text`` in base64."""
     return b64encode(hmac.digest(key.secret.encode(), text.encode(errors="surrogateescape"), "sha1")).decode()
 
 
 def split_credential(credential: str, timestamp: str, code: str) -> tuple[str, str]:
-    """Access key and scope. Any region will do: there is one."""
+    """Split a credential into access key and scope. Any region is accepted, since there is only one."""
     found = _CREDENTIAL.fullmatch(credential)
     if found is None or found[2][:8] != timestamp[:8]:
         raise S3Error(code, "the credential must be KEY/DATE/REGION/s3/aws4_request, with the date of the request")
@@ -103,13 +103,13 @@ def split_credential(credential: str, timestamp: str, code: str) -> tuple[str, s
 def _of_header(request: S3Request, header: str) -> SignatureClaim:
     found = _HEADER.fullmatch(header)
     if found is None:
-        if header.startswith("AWS "):  # clients change over when they read exactly this
+        if header.startswith("AWS "):  # clients switch to Version 4 on exactly this text
             said = f"The authorization mechanism you have provided is not supported. Please use {ALGORITHM}."
             raise S3Error("InvalidRequest", said)
-        raise S3Error("AuthorizationHeaderMalformed", f"it must be {ALGORITHM} Credential=, SignedHeaders=, Signature=")
+        raise S3Error("AuthorizationHeaderMalformed", f"expected {ALGORITHM} Credential=, SignedHeaders=, Signature=")
     timestamp = request.headers.get("x-amz-date") or _from_http_date(request.headers.get("date", ""))
     if abs(ahead_s := _seconds(timestamp, "AccessDenied") - time.time()) > SKEW_S:
-        raise S3Error("RequestTimeTooSkewed", f"its time differs from the server's by {ahead_s:+.0f} s")
+        raise S3Error("RequestTimeTooSkewed", f"the request time differs from the server's by {ahead_s:+.0f} s")
     access_key, scope = split_credential(found[1], timestamp, "AuthorizationHeaderMalformed")
     return SignatureClaim(access_key, found[3], scope, timestamp, found[2], presigned=False)
 
@@ -118,7 +118,7 @@ def _of_query(query: dict[str, str]) -> SignatureClaim:
     code, given = "AuthorizationQueryParametersError", [query.get(f"X-Amz-{name}", "") for name in _PRESIGNED]
     algorithm, credential, timestamp, expires, names, signature = given
     if algorithm != ALGORITHM or not all(given):
-        raise S3Error(code, f"a presigned URL has X-Amz-{', X-Amz-'.join(_PRESIGNED)}")
+        raise S3Error(code, f"a presigned URL needs X-Amz-{', X-Amz-'.join(_PRESIGNED)}")
     age_s = time.time() - _seconds(timestamp, code)
     if not -SKEW_S <= age_s < integer(expires, "X-Amz-Expires", -_LONGEST_S, _LONGEST_S, code):
         raise S3Error("AccessDenied", "Request has expired" if age_s > 0 else "Request is not valid yet")
@@ -133,7 +133,7 @@ async def _version_4(request: S3Request, claim: SignatureClaim, key: AccessKey) 
         payload = request.query.get("X-Amz-Content-Sha256", UNSIGNED)
     elif _PAYLOAD in headers:
         payload = headers[_PAYLOAD]
-    else:  # curl signs the hash of the body without saying it
+    else:  # curl signs the body's hash without sending the header
         request.early_body = await read_unverified(request)
         payload = hashlib.sha256(request.early_body).hexdigest()
     signer = Signer(key.secret, claim.timestamp, claim.scope)

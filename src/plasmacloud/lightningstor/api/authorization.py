@@ -1,4 +1,4 @@
-"""Whether a caller may: by the policies of his key or his roles in IAM, and by the policy of the bucket."""
+"""Request authorization by the access key's policies or IAM roles, and by the bucket policy."""
 
 from typing import Final
 
@@ -14,13 +14,15 @@ _WRITES: Final = ("PutObject", "DeleteObject", "AbortMultipartUpload")
 
 
 def authorize(request: S3Request, action: str, bucket: Bucket | None, key: str) -> None:
-    """Raises `S3Error` if not. ``bucket`` None: there is none, or not yet."""
+    """Raise `S3Error` unless the caller may perform the action. ``bucket`` is None if it does not exist."""
     if not may(request, action, bucket, key):
-        raise S3Error("AccessDenied", f"{request.user or 'a caller without a key'} may not s3:{action} here")
+        raise S3Error(
+            "AccessDenied", f"{request.user or 'an anonymous user'} is not allowed s3:{action} on this resource"
+        )
 
 
 def may(request: S3Request, action: str, bucket: Bucket | None, key: str) -> bool:
-    """No policy locks the owner of a bucket out of that policy."""
+    """Return whether the caller may perform the action. A bucket policy cannot stop the owner from changing it."""
     caller, name = request.caller, request.bucket_name if bucket is None else bucket.name
     if caller is not None and caller is request.backend.root:
         return True

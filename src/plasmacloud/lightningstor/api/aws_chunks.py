@@ -1,5 +1,4 @@
-"""A body in the encoding ``aws-chunked``. Each signature covers the one before it, so no chunk can be left out,
-repeated or moved."""
+"""Decoding of ``aws-chunked`` bodies. Signatures are chained, so no chunk can be dropped, repeated or moved."""
 
 import hashlib
 import re
@@ -19,7 +18,7 @@ _TRAILER_LINES: Final = 8
 
 
 async def decode_chunks(request: S3Request, promise: str, length: int | None) -> AsyncIterator[bytes]:
-    """``promise``: one of `STREAMING`. ``length``: of all chunks, if the request says."""
+    """Yield the decoded body. ``promise`` is one of `STREAMING`; ``length`` is the declared total, if any."""
     stream, signer, previous = request.http.body, None, ""
     total = 0
     if promise.startswith(_SIGNED):
@@ -71,5 +70,5 @@ async def _trailers(request: S3Request) -> dict[str, str]:
 
 def _compare(expected: str, given: str) -> str:
     if not same(expected, given):
-        raise S3Error("SignatureDoesNotMatch", "a chunk of the body is not the one that was signed for its place")
+        raise S3Error("SignatureDoesNotMatch", "the signature of a body chunk does not match")
     return expected

@@ -1,5 +1,4 @@
-"""The body of a request, whichever way it is signed and framed. It does not come to its end unless all of it is
-right."""
+"""Request bodies in all signing and framing modes. Reading one fails before its end unless all of it is valid."""
 
 import hashlib
 import re
@@ -23,7 +22,7 @@ _UNVERIFIED_BYTES: Final = 1 << 20
 
 
 class Digests:
-    """Sums up bytes on their way, and compares that with what ``headers`` have promised by then."""
+    """Computes a body's MD5 and checksum, and compares them with those in ``headers`` at the end."""
 
     def __init__(self, algorithm: str, headers: dict[str, str], most_bytes: int = MOST_BYTES) -> None:
         self.checksum = RunningChecksum(algorithm)
@@ -33,7 +32,7 @@ class Digests:
         self._promised_md5 = _read_md5(headers["content-md5"]) if "content-md5" in headers else None
 
     def update(self, piece: Bytes) -> None:
-        """With the next bytes."""
+        """Add the next piece, enforcing the size limit."""
         self._size += len(piece)
         if self._size > self._most_bytes:
             raise _too_large(self._most_bytes)
@@ -41,16 +40,16 @@ class Digests:
         self.checksum.update(piece)
 
     def verify(self) -> None:
-        """Behind the last."""
+        """Raise `S3Error` if the complete body does not match its declared digests."""
         if self._promised_md5 not in (None, self.md5.digest()):
-            raise S3Error("BadDigest", "the body does not have its Content-MD5")
+            raise S3Error("BadDigest", "the body does not match its Content-MD5")
         algorithm = self.checksum.algorithm
         if algorithm and self._headers.get(HEADER + algorithm.lower()) not in (None, self.checksum.text()):
-            raise S3Error("BadDigest", f"the body does not have its {algorithm}")
+            raise S3Error("BadDigest", f"the body does not match its {algorithm}")
 
 
 class _PlainPayload:
-    """``promise``: its SHA-256, or `UNSIGNED`."""
+    """An unchunked body, verified against ``promise``: its SHA-256, or `UNSIGNED`."""
 
     def __init__(self, request: S3Request, promise: str) -> None:
         self._body = request.http.body
@@ -70,12 +69,12 @@ class _PlainPayload:
                 self._sha256.update(piece)
             return piece
         if self._sha256 is not None and self._sha256.hexdigest() != self._promise.lower():
-            raise S3Error("XAmzContentSHA256Mismatch", "the body is not the one that was signed")
+            raise S3Error("XAmzContentSHA256Mismatch", "the body does not match its signed SHA-256")
         raise StopAsyncIteration
 
 
 def payload(request: S3Request, most_bytes: int = MOST_BYTES) -> AsyncIterator[bytes]:
-    """Without framing. A trailer becomes a header of the request. A client that waits is asked for it now."""
+    """Return the decoded body, sending ``100 Continue`` if needed. Trailers are added to the request's headers."""
     headers, pieces = request.headers, None
     promise, decoded = headers.get("x-amz-content-sha256", UNSIGNED), headers.get(DECODED_LENGTH)
     if promise in STREAMING:
@@ -86,7 +85,7 @@ def payload(request: S3Request, most_bytes: int = MOST_BYTES) -> AsyncIterator[b
     elif promise == UNSIGNED or _SHA256.fullmatch(promise):
         length = request.http.length
         if (decoded is not None and decoded != str(length)) or "x-amz-trailer" in headers:
-            raise S3Error("InvalidRequest", "a body in chunks needs x-amz-content-sha256: STREAMING-...")
+            raise S3Error("InvalidRequest", "a chunked body needs x-amz-content-sha256: STREAMING-...")
     else:
         raise S3Error("InvalidArgument", f"x-amz-content-sha256 must be a SHA-256, {UNSIGNED} or STREAMING-...")
     if (length or 0) > most_bytes:
@@ -96,7 +95,7 @@ def payload(request: S3Request, most_bytes: int = MOST_BYTES) -> AsyncIterator[b
 
 
 async def read_document(request: S3Request, most_bytes: int = 64 << 10, *, own_checksum: bool = True) -> bytes:
-    """All of a small body. Without ``own_checksum`` that in the headers is of something else."""
+    """Read and verify a small body. Without ``own_checksum``, the checksum header describes something else."""
     digests = Digests(algorithm_of(request.headers) if own_checksum else "", request.headers, most_bytes)
     body = bytearray()
     async for piece in payload(request, most_bytes):
@@ -107,10 +106,10 @@ async def read_document(request: S3Request, most_bytes: int = 64 << 10, *, own_c
 
 
 async def read_unverified(request: S3Request) -> bytes:
-    """A body that has to be known before its sender is."""
+    """Read a small body that is needed to verify the request's signature."""
     length = request.http.length or 0
     if length > _UNVERIFIED_BYTES or "transfer-encoding" in request.headers:
-        raise S3Error("InvalidRequest", f"beyond 1 MiB a body needs the header x-amz-content-sha256, be it {UNSIGNED}")
+        raise S3Error("InvalidRequest", f"a body over 1 MiB needs x-amz-content-sha256, which may be {UNSIGNED}")
     request.http.ask_for_body()
     return await from_stranger(request.http.body.readexactly(length)) if length else b""
 
@@ -126,4 +125,4 @@ def _read_md5(text: str) -> bytes:
 
 
 def _too_large(most_bytes: int) -> S3Error:
-    return S3Error("EntityTooLarge", f"this body may have {most_bytes} bytes")
+    return S3Error("EntityTooLarge", f"the body exceeds the limit of {most_bytes} bytes")

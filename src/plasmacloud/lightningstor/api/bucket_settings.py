@@ -1,4 +1,4 @@
-"""Documents that a bucket keeps: checked when they are put, and given back as they came."""
+"""Bucket configuration documents, which are validated on PUT and returned verbatim."""
 
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -22,7 +22,11 @@ _BLOCK: Final = "publicAccessBlock"
 
 
 class BucketSetting(NamedTuple):
-    """``name``: its subresource. ``action``: behind Get and Put. ``missing``: the code when there is none."""
+    """One kind of bucket configuration.
+
+    ``name`` is its subresource, ``action`` its policy action without Get or Put, and ``missing`` the error code when it
+    is not set.
+    """
 
     name: str
     action: str
@@ -30,16 +34,16 @@ class BucketSetting(NamedTuple):
     check: Callable[[str], object]
 
     async def get(self, request: S3Request) -> Response:
-        """As it was put."""
+        """Return the document as it was stored."""
         if self.name not in request.bucket.settings:
-            raise S3Error(self.missing, f"{request.bucket_name} has no {self.name}")
+            raise S3Error(self.missing, f"{request.bucket_name} has no {self.name} configuration")
         headers = {"Content-Type": "application/json" if self.name == "policy" else "application/xml"}
         if self.name == "lifecycle":  # S3's default, which Terraform waits to read back
             headers["x-amz-transition-default-minimum-object-size"] = "all_storage_classes_128K"
         return request.reply(200, headers, request.bucket.settings[self.name].encode())
 
     async def put(self, request: S3Request) -> Response:
-        """In place of the one before."""
+        """Validate the document and replace the previous one."""
         text = decode_text(await read_document(request))
         self.check(text)
         await request.catalog.update_bucket(
@@ -49,7 +53,7 @@ class BucketSetting(NamedTuple):
         return request.reply(204 if self.name in ("policy", "tagging") else 200)
 
     async def delete(self, request: S3Request) -> Response:
-        """Also if there is none."""
+        """Delete the document; succeeds even if there is none."""
 
         def update(bucket: Bucket) -> Bucket:
             return replace(bucket, settings={name: text for name, text in bucket.settings.items() if name != self.name})
@@ -71,7 +75,7 @@ def _consistent(bucket: Bucket) -> Bucket:
     if object_lock.SETTING in bucket.settings and bucket.versioning != "Enabled":
         raise S3Error("InvalidBucketState", "object lock needs versioning")
     if _BLOCK in bucket.settings and _blocks_policies(bucket.settings[_BLOCK]) and _is_public(bucket):
-        raise S3Error("AccessDenied", "a public policy and a block of public access do not go together")
+        raise S3Error("AccessDenied", "a public bucket policy conflicts with the public access block")
     return bucket
 
 
@@ -101,17 +105,17 @@ _ALWAYS: Final = {
     "ownershipControls": ("OwnershipControls", fields(Rule=fields(ObjectOwnership="BucketOwnerEnforced"))),
 }
 FIXED: Final = (*_NEVER_SET, *_ALWAYS)
-"""What cannot be put, and tools ask every bucket for."""
+"""Subresources that cannot be configured, but that tools query on every bucket."""
 
 
 async def get_fixed(request: S3Request) -> Response:
-    """That it is off."""
+    """Report that one of the `FIXED` features is off."""
     name = next(name for name in FIXED if name in request.query)
     if name in _NEVER_SET:
-        raise S3Error(_NEVER_SET[name], f"{request.bucket_name} has no {name} of S3's kind")
+        raise S3Error(_NEVER_SET[name], f"{request.bucket_name} has no S3 {name} configuration")
     return request.xml(*_ALWAYS[name])
 
 
 async def get_policy_status(request: S3Request) -> Response:
-    """Whether anybody may do something."""
+    """Handle GetBucketPolicyStatus: report whether the bucket is public."""
     return request.xml("PolicyStatus", fields(IsPublic=_is_public(request.bucket)))

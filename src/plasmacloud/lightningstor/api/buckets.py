@@ -1,4 +1,4 @@
-"""Buckets themselves, and their versioning."""
+"""Handlers for buckets, their versioning and ACLs."""
 
 from msgspec.structs import replace
 
@@ -18,9 +18,9 @@ _GRANTEE = '<Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:t
 
 
 async def list_buckets(request: S3Request) -> Response:
-    """Those that the caller's own rights cover: nobody can put a bucket into another one's list by its policy."""
+    """Handle ListBuckets. Bucket policies are ignored, so that nobody can add a bucket to another user's list."""
     if request.caller is None:
-        raise S3Error("AccessDenied", "this is LightningStor, which speaks S3: sign the request")
+        raise S3Error("AccessDenied", "this is LightningStor's S3 API; listing buckets needs a signed request")
     prefix, after = request.query.get("prefix", ""), request.query.get("continuation-token", "")
     most = integer(request.query.get("max-buckets", "10000"), "max-buckets", 1, 10_000)
     found = [
@@ -36,7 +36,7 @@ async def list_buckets(request: S3Request) -> Response:
 
 
 async def create_bucket(request: S3Request) -> Response:
-    """In the one region that there is, whatever a client calls it."""
+    """Handle CreateBucket. There is only one region, so the requested one is ignored."""
     authorize(request, "CreateBucket", None, "")
     settings, versioning = {}, ""
     if (body := await read_document(request)) and (tags := tags_in(read_xml(body, "CreateBucketConfiguration"), 50)):
@@ -45,7 +45,7 @@ async def create_bucket(request: S3Request) -> Response:
     if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
         settings[object_lock.SETTING], versioning = object_lock.WITHOUT_DEFAULT, "Enabled"
     name, found = request.bucket_name, request.found_bucket
-    if found is not None and found.owner == request.user and not settings:  # as in us-east-1: it stays as it is
+    if found is not None and found.owner == request.user and not settings:  # as in us-east-1: succeed without changes
         return request.reply(headers={"Location": f"/{name}"})
     await request.catalog.create_bucket(
         Bucket(name=name, owner=request.user, created_ms=now_ms(), settings=settings, versioning=versioning)
@@ -54,38 +54,38 @@ async def create_bucket(request: S3Request) -> Response:
 
 
 async def head_bucket(request: S3Request) -> Response:
-    """That it exists, the gateway has seen."""
+    """Handle HeadBucket. Admission has already checked that the bucket exists."""
     return request.reply(headers={"x-amz-bucket-region": request.backend.region})
 
 
 async def delete_bucket(request: S3Request) -> Response:
-    """An empty one."""
+    """Handle DeleteBucket. The bucket must be empty."""
     await request.catalog.delete_bucket(request.bucket_name)
     return request.reply(204)
 
 
 async def get_location(request: S3Request) -> Response:
-    """S3 has no name for its first region."""
+    """Handle GetBucketLocation. As in S3, us-east-1 is reported as an empty string."""
     return request.xml("LocationConstraint", Xml(escape(request.backend.region.replace("us-east-1", ""))))
 
 
 async def get_versioning(request: S3Request) -> Response:
-    """Without a Status if it never had any."""
+    """Handle GetBucketVersioning. Status is omitted if versioning was never configured."""
     return request.xml("VersioningConfiguration", fields(Status=request.bucket.versioning or None))
 
 
 async def put_versioning(request: S3Request) -> Response:
-    """It holds for the very next write, on every server."""
+    """Handle PutBucketVersioning. It applies to the next write on every server."""
     root = read_xml(await read_document(request), "VersioningConfiguration")
     status = root.findtext("Status", "")
     if root.findtext("MfaDelete") == "Enabled":
         raise not_implemented("MfaDelete")
     if status not in ("Enabled", "Suspended"):
-        raise malformed("the Status is Enabled or Suspended")
+        raise malformed("Status must be Enabled or Suspended")
 
     def update(bucket: Bucket) -> Bucket:
         if status != "Enabled" and object_lock.SETTING in bucket.settings:
-            raise S3Error("InvalidBucketState", "a bucket with object lock keeps its versions")
+            raise S3Error("InvalidBucketState", "versioning cannot be suspended on a bucket with object lock")
         return replace(bucket, versioning=status)
 
     await request.catalog.update_bucket(request.bucket_name, update)
@@ -93,7 +93,7 @@ async def put_versioning(request: S3Request) -> Response:
 
 
 async def get_acl(request: S3Request) -> Response:
-    """Of a bucket or an object. As in S3 without ACLs: all belongs to the bucket's owner, and policies say the rest."""
+    """Return a bucket's or object's ACL. As in S3 with ACLs disabled, the bucket owner has full control."""
     if request.key:
         await wanted_version(request)
     owner = person(request.bucket.owner)
@@ -102,12 +102,12 @@ async def get_acl(request: S3Request) -> Response:
 
 
 async def put_acl(request: S3Request) -> Response:
-    """Only the one that there is."""
+    """Accept only the fixed ACL that gives the bucket owner full control."""
     if request.key:
         await wanted_version(request)
     if body := await read_document(request):
         grants = read_xml(body, "AccessControlPolicy").iter("Grant")
         given = [(grant.findtext("Grantee/ID"), grant.findtext("Permission")) for grant in grants]
         if given != [(request.bucket.owner, "FULL_CONTROL")]:
-            raise not_implemented("ACLs: give the bucket a policy")
+            raise not_implemented("ACLs; use a bucket policy")
     return request.reply()

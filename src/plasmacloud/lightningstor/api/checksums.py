@@ -1,4 +1,4 @@
-"""The checksums that clients ask for, in base64: of a body, and of all parts together."""
+"""S3's additional checksums in base64, for single bodies and multipart objects."""
 
 import hashlib
 from base64 import b64decode, b64encode
@@ -23,7 +23,7 @@ TYPES: Final = {
     "SHA256": (COMPOSITE,),
     "SHA512": (COMPOSITE,),
 }
-"""What each algorithm can be for a multipart upload; the first unless a client says."""
+"""The multipart checksum types that each algorithm supports. The first is the default."""
 _CRCS: Final = {
     "CRC32": (checksums.crc32, checksums.combine_crc32, 4),
     "CRC32C": (checksums.crc32c, checksums.combine_crc32c, 4),
@@ -32,7 +32,7 @@ _CRCS: Final = {
 
 
 class RunningChecksum:
-    """Without an algorithm it is empty."""
+    """An incremental checksum. With an empty algorithm, it computes nothing."""
 
     def __init__(self, algorithm: str) -> None:
         self.algorithm = algorithm
@@ -40,24 +40,23 @@ class RunningChecksum:
         self._hash = hashlib.new(algorithm.lower()) if algorithm.startswith("SHA") else None
 
     def update(self, data: Bytes) -> None:
-        """With the next bytes."""
         if self._hash is not None:
             self._hash.update(data)
         elif self.algorithm:
             self._crc = _CRCS[self.algorithm][0](data, self._crc)
 
     def text(self) -> str:
-        """Of all so far."""
+        """Return the checksum so far in base64."""
         if self._hash is not None:
             return b64encode(self._hash.digest()).decode()
         return b64encode(self._crc.to_bytes(_CRCS[self.algorithm][2])).decode() if self.algorithm else ""
 
 
 def algorithm_of(headers: Mapping[str, str]) -> str:
-    """The one that a request sends, announces or asks for; empty: none."""
+    """Return the checksum algorithm that a request uses or asks for, or "" if none."""
     found = _algorithms_named(*headers, headers.get("x-amz-trailer", "").lower()[:64])
     if len(found) > 1:
-        raise S3Error("InvalidRequest", "a request has one checksum at most")
+        raise S3Error("InvalidRequest", "a request may have only one checksum")
     algorithm = found[0] if found else headers.get(f"{HEADER}algorithm", "").upper()
     if algorithm and algorithm not in TYPES:
         raise not_implemented(f"the checksum {algorithm}")
@@ -71,7 +70,7 @@ def _algorithms_named(*names: str) -> list[str]:
 
 
 def combine(algorithm: str, kind: str, parts: Sequence[Part]) -> str:
-    """Of an object, from those of its parts."""
+    """Compute an object's checksum from those of its parts."""
     if not algorithm:
         return ""
     if kind == COMPOSITE:
@@ -85,15 +84,15 @@ def combine(algorithm: str, kind: str, parts: Sequence[Part]) -> str:
 
 
 def type_of(checksum: str) -> str:
-    """Of an object's."""
+    """Return whether an object's checksum is `COMPOSITE` or `FULL_OBJECT`."""
     return COMPOSITE if "-" in checksum else FULL_OBJECT
 
 
 def as_headers(algorithm: str, checksum: str) -> dict[str, str]:
-    """For an answer."""
+    """Return a checksum as response headers."""
     return {HEADER + algorithm.lower(): checksum, f"{HEADER}type": type_of(checksum)} if checksum else {}
 
 
 def as_fields(algorithm: str, checksum: str) -> dict[str, str]:
-    """For a document."""
+    """Return a checksum as XML fields."""
     return {f"Checksum{algorithm}": checksum} if checksum else {}

@@ -1,4 +1,4 @@
-"""What goes wrong while a body is read, as S3's errors."""
+"""Translates failures while reading a request body into S3 errors."""
 
 import asyncio
 from collections.abc import Awaitable
@@ -13,20 +13,20 @@ T = TypeVar("T")
 
 
 async def from_client(reading: Awaitable[T]) -> T:
-    """Of the body itself, or of a form in it."""
+    """Await a read of the body, turning timeouts and framing errors into `S3Error`."""
     try:
         return await reading
     except TimeoutError:
-        raise S3Error("RequestTimeout", f"nothing has come for {IDLE_S:.0f} s") from None
+        raise S3Error("RequestTimeout", f"no data received for {IDLE_S:.0f} s") from None
     except (EOFError, ValueError, RuntimeError, HttpProcessingError):
         raise broken_body() from None
 
 
 async def from_stranger(reading: Awaitable[T]) -> T:
-    """What comes before its sender is known has one deadline for all of it."""
+    """Await a read from a client that is not yet authenticated, with one deadline for all of it."""
     return await from_client(asyncio.wait_for(reading, IDLE_S))
 
 
 def broken_body() -> S3Error:
-    """For every kind of framing."""
-    return S3Error("IncompleteBody", "the body ends too early, or is not framed as it says")
+    """Return the error for a truncated or malformed body."""
+    return S3Error("IncompleteBody", "the body is truncated or incorrectly framed")

@@ -1,4 +1,4 @@
-"""Preconditions and ranges (RFC 9110, sections 13 and 14), with S3's answers. Pure."""
+"""Conditional requests and byte ranges (RFC 9110, sections 13 and 14), with S3's error codes."""
 
 import re
 from collections.abc import Mapping
@@ -12,12 +12,12 @@ _RANGE: Final = re.compile(r"bytes=([0-9]{0,20})-([0-9]{0,20})")
 
 
 def failed() -> S3Error:
-    """412."""
-    return S3Error("PreconditionFailed", "the object is not as the request's conditions ask")
+    """Return the 412 PreconditionFailed error."""
+    return S3Error("PreconditionFailed", "the object does not meet the request's preconditions")
 
 
 def is_modified(headers: Mapping[str, str], version: Version, prefix: str = "") -> bool:
-    """For a read; False: the client has it. ``prefix``: of the headers' names."""
+    """Check a read's preconditions; return False for 304 Not Modified. ``prefix`` precedes the header names."""
     modified_s = version.modified_ms // 1000
     if f"{prefix}if-match" in headers:
         if not matches(headers[f"{prefix}if-match"], version):
@@ -31,7 +31,7 @@ def is_modified(headers: Mapping[str, str], version: Version, prefix: str = "") 
 
 
 def check_write(headers: Mapping[str, str], head: Version | None) -> None:
-    """For a request that replaces ``head``."""
+    """Check the preconditions of a write that replaces ``head``."""
     if head is None or head.marker:
         if "if-match" in headers:
             raise S3Error("NoSuchKey", "there is no such object")
@@ -40,12 +40,12 @@ def check_write(headers: Mapping[str, str], head: Version | None) -> None:
 
 
 def matches(etags: str, version: Version) -> bool:
-    """Whether it is one of a list."""
+    """Return whether the version's ETag is in a comma-separated list, or the list has ``*``."""
     return any(each.strip(' "') in ("*", version.etag) for each in etags.split(","))
 
 
 def wanted_range(headers: Mapping[str, str], version: Version) -> tuple[int, int] | None:
-    """Start and end, which is not part of it. None: all, also for several ranges and for what is none."""
+    """Return the requested range as [start, end), or None for the whole object, as for invalid or multiple ranges."""
     if "range" not in headers:
         return None
     found, size = _RANGE.fullmatch(headers["range"]), version.size
@@ -61,7 +61,7 @@ def wanted_range(headers: Mapping[str, str], version: Version) -> tuple[int, int
 
 
 def copied_range(text: str | None, size: int) -> tuple[int, int]:
-    """The same for the source of a part, where nothing is forgiven."""
+    """Parse ``x-amz-copy-source-range`` strictly into [start, end)."""
     if text is None:
         return 0, size
     found = _RANGE.fullmatch(text)

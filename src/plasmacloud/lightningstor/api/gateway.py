@@ -1,4 +1,4 @@
-"""The way of every request: its admission, its handler, and what is recorded of it."""
+"""The request pipeline: admission, handler, then metrics and audit log."""
 
 import itertools
 import secrets
@@ -30,7 +30,10 @@ log = get_logger("s3")
 
 
 class S3Gateway:
-    """``answered``: by action and status. ``log_objects``: a line for every request, not only for buckets' changes."""
+    """Serves S3 requests.
+
+    ``answered`` counts responses by action and status. ``log_objects`` logs every request, not only bucket changes.
+    """
 
     def __init__(self, backend: S3Backend, audit: Audit, metrics: Callable[[], bytes], *, log_objects: bool) -> None:
         self.answered: Counter[tuple[str, int]] = Counter()
@@ -43,7 +46,7 @@ class S3Gateway:
         self._ids = itertools.count(secrets.randbits(63))
 
     async def handle(self, http: Exchange) -> None:
-        """Whatever goes wrong before the status is sent is one of S3's error documents."""
+        """Serve one request. Any failure before the status line is sent becomes an S3 error document."""
         request, why = S3Request(http, self._backend, f"{next(self._ids):016x}"), ""
         self._at_work += 1
         try:
@@ -56,7 +59,12 @@ class S3Gateway:
             await self._record(request, answer.status, why)
             await http.answer(answer)
         except S3Error as error:
-            log.error("an answer breaks off", bucket=request.bucket_name, key=request.key, problem=str(error))
+            log.error(
+                "response aborted while sending its body",
+                bucket=request.bucket_name,
+                key=request.key,
+                problem=str(error),
+            )
         finally:
             self._at_work -= 1
 
@@ -65,7 +73,7 @@ class S3Gateway:
         if http.target in _OWN and not request.host_bucket and "authorization" not in request.headers:
             return await self._about_itself(request)
         if self._at_work > MOST_REQUESTS:
-            raise S3Error("SlowDown", f"this server has {MOST_REQUESTS} requests at work", {"Retry-After": "1"})
+            raise S3Error("SlowDown", f"the server is at its limit of {MOST_REQUESTS} requests", {"Retry-After": "1"})
         request.read_target()
         if http.method == "OPTIONS":
             await load(request, "")
@@ -79,7 +87,7 @@ class S3Gateway:
         if request.http.target in _READY:
             await request.catalog.read(records.EPOCH.encode())
             if not self._backend.blobs.has_machines():
-                raise S3Error("ServiceUnavailable", "too few machines are there to write to")
+                raise S3Error("ServiceUnavailable", "too few servers are online to accept writes")
         return request.reply(200, {"Content-Type": "text/plain"}, b"ok\n")
 
     async def _record(self, request: S3Request, status: int, why: str) -> None:
@@ -109,9 +117,9 @@ class S3Gateway:
 
 
 def refuse_head(error: Exception) -> Response:
-    """The answer to what is no request."""
+    """Return the response to a malformed HTTP request."""
     code = "RequestHeaderSectionTooLarge" if isinstance(error, HeadTooLarge) else "BadRequest"
-    told = fields(Code=code, Message=f"this request cannot be read: {error}")
+    told = fields(Code=code, Message=f"malformed request: {error}")
     return Response(400, {"Content-Type": "application/xml", "Server": "LightningStor"}, document("Error", told))
 
 
@@ -121,7 +129,7 @@ def _preflight(request: S3Request) -> Response:
         raise S3Error("BadRequest", "OPTIONS needs Origin and Access-Control-Request-Method")
     cors, asked = request.bucket.settings.get("cors"), request.headers.get("access-control-request-headers", "")
     if cors is None or not (headers := cors_headers(cors, origin, method, asked)):
-        raise S3Error("AccessForbidden", "no CORS rule of this bucket allows that")
+        raise S3Error("AccessForbidden", "no CORS rule of this bucket allows this request")
     return request.reply(headers=headers)
 
 
@@ -129,8 +137,8 @@ def _as_s3_error(request: S3Request, failure: Exception) -> S3Error:
     if isinstance(failure, S3Error):
         return failure
     if isinstance(failure, OutcomeUnknown):
-        return S3Error("InternalError", "it may or may not have been done: ask again")
+        return S3Error("InternalError", "the request may or may not have been executed; retry it")
     if isinstance(failure, ClientError):
-        return S3Error("ServiceUnavailable", "the store of metadata does not answer")
-    log.error("a request has failed", action=request.action, request_id=request.id, exc_info=True)
-    return S3Error("InternalError", "the server's log has the cause, under this request's ID")
+        return S3Error("ServiceUnavailable", "the metadata store does not answer")
+    log.error("request failed with an internal error", action=request.action, request_id=request.id, exc_info=True)
+    return S3Error("InternalError", "internal error; see the server's log for this request ID")

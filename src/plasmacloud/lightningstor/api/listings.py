@@ -1,4 +1,4 @@
-"""Lists of objects, of versions and of unfinished uploads."""
+"""Handlers that list objects, versions and incomplete multipart uploads."""
 
 import contextlib
 import functools
@@ -20,11 +20,11 @@ from plasmacloud.lightningstor.rules.values import integer, iso_time
 
 _MINUTES: Final = [f"{hour:02d}:{minute:02d}:" for hour in range(24) for minute in range(60)]
 _SECONDS: Final = [f"{second:02d}.000Z</LastModified>" for second in range(60)]
-"""`time.strftime` for each key would be a fifth of a page's cost."""
+"""Lookup tables, because `time.strftime` for each key would take a fifth of a page's time."""
 
 
 class _ListQuery:
-    """What all three are asked."""
+    """The query parameters that all three listings share."""
 
     def __init__(self, request: S3Request, limit: str) -> None:
         query = request.query
@@ -33,7 +33,7 @@ class _ListQuery:
         self._request = request
         self._encoding = query.get("encoding-type") or None
         if self._encoding not in (None, "url") or "\0" in self.prefix:
-            raise S3Error("InvalidArgument", "the only encoding-type is url, and a prefix has no NUL")
+            raise S3Error("InvalidArgument", "encoding-type must be url, and the prefix must not contain NUL")
         self.encode = quote if self._encoding else escape
 
     def text(self, text: str | None) -> Xml | None:
@@ -49,7 +49,7 @@ class _ListQuery:
         )
 
     async def page(self, base: bytes, start: str, *, hide_markers: bool = False) -> tuple[Rows, bool]:
-        """And whether there is more."""
+        """Return one page of rows, and whether more follow."""
         presumption = self._request.presumption
         rows = await walk(
             self._request.catalog.client,
@@ -68,12 +68,12 @@ class _ListQuery:
 
 
 def person(user: str) -> Xml:
-    """An Owner, an Initiator or a Grantee."""
+    """Return the content of an Owner, Initiator or Grantee element."""
     return fields(ID=user, DisplayName=user)
 
 
 async def list_objects(request: S3Request) -> Response:
-    """Both versions of the call."""
+    """Handle ListObjects and ListObjectsV2."""
     if request.presumption is not None:
         with contextlib.suppress(PresumptionFailed, S3Error):
             return await _list_objects(request)
@@ -89,7 +89,7 @@ async def _list_objects(request: S3Request) -> Response:
         try:
             after = bytes.fromhex(token).decode()
         except ValueError:
-            raise S3Error("InvalidArgument", "this is no continuation token") from None
+            raise S3Error("InvalidArgument", "invalid continuation token") from None
     rows, more = await asked.page(records.head_key(bucket.name), after + "\0", hide_markers=bool(bucket.versioning))
     if second:
         position = fields(
@@ -111,7 +111,7 @@ async def _list_objects(request: S3Request) -> Response:
 
 
 def _contents(keys: list[str], values: list[bytes], encode: Callable[[str], str], owner: str) -> Xml:
-    """Of objects, none of them a delete marker. Column by column, which makes the fewest strings."""
+    """Render the Contents elements, column by column to create the fewest strings. There are no delete markers."""
     versions = decode_listed(values)
     end = f"</Size><StorageClass>STANDARD</StorageClass>{owner}</Contents>"
     parts = ["<Contents><Key>", "", "</Key>", "", '<ETag>"', "", '"</ETag><Size>', "", end] * len(keys)
@@ -124,7 +124,7 @@ def _contents(keys: list[str], values: list[bytes], encode: Callable[[str], str]
 
 
 async def list_versions(request: S3Request) -> Response:
-    """Of each key from new to old."""
+    """Handle ListObjectVersions. Each key's versions are listed newest first."""
     bucket, asked = request.bucket, _ListQuery(request, "max-keys")
     after = request.query.get("key-marker", ""), request.query.get("version-id-marker", "")
     if after[1] and not after[0]:
@@ -140,7 +140,7 @@ async def list_versions(request: S3Request) -> Response:
     )
     rows, more = rows[: asked.most], 0 < asked.most < len(rows)
     content = [fields(Name=bucket.name, MaxKeys=asked.most, KeyMarker=asked.text(after[0]), VersionIdMarker=after[1])]
-    if more:  # by its place, which stays one when the version is deleted
+    if more:  # the marker is the version's position, which stays valid if it is deleted
         key, last, _ = rows[-1]
         content.append(fields(NextKeyMarker=asked.text(key), NextVersionIdMarker=last and last.place))
     owner = person(bucket.owner)
@@ -155,7 +155,7 @@ async def list_versions(request: S3Request) -> Response:
 
 
 async def list_uploads(request: S3Request) -> Response:
-    """Of each key from old to new."""
+    """Handle ListMultipartUploads. Each key's uploads are listed oldest first."""
     bucket, asked = request.bucket, _ListQuery(request, "max-uploads")
     key, upload_id = request.query.get("key-marker", ""), request.query.get("upload-id-marker", "")
     content = [fields(Bucket=bucket.name, MaxUploads=asked.most, KeyMarker=asked.text(key), UploadIdMarker=upload_id)]
@@ -180,7 +180,7 @@ async def list_uploads(request: S3Request) -> Response:
 
 
 def _modified(second: int) -> str:
-    """Whole seconds, as the header Last-Modified has them: clients compare the two."""
+    """Render LastModified in whole seconds, because clients compare it with the Last-Modified header."""
     return f"{_day(second // 86_400)}{_MINUTES[second // 60 % 1440]}{_SECONDS[second % 60]}"
 
 

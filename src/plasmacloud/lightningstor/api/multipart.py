@@ -33,12 +33,12 @@ _LEAST_BYTES: Final = 5 << 20
 
 
 async def create_upload(request: S3Request) -> Response:
-    """Its ID begins with the time, which uploads of one key are listed by."""
+    """Handle CreateMultipartUpload. The ID starts with a timestamp, so that a key's uploads sort by age."""
     algorithm = checksums.algorithm_of(request.headers)
     kinds = checksums.TYPES.get(algorithm, ("",))
     kind = request.headers.get("x-amz-checksum-type", kinds[0]).upper()
     if kind not in kinds:
-        raise S3Error("InvalidRequest", f"the type {kind} does not go with {algorithm or 'no algorithm'}")
+        raise S3Error("InvalidRequest", f"checksum type {kind} is invalid with {algorithm or 'no algorithm'}")
     upload = Upload(replace(draft_of(request), algorithm=algorithm, modified_ms=now_ms()), request.user, kind)
     upload_id = f"{now_ms():012x}{os.urandom(10).hex()}"
 
@@ -52,11 +52,11 @@ async def create_upload(request: S3Request) -> Response:
 
 
 async def upload_part(request: S3Request) -> Response:
-    """From the body, or from another object. It replaces one of the same number."""
+    """Handle UploadPart and UploadPartCopy. A part replaces an earlier one with the same number."""
     number = integer(request.query.get("partNumber", ""), "partNumber", 1, _MOST_PARTS)
     wanted, sent = (await _find(request)).draft.algorithm, checksums.algorithm_of(request.headers)
     if wanted and sent and wanted != sent:
-        raise S3Error("InvalidRequest", f"the parts of this upload have a {wanted}, not a {sent}")
+        raise S3Error("InvalidRequest", f"the parts of this upload must use {wanted}, not {sent}")
     data: AsyncIterator[Bytes]
     if copied := "x-amz-copy-source" in request.headers:
         _, _, source = await copy_source(request)
@@ -83,12 +83,12 @@ async def upload_part(request: S3Request) -> Response:
 
 
 async def complete_upload(request: S3Request) -> Response:
-    """Asked again, it answers the same while that version is the newest."""
+    """Handle CompleteMultipartUpload. A retry gets the same response while that version is the newest."""
     listed = read_xml(await read_document(request, 4 << 20, own_checksum=False), "CompleteMultipartUpload").findall(
         "Part"
     )
     if not listed:
-        raise malformed("it names no part")
+        raise malformed("no parts are listed")
     upload_id = request.query["uploadId"]
 
     async def decide(change: ObjectChange) -> Version:
@@ -118,14 +118,14 @@ async def complete_upload(request: S3Request) -> Response:
 
 
 async def abort_upload(request: S3Request) -> Response:
-    """A part that is under way is refused when it has arrived."""
+    """Handle AbortMultipartUpload. A part still in flight is rejected once it has arrived."""
     if not await request.catalog.abort_upload(request.bucket, request.key, request.query["uploadId"]):
         _existing(None)
     return request.reply(204)
 
 
 async def list_parts(request: S3Request) -> Response:
-    """By their numbers."""
+    """Handle ListParts."""
     upload, upload_id = await _find(request), request.query["uploadId"]
     marker = min(_MOST_PARTS, integer(request.query.get("part-number-marker") or "0", "part-number-marker"))
     most = min(1000, integer(request.query.get("max-parts", "1000"), "max-parts"))
@@ -154,13 +154,13 @@ async def list_parts(request: S3Request) -> Response:
 def _choose(listed: list[Element], stored: dict[int, Part], algorithm: str) -> list[Part]:
     numbers = [integer(each.findtext("PartNumber", ""), "PartNumber") for each in listed]
     if any(first >= second for first, second in pairwise(numbers)):
-        raise S3Error("InvalidPartOrder", "parts are named in the order of their numbers")
+        raise S3Error("InvalidPartOrder", "parts must be listed in ascending order")
     for number, element in zip(numbers, listed, strict=True):
         part = stored.get(number)
         if part is None or element.findtext("ETag", "").strip().strip('"') != part.etag:
             raise S3Error("InvalidPart", f"there is no part {number} with this ETag")
         if element.findtext(f"Checksum{algorithm}", part.checksum) != part.checksum:
-            raise S3Error("InvalidPart", f"part {number} has another {algorithm}")
+            raise S3Error("InvalidPart", f"part {number} does not match its {algorithm}")
         if part.blob.size < _LEAST_BYTES and number != numbers[-1]:
             raise S3Error("EntityTooSmall", f"part {number} has less than 5 MiB, and is not the last")
     return [stored[number] for number in numbers]
@@ -170,11 +170,11 @@ def _assemble(request: S3Request, upload: Upload, parts: list[Part]) -> Version:
     size, algorithm = sum(part.blob.size for part in parts), upload.draft.algorithm
     checksum = checksums.combine(algorithm, upload.checksum_type, parts)
     if checksums.algorithm_of(request.headers) not in ("", algorithm):
-        raise S3Error("InvalidRequest", "the upload was not begun with this kind of checksum")
+        raise S3Error("InvalidRequest", "the upload was not created with this checksum algorithm")
     if request.headers.get(checksums.HEADER + algorithm.lower()) not in (None, checksum, checksum.partition("-")[0]):
-        raise S3Error("BadDigest", f"the object does not have its {algorithm}")
+        raise S3Error("BadDigest", f"the object does not match its {algorithm}")
     if request.headers.get("x-amz-mp-object-size") not in (None, str(size)):
-        raise S3Error("InvalidRequest", f"the parts have {size} bytes")
+        raise S3Error("InvalidRequest", f"x-amz-mp-object-size does not match the parts' {size} bytes")
     md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts)), usedforsecurity=False).hexdigest()
     upload_id = request.query["uploadId"]
     return replace(upload.draft, size=size, etag=f"{md5}-{len(parts)}", checksum=checksum, upload_id=upload_id)

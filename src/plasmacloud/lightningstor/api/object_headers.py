@@ -1,4 +1,4 @@
-"""What is known of a version beside its bytes: from the headers of a request, and as those of an answer."""
+"""Conversion between object metadata and HTTP request and response headers."""
 
 import re
 from typing import Final
@@ -47,7 +47,7 @@ _ONLY: Final = {
 
 
 def refuse_missing(headers: dict[str, str]) -> None:
-    """Headers that ask for what is not there."""
+    """Reject headers that ask for unsupported features."""
     for name in _doubtful(*headers):
         if name not in _ONLY:
             raise not_implemented(name)
@@ -71,14 +71,14 @@ def _has_tags_or_lock(*names: str) -> bool:
 
 
 def check_header(name: str, value: str) -> str:
-    """Of one that came in a query or a form, and will be sent as a header."""
+    """Validate a header that came from a query or a form, and return its value."""
     if not _TOKEN.fullmatch(name) or _CONTROL.search(value):
-        raise S3Error("InvalidArgument", f"{name!r} cannot be a header")
+        raise S3Error("InvalidArgument", f"invalid name or value for header {name!r}")
     return value
 
 
 def draft_of(request: S3Request) -> Version:
-    """Metadata, tags and locks of a new version."""
+    """Return a draft version with the request's metadata, tags and object lock settings."""
     headers = request.headers
     kept = {name: check_header(name, headers[name]) for name in _kept(*headers)}
     if (encoding := kept.pop("content-encoding", None)) and (
@@ -86,7 +86,7 @@ def draft_of(request: S3Request) -> Version:
     ):
         kept["content-encoding"] = ",".join(encodings).strip()
     if sum(len(name) + len(value.encode()) for name, value in kept.items()) > _MOST_BYTES:
-        raise S3Error("MetadataTooLarge", f"metadata may have {_MOST_BYTES} bytes")
+        raise S3Error("MetadataTooLarge", f"metadata exceeds {_MOST_BYTES} bytes")
     if not _has_tags_or_lock(*headers):
         return Version(headers=kept)
     mode, until, hold = (headers.get(_LOCK + name, "") for name in ("mode", "retain-until-date", "legal-hold"))
@@ -97,21 +97,21 @@ def draft_of(request: S3Request) -> Version:
     if mode or until or hold:
         object_lock.require_lock(request.bucket)
         if mode not in (object_lock.MODES if until else ("",)) or hold not in ("", "ON", "OFF"):
-            raise S3Error("InvalidArgument", "a retention has a mode and a date; a legal hold is ON or OFF")
+            raise S3Error("InvalidArgument", "retention needs a mode and a date; legal hold must be ON or OFF")
     tags = check_tags(parse_qsl(tagging, keep_blank_values=True)) if tagging else {}
     return Version(headers=kept, tags=tags, lock_mode=mode, locked_until_ms=future_ms(until), legal_hold=hold)
 
 
 def future_ms(until: str) -> int:
-    """The end of a retention; 0 for none."""
-    until_ms = read_time(until, "the end of a retention") if until else 0
+    """Parse a retain-until date, which must be in the future, into milliseconds. Return 0 if it is empty."""
+    until_ms = read_time(until, "the retain-until date") if until else 0
     if until and until_ms <= now_ms():
-        raise S3Error("InvalidArgument", "the end of a retention must be in the future")
+        raise S3Error("InvalidArgument", "the retain-until date must be in the future")
     return until_ms
 
 
 def with_default_retention(bucket: Bucket, draft: Version) -> Version:
-    """The bucket's, counted from now, unless it has its own."""
+    """Apply the bucket's default retention, counted from now, unless the draft has its own."""
     if draft.lock_mode or object_lock.SETTING not in bucket.settings:
         return draft
     mode, period_ms = object_lock.read_default_retention(bucket.settings[object_lock.SETTING])
@@ -119,13 +119,13 @@ def with_default_retention(bucket: Bucket, draft: Version) -> Version:
 
 
 def version_headers(bucket: Bucket, version: Version) -> dict[str, str]:
-    """Which one it is, where there can be several."""
+    """Return the version ID and delete marker headers, where they apply."""
     headers = {"x-amz-version-id": version.id} if bucket.versioning else {}
     return headers | ({"x-amz-delete-marker": "true"} if version.marker else {})
 
 
 def written_headers(request: S3Request, version: Version) -> dict[str, str]:
-    """Of a version that was put, or is read."""
+    """Return the ETag, version and expiration headers that write and read responses share."""
     headers = {"ETag": f'"{version.etag}"'} | ({} if version.null else {"x-amz-version-id": version.id})
     if not version.replaced_ms and (due := expiry(request.bucket, request.key, version)):
         headers["x-amz-expiration"] = f'expiry-date="{http_date(due[0] // 1000)}", rule-id="{quote(due[1])}"'
@@ -133,7 +133,7 @@ def written_headers(request: S3Request, version: Version) -> dict[str, str]:
 
 
 def read_headers(request: S3Request, version: Version) -> dict[str, str]:
-    """Of a version that is read."""
+    """Return the headers of a GetObject or HeadObject response."""
     headers = {"content-type": "binary/octet-stream", **version.headers, **written_headers(request, version)}
     headers |= version_headers(request.bucket, version)
     headers |= {"Last-Modified": http_date(version.modified_ms // 1000), "Accept-Ranges": "bytes"}
@@ -146,6 +146,6 @@ def read_headers(request: S3Request, version: Version) -> dict[str, str]:
     for name in KEPT if request.query else ():
         if (value := request.query.get(f"response-{name}")) is not None:
             if request.caller is None:
-                raise S3Error("InvalidRequest", "only a signed request may choose the headers of its answer")
+                raise S3Error("InvalidRequest", "only a signed request may override response headers")
             headers[name] = check_header(name, value)
     return headers

@@ -19,7 +19,7 @@ from plasmacloud.rpc.bulk import Bytes
 
 
 def existing(bucket: Bucket, version: Version | None, version_id: str | None) -> Version:
-    """The version, if it is one that has bytes."""
+    """Return the version, or raise `S3Error` if it is missing or a delete marker."""
     if version is None:
         raise S3Error("NoSuchKey" if version_id is None else "NoSuchVersion", "there is no such object")
     if version.marker:
@@ -29,7 +29,7 @@ def existing(bucket: Bucket, version: Version | None, version_id: str | None) ->
 
 
 async def wanted_version(request: S3Request) -> Version:
-    """The one that a request is about."""
+    """Return the version that a request addresses."""
     bucket, version_id = request.bucket, request.query.get("versionId")
     client, found = request.catalog.client, request.head
     if version_id is not None:
@@ -38,7 +38,7 @@ async def wanted_version(request: S3Request) -> Version:
 
 
 async def copy_source(request: S3Request) -> tuple[str, str, Version]:
-    """Bucket, key and version, if the caller may read that and its conditions hold."""
+    """Return the bucket, key and version of a copy's source, after checking permission and preconditions."""
     path, _, query = request.headers["x-amz-copy-source"].partition("?")
     (name, key), version_id = split_path(path), dict(parse_qsl(query)).get("versionId")
     if not key:
@@ -60,12 +60,12 @@ async def copy_source(request: S3Request) -> tuple[str, str, Version]:
 
 
 async def bytes_of(request: S3Request, version: Version, start: int, end: int) -> AsyncGenerator[Bytes, None]:
-    """A stripe at a time."""
+    """Return a generator of the version's bytes from ``start`` to ``end``, one stripe at a time."""
     return request.backend.blobs.read([part.blob for part in await request.catalog.parts_of(version)], start, end)
 
 
 async def get_object(request: S3Request) -> Response:
-    """And HEAD."""
+    """Handle GetObject and HeadObject."""
     version = await wanted_version(request)
     headers = read_headers(request, version)
     if not conditions.is_modified(request.headers, version):
@@ -74,7 +74,7 @@ async def get_object(request: S3Request) -> Response:
     checksum = "" if span else version.checksum
     if "partNumber" in request.query:
         if span is not None:
-            raise S3Error("InvalidRequest", "ask for a range or for a part")
+            raise S3Error("InvalidRequest", "Range and partNumber cannot be combined")
         parts = await request.catalog.parts_of(version)
         span, checksum = _part(parts, integer(request.query["partNumber"], "partNumber", 1, 10_000))
         headers |= {"x-amz-mp-parts-count": str(len(parts))} if version.upload_id else {}
@@ -102,7 +102,7 @@ def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
 
 
 async def get_attributes(request: S3Request) -> Response:
-    """Those that are asked for."""
+    """Handle GetObjectAttributes."""
     version = await wanted_version(request)
     checksum = checksums.as_fields(version.algorithm, version.checksum.partition("-")[0])
     known = {
@@ -114,7 +114,7 @@ async def get_attributes(request: S3Request) -> Response:
     }
     asked = request.headers.get("x-amz-object-attributes", "").replace(" ", "").split(",")
     if set(asked) - known.keys():
-        raise S3Error("InvalidArgument", f"x-amz-object-attributes names some of {', '.join(known)}")
+        raise S3Error("InvalidArgument", f"x-amz-object-attributes must list some of {', '.join(known)}")
     headers = version_headers(request.bucket, version) | {
         "Last-Modified": read_headers(request, version)["Last-Modified"]
     }

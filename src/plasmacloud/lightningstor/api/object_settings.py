@@ -1,4 +1,4 @@
-"""Tags, retention and legal hold of a version that exists."""
+"""Handlers for the tags, retention and legal hold of an existing version."""
 
 from collections.abc import Callable
 
@@ -19,25 +19,25 @@ from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
 
 
 async def get_tagging(request: S3Request) -> Response:
-    """By their keys."""
+    """Handle GetObjectTagging."""
     version = await wanted_version(request)
     tags = fields(Tag=[fields(Key=key, Value=value) for key, value in version.tags.items()])
     return request.xml("Tagging", fields(TagSet=tags), headers=version_headers(request.bucket, version))
 
 
 async def put_tagging(request: S3Request) -> Response:
-    """In place of all that it has."""
+    """Handle PutObjectTagging, which replaces all tags."""
     tags = tags_in(read_xml(await read_document(request), "Tagging"))
     return await _update(request, lambda version: replace(version, tags=tags))
 
 
 async def delete_tagging(request: S3Request) -> Response:
-    """All."""
+    """Handle DeleteObjectTagging."""
     return await _update(request, lambda version: replace(version, tags={}), 204)
 
 
 async def get_retention(request: S3Request) -> Response:
-    """Also one that is over."""
+    """Handle GetObjectRetention. An expired retention is returned too."""
     require_lock(request.bucket)
     version = await wanted_version(request)
     if not version.lock_mode:
@@ -46,12 +46,12 @@ async def get_retention(request: S3Request) -> Response:
 
 
 async def put_retention(request: S3Request) -> Response:
-    """One that lasts can only be made longer."""
+    """Handle PutObjectRetention. An active retention can only be extended, unless it is bypassed."""
     require_lock(request.bucket)
     root = read_xml(await read_document(request), "Retention", "ObjectLockRetention")
     mode, until = root.findtext("Mode", ""), root.findtext("RetainUntilDate", "")
     if mode not in (MODES if until else ("",)):
-        raise malformed("a retention has a Mode and a RetainUntilDate, or neither")
+        raise malformed("Retention needs both Mode and RetainUntilDate, or neither")
     until_ms, bypass = future_ms(until), bypasses_governance(request, request.key)
 
     def retain(version: Version) -> Version:
@@ -63,7 +63,7 @@ async def put_retention(request: S3Request) -> Response:
 
 
 async def get_legal_hold(request: S3Request) -> Response:
-    """If it was ever set."""
+    """Handle GetObjectLegalHold, which fails if a hold was never set."""
     require_lock(request.bucket)
     if not (status := (await wanted_version(request)).legal_hold):
         raise S3Error("NoSuchObjectLockConfiguration", "this version has no legal hold")
@@ -71,11 +71,11 @@ async def get_legal_hold(request: S3Request) -> Response:
 
 
 async def put_legal_hold(request: S3Request) -> Response:
-    """ON or OFF."""
+    """Handle PutObjectLegalHold."""
     require_lock(request.bucket)
     status = read_xml(await read_document(request), "LegalHold", "ObjectLockLegalHold").findtext("Status", "")
     if status not in ("ON", "OFF"):
-        raise malformed("the Status is ON or OFF")
+        raise malformed("Status must be ON or OFF")
     return await _update(request, lambda version: replace(version, legal_hold=status))
 
 

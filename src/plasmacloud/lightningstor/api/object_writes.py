@@ -37,7 +37,7 @@ async def store_blob(
     data: AsyncIterator[Bytes],
     decide: Callable[[ObjectChange, Blob], Awaitable[T]],
 ) -> T:
-    """Write the bytes, then commit what refers to them. If that has certainly failed, their space is given back."""
+    """Write the data, then commit its metadata. If that definitely fails, the data is moved to the trash."""
 
     async def finish() -> T:
         blob = await writer.finish()
@@ -59,13 +59,13 @@ async def store_blob(
 
 
 async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable[T]]) -> T:
-    """What was presumed gets one transaction, and is no reason for a refusal."""
+    """Commit a change. An optimistic admission gets one attempt; if that fails, the request is admitted afresh."""
     if (presumption := request.presumption) is not None:
         untried = [presumption.mod_revisions]
 
         def decide_once(change: ObjectChange) -> Awaitable[T]:
             if not untried:
-                raise S3Error("OperationAborted", "something has changed")
+                raise S3Error("OperationAborted", "the access key, bucket or object changed concurrently")
             change.presumed = untried.pop()
             return decide(change)
 
@@ -79,7 +79,7 @@ async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable
 
 
 async def store_object(request: S3Request, draft: Version, digests: Digests, data: AsyncIterator[Bytes]) -> Version:
-    """As the newest version, if the request's conditions hold at that moment."""
+    """Store the data as the newest version, if the request's preconditions hold at commit time."""
 
     async def decide(change: ObjectChange, blob: Blob) -> Version:
         conditions.check_write(request.headers, change.head)
@@ -94,13 +94,13 @@ async def store_object(request: S3Request, draft: Version, digests: Digests, dat
 
 
 async def put_object(request: S3Request) -> Response:
-    """Or copy one."""
+    """Handle PutObject and CopyObject."""
     if "partNumber" in request.query or "versionId" in request.query:
-        raise S3Error("InvalidArgument", "a part needs its uploadId, and a version cannot be written")
+        raise S3Error("InvalidArgument", "partNumber needs an uploadId, and versionId is not allowed in PUT")
     if "x-amz-copy-source" in request.headers:
         return await _copy_object(request)
     if "content-length" not in request.headers and "transfer-encoding" not in request.headers:
-        raise S3Error("MissingContentLength", "a body needs its Content-Length")
+        raise S3Error("MissingContentLength", "the Content-Length header is required")
     digests = Digests(checksums.algorithm_of(request.headers), request.headers)
     draft = draft_of(request)
     conditions.check_write(request.headers, request.head)  # before the body is asked for
@@ -114,14 +114,14 @@ async def _copy_object(request: S3Request) -> Response:
     draft, algorithm = draft_of(request), checksums.algorithm_of(request.headers)
     metadata, tagging = (request.headers.get(f"x-amz-{name}-directive", "COPY") for name in ("metadata", "tagging"))
     if {metadata, tagging} - {"COPY", "REPLACE"}:
-        raise S3Error("InvalidArgument", "a directive is COPY or REPLACE")
+        raise S3Error("InvalidArgument", "a metadata or tagging directive must be COPY or REPLACE")
     onto_itself = (bucket, key) == (request.bucket_name, request.key) and "?" not in request.headers[
         "x-amz-copy-source"
     ]
     if onto_itself and metadata == "COPY" and not algorithm:
-        raise S3Error("InvalidRequest", "a copy onto itself must replace the metadata")
+        raise S3Error("InvalidRequest", "copying an object onto itself must replace the metadata")
     if source.size > MOST_BYTES:
-        raise S3Error("InvalidRequest", "more than 5 GiB are copied in parts")
+        raise S3Error("InvalidRequest", "an object over 5 GiB must be copied with a multipart upload")
     draft = replace(
         draft,
         headers=(source if metadata == "COPY" else draft).headers,
@@ -136,25 +136,25 @@ async def _copy_object(request: S3Request) -> Response:
 
 
 def bypasses_governance(request: S3Request, key: str) -> bool:
-    """Whether the caller asks to, and may."""
+    """Return whether the caller asks to bypass governance retention and is allowed to."""
     asked = request.headers.get("x-amz-bypass-governance-retention", "").lower() == "true"
     return asked and may(request, "BypassGovernanceRetention", request.bucket, key)
 
 
 async def delete_object(request: S3Request) -> Response:
-    """What is not there counts as deleted."""
+    """Handle DeleteObject. Deleting a missing object succeeds."""
     version = await _delete(request, request.key, request.query.get("versionId"), request.headers.get("if-match", "*"))
     return request.reply(204, None if version is None else version_headers(request.bucket, version))
 
 
 async def delete_objects(request: S3Request) -> Response:
-    """Each by itself, with an answer of its own."""
+    """Handle DeleteObjects. Each key is deleted separately and gets its own result."""
     if request.caller is None and "policy" not in request.bucket.settings:
         authorize(request, "DeleteObject", request.bucket, "")
     root = read_xml(await read_document(request, 2 << 20), "Delete")
     wanted, quiet = root.findall("Object"), root.findtext("Quiet") == "true"
     if not 0 < len(wanted) <= 1000 or not all(each.findtext("Key") for each in wanted):
-        raise malformed("it names 1 to 1000 keys")
+        raise malformed("Delete must list 1 to 1000 keys")
 
     async def one(element: Element) -> Xml:
         key, version_id = element.findtext("Key", ""), element.findtext("VersionId") or None
@@ -172,7 +172,7 @@ async def delete_objects(request: S3Request) -> Response:
 
 
 async def _delete(request: S3Request, key: str, version_id: str | None, etags: str) -> Version | None:
-    """The version that has gone, or the marker that has come."""
+    """Delete a key or version, and return the removed version or the new delete marker."""
 
     async def decide(change: ObjectChange) -> Version | None:
         version = await change.find(version_id)

@@ -1,4 +1,4 @@
-"""Uploads from a form in a browser: a signed policy says what its fields may be."""
+"""Browser form uploads (PostObject), whose fields are constrained by a signed policy."""
 
 import re
 import time
@@ -37,16 +37,16 @@ class _PostPolicy(msgspec.Struct):
 
 
 async def post_object(request: S3Request) -> Response:
-    """The fields take the place of headers."""
+    """Handle PostObject, using the form's fields as request headers."""
     kind = request.headers.get("content-type", "")
     if kind.partition(";")[0].strip().lower() != "multipart/form-data" or request.caller is not None:
-        raise S3Error("InvalidArgument", "a POST to a bucket is multipart/form-data, with its signature in the form")
+        raise S3Error("InvalidArgument", "a POST to a bucket must be multipart/form-data, signed in the form")
     request.http.ask_for_body()
     form, file = await from_stranger(_read_fields(request))
     if not form.get("key"):
         raise S3Error("InvalidArgument", "the form has no key before its file")
     form["bucket"], request.key = request.bucket_name, check_key(form["key"])
-    request.read_at_s = None  # what was read is not of this key
+    request.read_at_s = None  # the head that admission read is not this key's
     least, most = await _check_signed(request, form) if any(map(_FREE.fullmatch, form)) else (0, MOST_BYTES)
     tags = tags_in(read_xml(form["tagging"], "Tagging")) if "tagging" in form else {}
     sent = {name: request.headers.get(name, "") for name in ("referer", "user-agent")}
@@ -77,7 +77,7 @@ async def _read_fields(request: S3Request) -> tuple[dict[str, str], BodyPartRead
         while not part.at_eof() and len(value) <= left:
             value += await part.read_chunk()
         if (left := left - len(name) - len(value) - 1) < 0:
-            raise S3Error("MaxPostPreDataLengthExceededError", "the fields before the file may have 20 KiB")
+            raise S3Error("MaxPostPreDataLengthExceededError", "the fields before the file exceed 20 KiB")
         form[name] = value.decode()
     raise S3Error("InvalidArgument", "the form has no file")
 
@@ -92,10 +92,10 @@ async def _contents(file: BodyPartReader, least: int) -> AsyncIterator[bytes]:
 
 
 async def _check_signed(request: S3Request, form: dict[str, str]) -> tuple[int, int]:
-    """Makes the signer the caller. Returns the least and the most bytes of the file."""
+    """Verify the form's policy and set the request's caller. Return the minimum and maximum file size."""
     policy, signature = form.get("policy"), form.get("x-amz-signature") or form.get("signature")
     if not policy or not signature:
-        raise S3Error("InvalidArgument", "a policy and its signature belong together")
+        raise S3Error("InvalidArgument", "the form needs both a policy and a signature")
     access_key, scope = form.get("awsaccesskeyid", ""), ""
     if "x-amz-signature" in form:
         credential = form.get("x-amz-credential", "")
@@ -103,12 +103,12 @@ async def _check_signed(request: S3Request, form: dict[str, str]) -> tuple[int, 
     found = (await request.catalog.read(record := records.ACCESS_KEYS + access_key.encode())).values
     key = find_key(request, access_key, found.get(record))
     if not same(Signer(key.secret, "", scope).sign(policy) if scope else sign_version_2(key, policy), signature):
-        raise S3Error("SignatureDoesNotMatch", "the signature is not that of this policy")
+        raise S3Error("SignatureDoesNotMatch", "the policy's signature does not match")
     request.caller = key
     try:
         return _apply(msgspec.json.decode(b64decode(policy), type=_PostPolicy), form)
     except (ValueError, msgspec.MsgspecError) as error:
-        raise S3Error(_INVALID, f"the policy cannot be read: {error}") from None
+        raise S3Error(_INVALID, f"invalid policy: {error}") from None
 
 
 def _apply(policy: _PostPolicy, form: dict[str, str]) -> tuple[int, int]:
@@ -125,7 +125,7 @@ def _apply(policy: _PostPolicy, form: dict[str, str]) -> tuple[int, int]:
             sizes = integer(field, test, code=_INVALID), min(MOST_BYTES, integer(wanted, test, code=_INVALID))
             continue
         if test not in ("eq", "starts-with"):
-            raise ValueError(f"there is no condition {test}")
+            raise ValueError(f"unknown condition {test}")
         name = field.removeprefix("$").lower()
         given = form.get(name, "")
         values = given.split(",") if name == "content-type" else [given]  # browsers go by the last of a list
@@ -133,5 +133,5 @@ def _apply(policy: _PostPolicy, form: dict[str, str]) -> tuple[int, int]:
             raise S3Error("AccessDenied", f"the policy does not allow this {name}")
         uncovered.discard(name)
     if uncovered:
-        raise S3Error("AccessDenied", f"the policy says nothing of {', '.join(sorted(uncovered))}")
+        raise S3Error("AccessDenied", f"the policy has no condition for {', '.join(sorted(uncovered))}")
     return sizes

@@ -1,4 +1,4 @@
-"""One request, with all that its handler needs."""
+"""An S3 request with the state that its handler needs."""
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -20,11 +20,13 @@ T = TypeVar("T")
 _MOST_KEY_BYTES: Final = 1024
 _RECENT_S: Final = 1.0
 _ABANDONED_S: Final = 1.0
-"""One that closes only its own side still waits for the answer, and cannot be told from one that has gone."""
+"""The grace period after a client's EOF: a half-closed client still awaits its response, and looks the same as one that
+has gone.
+"""
 
 
 class S3Backend(NamedTuple):
-    """``root``: the key from the environment. ``domains``: under which buckets are hosts."""
+    """The services that handlers use. ``root`` is the key from the environment; ``domains`` are for virtual hosts."""
 
     catalog: Catalog
     blobs: Blobs
@@ -36,9 +38,9 @@ class S3Backend(NamedTuple):
 
 
 class Presumption(NamedTuple):
-    """A request was let in on records that were read before it came, and its head was not read.
+    """An optimistic admission, based on cached records and without reading the object's head.
 
-    ``admit_anew``: on a read of its own; afterwards it has no presumption.
+    ``admit_anew`` admits the request again on a fresh read, which clears its presumption.
     """
 
     mod_revisions: ModRevisions
@@ -46,10 +48,11 @@ class Presumption(NamedTuple):
 
 
 class S3Request:
-    """``headers``: by names in lower case. ``caller`` None: anonymous. ``head``: the newest version as of ``revision``;
-    its record is of ``head_revision``.
+    """One S3 request.
 
-    ``answer``: headers that the answer gets, whatever it is. ``signed``: what the chunks of a body are chained to.
+    ``headers`` has lower-case names. ``caller`` is None if anonymous. ``head`` is the newest version as of
+    ``revision``, last modified at ``head_revision``. ``answer`` holds headers for every response. ``signed`` is the
+    signer and seed signature for a chunked body.
     """
 
     def __init__(self, http: Exchange, backend: S3Backend, request_id: str) -> None:
@@ -74,7 +77,7 @@ class S3Request:
             )
 
     def read_target(self) -> None:
-        """Bucket, key and query."""
+        """Parse the bucket, key and query from the request target."""
         path, _, query = self.http.target.partition("?")
         self.bucket_name, self.key = split_path(f"/{self.host_bucket}{path}" if self.host_bucket else path)
         if not query:
@@ -82,31 +85,31 @@ class S3Request:
         pairs = [(_text(name), _text(value)) for name, value in split_query(query)]
         self.query = dict(pairs)
         if len(self.query) < len(set(pairs)):  # their order is not signed
-            raise S3Error("InvalidArgument", "a parameter is there twice")
+            raise S3Error("InvalidArgument", "a query parameter is given twice with different values")
 
     @property
     def bucket(self) -> Bucket:
-        """Raises `S3Error` if there is none."""
+        """The request's bucket. Raises `S3Error` if it does not exist."""
         if self.found_bucket is None:
             raise no_such_bucket(self.bucket_name)
         return self.found_bucket
 
     @property
     def recent_head(self) -> HeadState | None:
-        """None: it was read too long ago to be worth a try."""
+        """The object's head as admission read it, or None if that is too old to be worth trying."""
         if self.read_at_s is None or time.monotonic() - self.read_at_s > _RECENT_S:
             return None
         return HeadState(self.revision, self.head, self.head_revision)
 
     @property
     def user(self) -> str:
-        """Empty: anonymous."""
+        """The caller's user name, or "" if anonymous."""
         return "" if self.caller is None else self.caller.user
 
     def change(
         self, key: str, decide: Callable[[ObjectChange], Awaitable[T]], seen: HeadState | None = None
     ) -> Awaitable[T]:
-        """See `Catalog.change`. Not long after its client has gone: it would replace what he has written since."""
+        """Run `Catalog.change` unless the client has left, since a late commit could overwrite its newer writes."""
 
         def unless_abandoned(change: ObjectChange) -> Awaitable[T]:
             if time.monotonic() - self.http.stream.ended_s > _ABANDONED_S:
@@ -116,16 +119,16 @@ class S3Request:
         return self.catalog.change(self.bucket, key, unless_abandoned, seen)
 
     def reply(self, status: int = 200, headers: dict[str, str] | None = None, body: bytes = b"") -> Response:
-        """Any answer that is at hand."""
+        """Build a response with an in-memory body."""
         return Response(status, self.answer | (headers or {}), body)
 
     def xml(self, root: str, *content: Xml, status: int = 200, headers: dict[str, str] | None = None) -> Response:
-        """A document."""
+        """Build an XML response."""
         return self.reply(status, {"Content-Type": "application/xml", **(headers or {})}, document(root, *content))
 
 
 def split_path(raw: str) -> tuple[str, str]:
-    """Bucket and key."""
+    """Decode a path and split it into bucket and key."""
     if "%" in raw or not raw.isascii():
         raw = _text(unquote_to_bytes(raw.encode(errors="surrogateescape")))
     bucket, _, key = raw.removeprefix("/").partition("/")
@@ -133,11 +136,11 @@ def split_path(raw: str) -> tuple[str, str]:
 
 
 def check_key(key: str) -> str:
-    """Any text of up to 1024 bytes, without NUL."""
+    """Check that a key has at most 1024 bytes and no NUL, and return it."""
     if len(key.encode()) > _MOST_KEY_BYTES:
-        raise S3Error("KeyTooLongError", f"a key has up to {_MOST_KEY_BYTES} bytes")
+        raise S3Error("KeyTooLongError", f"the key is longer than {_MOST_KEY_BYTES} bytes")
     if "\0" in key:
-        raise S3Error("InvalidArgument", "a key has no NUL")
+        raise S3Error("InvalidArgument", "a key must not contain NUL")
     return key
 
 

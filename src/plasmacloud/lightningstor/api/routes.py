@@ -1,4 +1,4 @@
-"""Every operation: how it is asked for, the action that policies know it by, and who answers."""
+"""The routing table: each S3 operation's request pattern, policy action and handler."""
 
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
@@ -19,7 +19,7 @@ from plasmacloud.lightningstor.http.exchange import Response
 
 
 class S3Route(NamedTuple):
-    """``guarded`` false: only the handler knows what the action is about, and asks itself."""
+    """An operation's policy action and handler. If ``guarded`` is false, the handler does its own authorization."""
 
     action: str
     answer: Callable[[S3Request], Awaitable[Response]]
@@ -85,8 +85,11 @@ _PARAMETERS: Final = frozenset(
 
 
 def find_route(request: S3Request) -> S3Route:
-    """A parameter that is not known may name another operation: ``DELETE /bucket?something`` deletes no bucket. Only
-    who reads an object may add what he likes, as browsers do."""
+    """Return the route for a request.
+
+    An unknown parameter is rejected because it may name another operation: ``DELETE /bucket?something`` must not delete
+    the bucket. Only object reads may carry extra parameters, as browsers add them.
+    """
     method = request.http.method
     if request.key and method in ("GET", "HEAD"):
         names = [name for name in request.query if name in SUBRESOURCES]

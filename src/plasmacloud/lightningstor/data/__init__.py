@@ -1,1 +1,1 @@
-"""The bytes of objects: written, read, checked and healed."""
+"""Object data: writing, reading, scrubbing and healing."""

@@ -1,7 +1,7 @@
-"""IDs for blobs: random, but those of small blobs that are written at one time begin alike.
+"""Blob IDs. They are random, except that small blobs written at the same time share a prefix.
 
-Such a run prefers the same disks, where it shares calls and syncs, and lies on the same page of their indexes. At
-random each piece would make a page of its own dirty, which is a third of what it costs a disk.
+Such a run prefers the same disks, where it shares calls and syncs, and lands on the same index page. With fully random
+IDs each piece would dirty its own page, which is a third of its cost to a disk.
 """
 
 import random
@@ -14,19 +14,19 @@ _random: Final = random.Random()
 
 
 def random_id(epoch: int) -> bytes:
-    """See `Blob`."""
+    """Return a new blob ID: 12 random bytes followed by the epoch (see `Blob`)."""
     return _random.randbytes(12) + epoch.to_bytes(4)
 
 
 class IdRuns:
-    """Of one server."""
+    """Assigns shared ID prefixes to one server's small blobs."""
 
     def __init__(self) -> None:
         self._beginning = b""
         self._blobs_left = self._bytes_left = 0
 
     def join(self, blob_id: bytes, size: int, *, alone: bool) -> bytes:
-        """The ID to use in place of a random one. ``alone``: nothing else is being written."""
+        """Return the ID with the current run's prefix. ``alone`` (no concurrent writes) starts a new run."""
         if alone or not self._blobs_left or size > self._bytes_left:
             self._beginning, self._blobs_left, self._bytes_left = blob_id[:4], _RUN_BLOBS, _RUN_BYTES
         self._blobs_left -= 1

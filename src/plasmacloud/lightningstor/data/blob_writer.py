@@ -1,4 +1,4 @@
-"""Cuts one blob into stripes as its bytes come. One stripe is on its way to the disks while the next one fills."""
+"""Splits an incoming blob into stripes. One stripe is written to the disks while the next one fills."""
 
 import asyncio
 from typing import Final
@@ -12,11 +12,11 @@ from plasmacloud.lightningstor.records import Blob
 from plasmacloud.rpc.bulk import Bytes
 
 _MOST_HELD: Final = 1024
-"""Who sends byte by byte costs no more memory for that."""
+"""More buffered pieces than this are joined, which bounds the overhead of tiny writes."""
 
 
 class BlobWriter:
-    """Raises `S3Error`. ``id``: may change until something is written."""
+    """Writes one blob. Its ``id`` may change until the first stripe is written. Raises `S3Error`."""
 
     def __init__(self, stripes: StripeWriter, runs: IdRuns, layout: DiskLayout) -> None:
         self.id = random_id(layout.epoch)
@@ -30,11 +30,11 @@ class BlobWriter:
 
     @property
     def is_small(self) -> bool:
-        """So far: it gains by being written with others."""
+        """Whether the blob is so far small enough to benefit from batching with others."""
         return self._written_bytes + self._held_bytes < CODED_FROM_BYTES
 
     def add(self, piece: Bytes) -> bool:
-        """Whether it is time for `write_stripes`."""
+        """Buffer a piece, and return whether `write_stripes` should be called."""
         self._held.append(piece)
         self._held_bytes += len(piece)
         if len(self._held) > _MOST_HELD:
@@ -42,7 +42,7 @@ class BlobWriter:
         return self._held_bytes >= STRIPE_BYTES
 
     async def write_stripes(self) -> None:
-        """Those that are full."""
+        """Write all full stripes."""
         while self._held_bytes >= STRIPE_BYTES:
             last = memoryview(self._held.pop())
             self._held_bytes -= STRIPE_BYTES
@@ -51,7 +51,10 @@ class BlobWriter:
             await self._write(parts, STRIPE_BYTES)
 
     async def finish(self) -> Blob:
-        """Returns when it survives the loss of any machine: a majority of its copies, or five shards, are on disk."""
+        """Write the rest, and return once a majority of copies or five shards are on disk.
+
+        The blob then survives the loss of any one machine.
+        """
         if self._held_bytes:
             await self._write(self._held, self._held_bytes)
         if self._durable is not None and (error := await self._durable):
@@ -59,7 +62,7 @@ class BlobWriter:
         return Blob(self.id, self._written_bytes, self._coded)
 
     async def _write(self, parts: list[Bytes], length: int) -> None:
-        """Empties the list."""
+        """Wait for the previous stripe, then start writing this one. Clears ``parts``."""
         if self._durable is not None:
             if error := await self._durable:
                 raise error

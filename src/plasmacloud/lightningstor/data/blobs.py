@@ -19,12 +19,12 @@ from plasmacloud.lightningstor.records import Blob, ObjectDisk
 from plasmacloud.rpc.bulk import Bytes
 
 _HEDGE_S: Final = 0.25
-"""After so long one more disk is asked."""
+"""The hedging delay, after which a read also asks one more disk."""
 _DEADLINE_S: Final = 40.0
 
 
 class Blobs:
-    """Raises `S3Error`."""
+    """Reads and writes blobs across the cluster's disks. Raises `S3Error`."""
 
     def __init__(self, peers: DiskPeers, copies: int) -> None:
         self.copies = copies
@@ -34,15 +34,15 @@ class Blobs:
         peers.rebuild = self._rebuild
 
     def begin(self) -> BlobWriter:
-        """A new one."""
+        """Return a writer for a new blob."""
         return BlobWriter(self.writer, self._runs, self._peers.layout)
 
     def has_machines(self) -> bool:
-        """Whether as many are there as a write needs."""
+        """Return whether enough servers are online for a write."""
         return len(self._peers.layout.servers) > self.copies // 2
 
     async def read(self, blobs: Iterable[Blob], start: int, end: int) -> AsyncGenerator[Bytes, None]:
-        """These bytes of all of them, one behind the other."""
+        """Yield the bytes from ``start`` to ``end`` of the concatenated blobs."""
         for blob in blobs:
             for number in range(max(0, start) // STRIPE_BYTES, -(-min(end, blob.size) // STRIPE_BYTES)):
                 if start < blob.size:
@@ -52,7 +52,7 @@ class Blobs:
             start, end = start - blob.size, end - blob.size
 
     async def read_stripe(self, blob: Blob, number: int) -> Bytes:
-        """All of one."""
+        """Read one whole stripe, from a local disk if possible."""
         name = stripe_name(blob.id, number)
         own = None if blob.coded else self._own_holder(name)
         if own is not None and (copy := await own.get_quickly(name + b"\0", _HEDGE_S)) is not None:
@@ -60,7 +60,7 @@ class Blobs:
         return await self._search(name, blob.coded, own_first=True)
 
     def _own_holder(self, name: bytes) -> LocalDisk | None:
-        """The disk here that should have a copy."""
+        """Return the local disk that should hold a copy of the stripe, if any."""
         local = self._peers.local
         if len(local) == 1 and len(self._peers.layout.servers) <= self.copies:
             return next(iter(local.values()))
@@ -75,10 +75,10 @@ class Blobs:
                     await self._collect(name, self._likely_holders(name, coded, own_first=own_first), needed, found)
             if len(found) >= needed:
                 return stripes.decode(found.values()) if coded else found[name + b"\0"]
-        raise S3Error("ServiceUnavailable", "too many disks that have this object are away or damaged")
+        raise S3Error("ServiceUnavailable", "too many disks that hold this object are offline or damaged")
 
     def _likely_holders(self, name: bytes, coded: bool, *, own_first: bool) -> list[ObjectDisk]:
-        """All disks that are there: first those that should have a piece."""
+        """Return all online disks, starting with those that should hold a piece of the stripe."""
         layout = self._peers.layout
         there = [disk for disk in layout.ranking(name) if disk.id in layout.free_bytes or disk.id in self._peers.local]
         likely = {disk.id for disk in one_of_each_server(there)[: SHARDS if coded else self.copies]}

@@ -1,6 +1,7 @@
-"""Pieces of up to a stripe, past the page cache where the file system allows that (``man 2 open``, O_DIRECT).
+"""Direct I/O for pieces of up to one stripe, where the file system allows it (``man 2 open``, O_DIRECT).
 
-That costs less than filling the cache, leaves it to guests, and lets a scrub see the disk itself. Raises `OSError`.
+It is cheaper than filling the page cache, leaves the cache to guests, and lets a scrub read the disk itself. All
+functions raise `OSError`.
 """
 
 import errno
@@ -13,7 +14,7 @@ from plasmacloud.base.memory.aligned import BLOCK_BYTES, huge_pages, is_aligned,
 from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
 
 _MOST_VECTORS = 512
-"""Linux takes 1024 (``man 2 writev``)."""
+"""A safe margin below Linux's limit of 1024 (``man 2 writev``)."""
 
 
 class _Aligned(threading.local):
@@ -25,7 +26,7 @@ _own = _Aligned()
 
 
 def write_direct(descriptor: int, start: int, pieces: Sequence[bytes | memoryview]) -> None:
-    """One behind the other, each `padded` with zeros. Of one that is aligned only a last, partial block is copied."""
+    """Write pieces consecutively, each zero-`padded`. For an aligned piece, only a partial last block is copied."""
     buffer, used, vectors = _own.buffer, 0, list[memoryview]()
     for data in pieces:
         piece = memoryview(data)
@@ -41,7 +42,7 @@ def write_direct(descriptor: int, start: int, pieces: Sequence[bytes | memoryvie
 
 
 def read_direct(path: str, start: int = 0, length: int = STRIPE_BYTES) -> bytes:
-    """Fewer bytes where the file ends."""
+    """Read ``length`` bytes at ``start``, or fewer at the end of the file."""
     descriptor, buffer = os.open(path, os.O_RDONLY), _own.buffer[: padded(length)]
     try:
         return bytes(buffer[: min(length, _directly(descriptor, lambda: os.preadv(descriptor, [buffer], start)))])

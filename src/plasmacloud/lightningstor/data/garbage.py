@@ -1,4 +1,4 @@
-"""Gives back the space of what was deleted, once those who were reading it have had their time."""
+"""Garbage collection of deleted blobs, after a grace period for reads in progress."""
 
 import asyncio
 import contextlib
@@ -13,12 +13,15 @@ from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
 from plasmacloud.lightningstor.records import BLOBS, EPOCH, MANIFESTS, TRASH, BlobEpoch, ObjectDisk, Trash, now_ms
 
 _EPOCH_MS: Final = 12 * 3_600_000
-"""A body may take so long to arrive. A clock that jumps fails uploads, and loses nothing."""
+"""The length of an epoch, and so the time allowed for an upload. A clock jump fails uploads but loses no data."""
 _PAGE: Final = 100
 
 
 async def empty_trash(client: Client, peers: DiskPeers, after_s: float) -> None:
-    """Can be cut off anywhere, and repeated by anybody. What a disk misses, the healer finds as orphans."""
+    """Delete blobs that have been in the trash for ``after_s`` seconds.
+
+    Any server may interrupt or repeat this. Pieces that a disk misses are later removed by the healer as orphans.
+    """
     end = TRASH + max(0, now_ms() - int(after_s * 1000)).to_bytes(8)
     while found := (await client.get(TRASH, range_end=end, limit=_PAGE)).kvs:
         trash = [msgspec.msgpack.decode(kv.value, type=Trash) for kv in found]
@@ -31,7 +34,7 @@ async def empty_trash(client: Client, peers: DiskPeers, after_s: float) -> None:
 
 
 async def advance_epoch(client: Client) -> None:
-    """If it is time."""
+    """Start the next blob epoch if the current one is old enough."""
     for kv in await client.get(EPOCH):
         epoch = records.decode_epoch(kv.value)
         if abs(now_ms() - epoch.since_ms) > _EPOCH_MS:

@@ -1,7 +1,8 @@
-"""The leader goes over all blobs, a page at a time, and compares what should be there with what the disks have.
+"""The healer: the leader scans all blobs page by page, and compares the expected pieces with those on the disks.
 
-It only gives orders: each disk fetches what it lacks. Before a surplus piece goes, the disks of a complete set vouch
-for theirs and from then on refuse earlier healers; so one that was frozen cannot remove what its successor relies on.
+It only coordinates: each disk fetches what it lacks. Before a surplus piece is removed, the disks of a complete set
+confirm their pieces and from then on reject earlier healers, so a frozen healer cannot remove what its successor relies
+on.
 """
 
 import asyncio
@@ -36,15 +37,15 @@ from plasmacloud.lightningstor.records import BLOBS, Blob, Healing, HealTally, n
 _END: Final = b"\xff" * (BLOB_ID_BYTES + 1)
 _PAGE_BLOBS: Final = 500
 _PAGE_PIECES: Final = 20_000
-"""More than one blob can have on a disk."""
+"""The page size for a disk's piece names, which is more than one blob can have on a disk."""
 _AT_ONCE: Final = 64
-"""Small pieces share their syncs; large ones are held back by the rate."""
+"""The number of workers. Small pieces share their syncs; large ones are limited by the rate."""
 
 log = get_logger("s3")
 
 
 class _Condition(Enum):
-    """Of a stripe."""
+    """The health of a stripe."""
 
     WHOLE = auto()
     DEGRADED = auto()
@@ -53,7 +54,7 @@ class _Condition(Enum):
 
 
 class Healer:
-    """For one leadership. ``grace_s``: how long a disk may be away before others take its place."""
+    """The healer for one term of leadership. ``grace_s`` is how long a disk may be offline before it is replaced."""
 
     def __init__(
         self, client: Client, leadership: Leadership, peers: DiskPeers, *, copies: int, grace_s: float, bytes_per_s: int
@@ -70,7 +71,7 @@ class Healer:
         self._needed: set[str] = set()  # disks that this pass has not shown to be dispensable
 
     async def step(self) -> None:
-        """A pass, if there is a reason for one. Raises `ClientError`."""
+        """Run a healing pass if one is due. Raises `ClientError`."""
         layout, began_s = self._peers.layout, time.monotonic()
         has_room = {disk: free > 0 for disk, free in layout.free_bytes.items()}
         disks, order = (layout.disks, has_room, self._awaited(layout)), layout.changed_at(records.HEAL_WANTED)
@@ -90,7 +91,12 @@ class Healer:
         await self._publish(None)
         self._pace.passed(disks, order, began_s, time.monotonic(), complete=not (troubles or self._needed))
         if tally.copied_bytes or tally.unreadable:
-            log.info("healed", copied_bytes=tally.copied_bytes, degraded=tally.degraded, unreadable=tally.unreadable)
+            log.info(
+                "heal pass finished",
+                copied_bytes=tally.copied_bytes,
+                degraded=tally.degraded,
+                unreadable=tally.unreadable,
+            )
 
     def _awaited(self, layout: DiskLayout) -> set[str]:
         now_s = time.monotonic()
@@ -99,22 +105,22 @@ class Healer:
         return {disk for disk in away if now_s - self._seen_s.setdefault(disk, now_s) < self._grace_s}
 
     async def _publish(self, running: HealTally | None) -> int:
-        """Returns a revision that no other healer has, and that is above those of all before."""
+        """Publish the progress, and return its revision, which is higher than that of any earlier healer."""
         record = msgspec.json.encode(Healing(copies=self._copies, running=running, last=self._last))
         done = await self._client.txn(Txn().when(self._leadership.fence).then(put(records.HEALING, record)))
         if not done.succeeded:
-            raise LeadershipLost("another server heals now")
+            raise LeadershipLost("another server has taken over healing")
         return done.header.revision
 
     async def _heal_page(self, start: bytes, tally: HealTally) -> bytes:
-        """Returns where the next one begins."""
-        layout = self._peers.layout  # before the blobs: what its epoch rules out cannot come behind them
+        """Heal one page of blobs, and return the start of the next."""
+        layout = self._peers.layout  # read before the blobs, so none that its epoch rules out can commit later
         page = await self._client.get(BLOBS + start, range_end=BLOBS + _END, limit=_PAGE_BLOBS)
         blobs = [records.decode_blob(kv.value) for kv in page.kvs]
         end, held, free_bytes = await self._inventory(layout, start, blobs[-1].id if page.more else _END)
         awaited = self._awaited(layout) | (layout.free_bytes.keys() - free_bytes.keys())
         stripes = ((blob, number) for blob in blobs if blob.id < end for number in range(count_stripes(blob)))
-        idle: dict[object, _Condition] = {}  # of stripes that have needed nothing: most others lie just as they do
+        idle: dict[object, _Condition] = {}  # cache of placements that needed no repair; most stripes share one
 
         async def work() -> None:
             for blob, number in stripes:
@@ -145,7 +151,7 @@ class Healer:
     async def _inventory(
         self, layout: DiskLayout, start: bytes, end: bytes
     ) -> tuple[bytes, dict[bytes, list[Holding]], dict[str, int]]:
-        """How far it goes, who holds each stripe, and the free bytes of the disks that have answered."""
+        """Return the end of the range covered, each stripe's holders, and the free bytes of the disks that answered."""
         held: dict[bytes, list[Holding]] = defaultdict(list)
         ends, answered = [end], {}
 
@@ -187,7 +193,7 @@ class Healer:
         return _Condition.WHOLE
 
     async def _exists(self, blob: Blob) -> bool:
-        """It may have been deleted since its page was read."""
+        """Return whether the blob still exists; it may have been deleted since its page was read."""
         with contextlib.suppress(PlasmaError):
             return bool((await self._client.get(BLOBS + blob.id)).kvs)
         return True
@@ -201,8 +207,10 @@ class Healer:
             have.remove((disk, shard))
 
     async def _remove_orphans(self, layout: DiskLayout, orphans: dict[bytes, list[Holding]]) -> None:
-        """Stripes without a record, if they are too old to get one. Younger ones may be of an upload under way: those
-        on a disk that leaves get another home."""
+        """Remove stripes that have no blob record and are too old to get one.
+
+        Younger ones may belong to an upload in progress; those on a leaving disk are copied elsewhere.
+        """
         oldest = layout.epoch - 1
         garbage = defaultdict(list)
         for name, have in orphans.items():
@@ -216,7 +224,7 @@ class Healer:
                 await self._peers.ask(disk, DiskCall.REMOVE, names, None)
 
     async def _rescue(self, layout: DiskLayout, name: bytes, holding: Holding, have: list[Holding]) -> bool:
-        """Whether the piece is elsewhere now, or every server has one already."""
+        """Copy a piece off a leaving disk. Return whether it is safe elsewhere, or every server has one already."""
         source, shard = holding
         taken = {disk.server for disk, _ in have if not disk.leaving}
         target = next((disk for disk in layout.writable(name) if disk.server not in taken), None)
@@ -231,10 +239,10 @@ class Healer:
         return False
 
     async def _forget_leavers(self, layout: DiskLayout) -> None:
-        """Those that were leaving all through a pass which has found everything complete without them."""
+        """Unregister disks that were leaving throughout a pass that found everything complete without them."""
         for disk in layout.disks.values():
             if disk.leaving and disk.id not in self._needed:
                 key = records.DISKS + disk.id
                 unchanged = mod_revision(key) == layout.changed_at(key)
                 await self._client.txn(Txn().when(self._leadership.fence, unchanged).then(delete(key)))
-                log.info("a disk can be taken out", server=disk.server, path=disk.path)
+                log.info("disk is drained and can be taken out", server=disk.server, path=disk.path)

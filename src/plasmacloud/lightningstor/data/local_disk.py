@@ -1,4 +1,4 @@
-"""One disk of this server, off the event loop: a slow one holds up nothing else, and one that fails is used no more."""
+"""Async access to one local disk. A slow disk delays nothing else, and a failed one is taken out of service."""
 
 import asyncio
 import contextlib
@@ -22,9 +22,10 @@ log = get_logger("s3")
 
 
 class LocalDisk:
-    """Everything raises `StorageError`. ``problem``: why it has failed. ``damaged``: pieces found so, and removed.
+    """One local disk. Its methods raise `StorageError`.
 
-    ``fence``: a healer that has looked at the store before this revision removes nothing here.
+    ``problem`` says why it has failed. ``damaged`` counts the corrupt pieces found and removed. ``fence`` is a store
+    revision: a healer with an older one may not remove pieces here.
     """
 
     def __init__(self, files: PieceFiles, fence: int) -> None:
@@ -42,12 +43,12 @@ class LocalDisk:
         self._quick_reads = Batcher[bytes, Bytes | None](self._read_named, 64)
 
     async def put(self, pieces: list[NewPiece]) -> None:
-        """Up to 64. They are on the disk when this returns."""
+        """Durably write up to 64 pieces."""
         lengths = [len(data) for _, _, data in pieces]
         if (length := sum(lengths)) > self.free_bytes:
             raise StorageError(f"{self.path} is full")
         if self._unwritten_bytes > _UNWRITTEN_BYTES:
-            raise StorageError(f"{self.path} does not keep up")
+            raise StorageError(f"{self.path} cannot keep up with writes")
         self.free_bytes -= length
         self._unwritten_bytes += length
         try:
@@ -56,7 +57,7 @@ class LocalDisk:
             self._unwritten_bytes -= length
 
     async def get(self, prefix: bytes) -> list[tuple[bytes, int, Bytes]]:
-        """Name, checksum and bytes of the whole pieces whose names begin so."""
+        """Return the name, checksum and data of each intact piece whose name starts with ``prefix``."""
         found = await self._reads.submit(prefix)
         if any(piece.data is None for piece in found):
             async with self._healing:
@@ -64,7 +65,7 @@ class LocalDisk:
         return [(name, checksum, data) for name, checksum, data in found if data is not None]
 
     async def get_quickly(self, name: bytes, within_s: float) -> Bytes | None:
-        """The bytes of one piece. None: it is missing, damaged or late, or the disk fails; `get` deals with that."""
+        """Return one piece's data, or None if it is missing, damaged, late or unreadable; `get` handles those cases."""
         reading = self._quick_reads.submit(name)
         timer = reading.get_loop().call_later(within_s, _give_up, reading)
         try:
@@ -75,43 +76,43 @@ class LocalDisk:
             timer.cancel()
 
     async def names(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
-        """Of its pieces, in order."""
+        """Return up to ``limit`` piece names in [start, end), in order."""
         return await self._on(self._reader, self._files.names, start, end, limit)
 
     async def vouch(self, name: bytes, fence: int) -> bool:
-        """Whether the piece is whole. If so, no earlier healer can remove it any more."""
+        """Return whether the piece is intact, and stop healers older than ``fence`` from removing pieces."""
         async with self._healing:
             self._fence = max(self._fence, fence)
         return bool(await self.get(name))
 
     async def remove(self, prefixes: list[bytes], fence: int | None) -> None:
-        """``fence`` None: they are garbage, which needs none."""
+        """Remove the pieces with these name prefixes. ``fence`` is None for garbage, which needs no fencing."""
         async with self._healing:
             if fence is not None and fence < self._fence:
-                raise StorageError("a later healer has been here")
+                raise StorageError("removal refused: a newer healer has fenced this disk")
             await self._on(self._writer, self._files.remove, prefixes)
 
     async def remove_strays(self) -> None:
-        """What crashes have left."""
+        """Free the files and pack space that crashes have left unreferenced."""
         for first in range(256):
             await self._on(self._reader, self._files.remove_strays, first)
         for pack in await self._on(self._others, self._files.packs):
             await self._on(self._writer, self._files.sweep, pack)
 
     async def measure(self) -> None:
-        """Look how much is free, and whether the directory is still there."""
+        """Update the size and free space, which also detects a missing directory."""
         with contextlib.suppress(StorageError):
             self.size_bytes, self.free_bytes = await self._on(self._others, self._files.space)
 
     def close(self) -> None:
-        """After what is at work."""
-        self.problem = self.problem or "it is closed"
+        """Close the disk after the work in progress has finished."""
+        self.problem = self.problem or "the disk is closed"
         for threads in (self._writer, self._reader, self._others):
             threads.shutdown()
         self._files.close()
 
     async def _remove_damaged(self, prefix: bytes) -> None:
-        """Read again: it may have been removed, or healed, at that moment."""
+        """Remove damaged pieces. They are read again first, since they may just have been removed or healed."""
         for piece in await self._reads.submit(prefix):
             if piece.data is None:
                 log.error("a piece is damaged; it will be healed", disk=str(self.path), piece=piece.name.hex())
@@ -135,9 +136,9 @@ class LocalDisk:
             return await asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
         except (OSError, sqlite3.Error) as error:
             full = getattr(error, "sqlite_errorcode", 0) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
-            if not full and getattr(error, "errno", 0) not in _PASSING:  # after a failed sync the cache lies
+            if not full and getattr(error, "errno", 0) not in _PASSING:  # after a failed sync the cache is unreliable
                 self.problem = str(error)
-                log.error("a disk has failed, and is used no more", disk=str(self.path), problem=self.problem)
+                log.error("disk failed and was taken out of service", disk=str(self.path), problem=self.problem)
             raise StorageError(f"{self.path}: {error}") from error
 
 

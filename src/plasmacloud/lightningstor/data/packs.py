@@ -1,8 +1,7 @@
-"""Files that many pieces share, and with them their syncs. Blocking; raises `OSError`.
+"""Pack files, in which many pieces share one file and its syncs. All calls block and raise `OSError`.
 
-A pack only grows, and only in the run of the server that has made it: no place is written twice. What is deleted
-becomes a hole, so nothing has to be compacted; on a file system without holes its space comes back with that of the
-whole pack.
+A pack is append-only, and is written only by the server process that created it, so no offset is written twice. Deleted
+pieces become holes, so no compaction is needed. Without hole support, space returns when the whole pack is removed.
 """
 
 import contextlib
@@ -25,7 +24,7 @@ _NAME: Final = re.compile("[0-3][0-9a-f]{15}")
 
 
 class PackPlace(NamedTuple):
-    """Of one piece."""
+    """The location of one piece in a pack."""
 
     pack: int
     start: int
@@ -33,7 +32,7 @@ class PackPlace(NamedTuple):
 
 
 class Packs:
-    """For one thread; any may `read`."""
+    """The pack files of one disk. Only one thread may modify them; any may `read`."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(mode=0o700, exist_ok=True)
@@ -42,7 +41,7 @@ class Packs:
         self._end = 0
 
     def append(self, pieces: Sequence[Bytes]) -> list[PackPlace]:
-        """Durably."""
+        """Durably append pieces, and return their locations."""
         try:
             if self._open < 0 or self._end >= PACK_BYTES or not os.fstat(self._descriptor).st_nlink:
                 self._begin()
@@ -60,11 +59,11 @@ class Packs:
         return places
 
     def read(self, place: PackPlace) -> bytes:
-        """Whatever is there."""
+        """Read the bytes at a location, without verifying them."""
         return read_direct(self._path(place.pack), place.start, place.length)
 
     def free(self, place: PackPlace) -> None:
-        """Its space, if that can be done now."""
+        """Free a piece's space by punching a hole, if that is possible now."""
         try:
             with open(self._path(place.pack), "r+b", buffering=0) as file:
                 punch_hole(file.fileno(), place.start, padded(place.length))
@@ -73,7 +72,7 @@ class Packs:
                 raise
 
     def keep_only(self, pack: int, places: Iterable[PackPlace]) -> None:
-        """Frees all between and behind these, which are in order."""
+        """Free all space in a pack except ``places``, which must be sorted."""
         with contextlib.suppress(FileNotFoundError):
             end = 0
             for _, start, length in (*places, (pack, Path(self._path(pack)).stat().st_size, 0)):
@@ -82,23 +81,23 @@ class Packs:
                 end = start + padded(length)
 
     def remove(self, pack: int) -> None:
-        """All of it."""
+        """Delete a pack file."""
         if pack == self._open:
             self.close()
         Path(self._path(pack)).unlink(missing_ok=True)
 
     def numbers(self) -> list[int]:
-        """Of all that there are."""
+        """Return the numbers of all packs."""
         return [int(file.name, 16) for file in self._directory.iterdir() if _NAME.fullmatch(file.name)]
 
     def changed_s(self, pack: int) -> float:
-        """When it was last; 0 if it is gone."""
+        """Return a pack's modification time, or 0 if it is gone."""
         with contextlib.suppress(FileNotFoundError):
             return Path(self._path(pack)).stat().st_mtime
         return 0
 
     def close(self) -> None:
-        """The next piece begins a new one."""
+        """Close the current pack, so that the next append starts a new one."""
         descriptor, self._descriptor, self._open = self._descriptor, -1, -1
         if descriptor >= 0:
             os.close(descriptor)

@@ -1,4 +1,4 @@
-"""The disks of all servers, asked alike whether they are here or elsewhere."""
+"""Uniform access to the disks of all servers, local or remote."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -24,7 +24,7 @@ _unpack: Final = msgspec.msgpack.Decoder().decode
 
 
 class DiskCall(IntEnum):
-    """The head of a call is an array: the disk's ID, and these arguments."""
+    """The disk RPC methods. A call's header is an array of the disk's ID and the arguments listed here."""
 
     PUT = 1  # name, checksum; the body is the piece
     GET = 2  # stripe -> name, checksum and length of each piece; the body has one after the other
@@ -36,10 +36,10 @@ class DiskCall(IntEnum):
 
 
 class DiskPeers:
-    """Everything raises `PlasmaError`. ``memory``: for large pieces on their way to a disk."""
+    """Sends and serves disk calls, which raise `PlasmaError`. ``memory`` provides buffers for large pieces."""
 
     rebuild: Callable[[bytes, bool], Awaitable[Bytes]]
-    """Makes a piece from the others of its stripe."""
+    """A callback that reconstructs a piece from the others of its stripe."""
 
     def __init__(self, local: Mapping[str, LocalDisk], mirror: Mirror, secret: bytes, tls: ClientTls | None) -> None:
         self.local = local
@@ -52,19 +52,19 @@ class DiskPeers:
 
     @property
     def layout(self) -> DiskLayout:
-        """As the store has it now."""
+        """The current disk layout, from the store's mirror."""
         if self._layout.view is not self._mirror.view:
             self._layout = DiskLayout(self._mirror.view, self._layout)
         return self._layout
 
     async def ask(self, disk: ObjectDisk, method: DiskCall, *arguments: object, body: Bytes = b"") -> tuple[Any, Bytes]:
-        """The result, and the body of the answer."""
+        """Call a disk, and return the result and the response body."""
         if disk.id in self.local:
             return await self._do(self.local[disk.id], method, arguments, body)
         return await self._call(disk, method, arguments, body)
 
     async def put(self, disk: ObjectDisk, pieces: list[NewPiece]) -> None:
-        """Up to 64. After an error some of them may be there."""
+        """Write up to 64 pieces to a disk. After an error, some of them may have been written."""
         if disk.id in self.local:
             await self.local[disk.id].put(pieces)
         elif self._server_of(disk).last_call >= DiskCall.PUT_MANY:
@@ -74,27 +74,27 @@ class DiskPeers:
             await asyncio.gather(*(self._call(disk, DiskCall.PUT, head, data) for *head, data in pieces))
 
     async def answer(self, method: int, head: Bytes, body: Bytes) -> Message:
-        """What another server asks."""
+        """Serve a disk call from another server."""
         disk, *arguments = _unpack(head)
         if disk not in self.local:
-            raise StorageError(f"the disk {disk} is not here")
+            raise StorageError(f"disk {disk} is not on this server")
         result, body = await self._do(self.local[disk], method, arguments, body)
         return pack(result), body
 
     def close(self) -> None:
-        """All connections."""
+        """Close all connections."""
         for channel in self._channels.values():
             channel.close()
 
     def _server_of(self, disk: ObjectDisk) -> ObjectServer:
         if (server := self.layout.servers.get(disk.server)) is None:
-            raise BulkFailed(f"{disk.server} is away")
+            raise BulkFailed(f"{disk.server} is offline")
         return server
 
     async def _call(
         self, disk: ObjectDisk, method: DiskCall, arguments: Iterable[object], *body: Bytes
     ) -> tuple[Any, Bytes]:
-        """Large pieces have a connection of their own: on a narrow line they would hold up everything behind them."""
+        """Call a remote disk. Large pieces use a separate connection, so that they do not block small calls."""
         lane = self._server_of(disk).peer, any(len(each) > SMALL_BYTES for each in body)
         if lane not in self._channels:
             self._channels[lane] = BulkChannel(parse_address(lane[0]), self._secret, self._tls)
@@ -131,6 +131,6 @@ def _arrived(heads: Iterable[tuple[bytes, int, int]], body: Bytes) -> list[NewPi
     for name, checksum, length in heads:
         data, at = body[at : at + length], at + length
         if piece_checksum(name, data) != checksum:
-            raise StorageError("a piece was damaged on its way")
+            raise StorageError("a piece was damaged in transit")
         pieces.append((name, checksum, data))
     return pieces

@@ -1,11 +1,11 @@
-"""The pieces in one directory. Blocking; raises `OSError` and `sqlite3.Error`.
+"""The on-disk format of one data directory. All calls block, and raise `OSError` and `sqlite3.Error`.
 
 ::
 
     disk.json      format, the disk's ID, and the installation that it belongs to
-    pieces.db      SQLite: name and checksum of every piece, and the bytes of small ones, which so share their syncs
-    packs/NUMBER   the bytes of the others, durable before the row that has their place
-    large/XX/NAME  the same as format 1 has written them, a file each; they stay, and their rows have no place
+    pieces.db      SQLite: name and checksum of every piece, and the bytes of small ones, which thus share syncs
+    packs/NUMBER   the bytes of the others, durable before the row that locates them
+    large/XX/NAME  large pieces written by format 1, one file each; still read, and their rows have no location
 """
 
 import contextlib
@@ -45,11 +45,11 @@ _ADD_PLACES: Final = """
 
 
 NewPiece = tuple[bytes, int, Bytes]
-"""Name, checksum and bytes."""
+"""A piece to write: its name, checksum and data."""
 
 
 class DiskLabel(msgspec.Struct, frozen=True):
-    """Who a directory is, wherever it is mounted."""
+    """The identity of a data directory, independent of where it is mounted."""
 
     format: int
     id: str
@@ -57,7 +57,7 @@ class DiskLabel(msgspec.Struct, frozen=True):
 
 
 class Piece(NamedTuple):
-    """``data`` None: it is damaged."""
+    """A piece as read from disk. ``data`` is None if it is damaged."""
 
     name: bytes
     checksum: int
@@ -65,7 +65,7 @@ class Piece(NamedTuple):
 
 
 class PieceFiles:
-    """One thread may write and remove while another reads. Opening raises `ConfigError`, too."""
+    """The pieces in one directory. One thread may write while another reads. Opening can raise `ConfigError`."""
 
     def __init__(self, path: Path, installation: str) -> None:
         self.path = path
@@ -95,7 +95,7 @@ class PieceFiles:
             self.close = opened.pop_all().close
 
     def write(self, pieces: list[NewPiece]) -> None:
-        """With one sync, or two if some are large."""
+        """Durably write pieces with one sync, or two if some are large."""
         large = [data for _, _, data in pieces if len(data) > SMALL_BYTES]
         places, values = iter(self._packs.append(large) if large else ()), list[object]()
         for name, checksum, data in pieces:
@@ -104,7 +104,7 @@ class PieceFiles:
             self._writing.execute(f"REPLACE INTO pieces VALUES {','.join(['(?,?,?,?,?,?)'] * len(pieces))}", values)
 
     def remove(self, prefixes: Iterable[bytes]) -> None:
-        """All pieces whose names begin so. Their bytes first: that makes room on a full disk."""
+        """Remove all pieces with these name prefixes. Data is freed before rows, so that this works on a full disk."""
         where, packs = "FROM pieces WHERE name BETWEEN ? AND ?", set()
         large = f"SELECT name, pack, start, length {where} AND data IS NULL"
         with self._writing:
@@ -121,22 +121,22 @@ class PieceFiles:
                     self._packs.remove(pack)
 
     def read(self, prefix: bytes) -> list[Piece]:
-        """The pieces whose names begin so; one that is damaged has no data."""
+        """Return the pieces whose names start with ``prefix``, including damaged ones."""
         query = f"{_SELECT} name BETWEEN ? AND ?"
         return [self._checked(*row) for row in self._reading.execute(query, (prefix, prefix + _BEHIND)).fetchall()]
 
     def read_named(self, names: list[bytes]) -> list[Bytes | None]:
-        """The bytes of each; None: it is missing or damaged."""
+        """Return the data of each named piece, or None where it is missing or damaged."""
         rows = self._reading.execute(f"{_SELECT} name IN ({','.join('?' * len(names))})", names).fetchall()
         return list(map({row[0]: self._checked(*row).data for row in rows}.get, names))
 
     def names(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
-        """In order; without ``end``."""
+        """Return up to ``limit`` piece names in [start, end), in order."""
         query = "SELECT name FROM pieces WHERE name >= ? AND name < ? ORDER BY name LIMIT ?"
         return [name for (name,) in self._reading.execute(query, (start, end, limit)).fetchall()]
 
     def remove_strays(self, first: int) -> None:
-        """Files that a crash has left without a row, of those whose names begin with this byte."""
+        """Remove old piece files that a crash left without a row, among names starting with the byte ``first``."""
         files = list(self.path.glob(f"large/{first:02x}/*"))
         known = {name.hex() for name in self.names(bytes([first]), bytes([first]) + _BEHIND, -1 if files else 0)}
         for file in files:
@@ -145,18 +145,18 @@ class PieceFiles:
                     file.unlink()
 
     def packs(self) -> list[int]:
-        """Their numbers."""
+        """Return the numbers of all packs."""
         return self._packs.numbers()
 
     def sweep(self, pack: int) -> None:
-        """Frees what has no row: after a crash, or a piece that was written twice. For the thread that writes."""
+        """Free pack space without a row, left by a crash or a duplicate write. Call this on the writing thread."""
         if places := self._places(pack, -1):
             self._packs.keep_only(pack, places)
         elif self._packs.changed_s(pack) < time.time() - _STRAY_AFTER_S:
             self._packs.remove(pack)
 
     def space(self) -> tuple[int, int]:
-        """See `usable_space`; it fails when the directory is gone."""
+        """Return the size and usable space (see `usable_space`). Fails if the directory is gone."""
         return usable_space(self.path / _LABEL)
 
     def _checked(self, name: bytes, checksum: int, data: object, pack: int | None, start: int, length: int) -> Piece:
@@ -183,7 +183,7 @@ def _label(path: Path, installation: str) -> DiskLabel:
     file = path / _LABEL
     if not file.exists():
         if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
-            raise ConfigError(f"{path} is not empty, and is no disk of LightningStor", hint="name an empty directory")
+            raise ConfigError(f"{path} is not empty and is not a LightningStor disk", hint="use an empty directory")
         write_durably(file, msgspec.json.encode(DiskLabel(FORMAT, secrets.token_hex(6), installation)))
         sync_directory(path.parent)
     try:
@@ -193,8 +193,8 @@ def _label(path: Path, installation: str) -> DiskLabel:
     if label.format > FORMAT:
         raise ConfigError(f"{path} was written by a newer release of plasmacloud")
     if label.installation != installation:
-        hint = "are the --endpoints right? A store that was lost has to be restored from its backup"
-        raise ConfigError(f"{path} has objects that this store knows nothing of", hint=hint)
-    if label.format < FORMAT:  # a release that knows no packs would take their pieces for damaged
+        hint = "check --endpoints; a lost metadata store must be restored from its backup"
+        raise ConfigError(f"{path} belongs to a different LightningStor installation", hint=hint)
+    if label.format < FORMAT:  # a release without packs would treat packed pieces as damaged
         write_durably(file, msgspec.json.encode(msgspec.structs.replace(label, format=FORMAT)))
     return label

@@ -1,6 +1,6 @@
-"""What one stripe needs so that its pieces are where they belong. Pure.
+"""Pure planning of the repairs that put one stripe's pieces where they belong.
 
-A piece is surplus only beside a complete set on as many machines. So nothing is ever removed for lack of others.
+A piece is surplus only if a complete set exists on separate machines, so nothing is removed while others are missing.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -10,11 +10,11 @@ from plasmacloud.lightningstor.layout import one_of_each_server
 from plasmacloud.lightningstor.records import ObjectDisk
 
 Holding = tuple[ObjectDisk, int]
-"""A disk, and a shard on it."""
+"""A disk and the number of a shard on it."""
 
 
 class RepairPlan(NamedTuple):
-    """``surplus`` may go when all of ``keep`` and ``make`` are vouched for."""
+    """The repairs for one stripe. ``surplus`` may be removed once all of ``keep`` and ``make`` are confirmed."""
 
     keep: list[Holding]
     make: list[Holding]
@@ -28,8 +28,11 @@ def plan_repair(
     free_bytes: Mapping[str, int],
     awaited: Collection[str],
 ) -> RepairPlan:
-    """``shards``: of a complete set; all 0 for copies. ``free_bytes``: of the disks that have said what they hold.
-    ``awaited``: disks that are away and keep their place for now."""
+    """Plan which pieces of a stripe to keep, create and remove.
+
+    ``shards`` lists a complete set (all 0 for copies). ``free_bytes`` covers the disks that reported their contents.
+    ``awaited`` are offline disks that keep their place for now.
+    """
     holders = {disk.id for disk, _ in held}
     fit = (disk for disk in ranking if disk.id in holders or disk.id in awaited or free_bytes.get(disk.id))
     homes = one_of_each_server(disk for disk in fit if not disk.leaving)[: len(shards)]
@@ -38,7 +41,7 @@ def plan_repair(
     missing = list(shards)
     for _, shard in keep:
         missing.remove(shard)
-    missing.sort(key=lambda shard: any(shard == other for _, other in held))  # first what nobody has
+    missing.sort(key=lambda shard: any(shard == other for _, other in held))  # shards with no copy come first
     empty = [disk for disk in present if all(disk != holder for holder, _ in keep)]
     complete = len(present) == len(shards)
     surplus = [each for each in held if each not in keep] if complete else []
@@ -46,7 +49,7 @@ def plan_repair(
 
 
 def spread(shards: Sequence[int], held: Collection[Holding]) -> list[Holding]:
-    """As much of a complete set as there is on different servers: a maximum matching, by augmenting paths."""
+    """Return the largest part of a complete set held on distinct servers (maximum matching by augmenting paths)."""
     chosen: dict[str, tuple[int, Holding]] = {}
 
     def place(slot: int, seen: set[str]) -> bool:

@@ -1,4 +1,4 @@
-"""Reads every piece of a disk now and then: damage is found while the other copies are good."""
+"""The scrubber: reads every piece of a disk periodically, to find damage while other copies are still good."""
 
 import asyncio
 import contextlib
@@ -14,11 +14,11 @@ from plasmacloud.lightningstor.records import now_ms
 _EVERY_MS: Final = 14 * 86_400_000
 _PAGE: Final = 1000
 _SEEK_BYTES: Final = 64 << 10
-"""What a small piece counts as."""
+"""The minimum size that a piece counts as for rate limiting."""
 
 
 class ScrubState(msgspec.Struct):
-    """In the disk's directory, so that a restart loses no progress. ``order``: the operator's last, as a revision."""
+    """Scrub progress, saved on the disk to survive restarts. ``order`` is the revision of the last request served."""
 
     finished_ms: int = 0
     order: int = 0
@@ -26,7 +26,7 @@ class ScrubState(msgspec.Struct):
 
 
 class Scrubber:
-    """``ordered``: the revision of the operator's newest order."""
+    """Scrubs one disk. ``ordered`` returns the revision of the operator's latest scrub request."""
 
     def __init__(self, disk: LocalDisk, ordered: Callable[[], int], bytes_per_s: int) -> None:
         self.state = ScrubState()
@@ -38,7 +38,7 @@ class Scrubber:
             self.state = msgspec.json.decode(self._file.read_bytes(), type=ScrubState)
 
     async def step(self) -> None:
-        """A whole pass, if one is due. Raises `StorageError`."""
+        """Run a full pass if one is due. Raises `StorageError`."""
         state, order = self.state, self._ordered()
         if self._disk.problem or (order == state.order and abs(now_ms() - state.finished_ms) < _EVERY_MS):
             return

@@ -1,6 +1,6 @@
-"""Gets the pieces of stripes onto disks.
+"""Places the pieces of stripes on disks.
 
-All that one disk is to take in one turn of the loop goes in one call, or in two: small pieces do not wait for large.
+All pieces for one disk in one loop iteration go in one call, or two so that small pieces do not wait for large ones.
 """
 
 import asyncio
@@ -18,13 +18,13 @@ from plasmacloud.lightningstor.records import ObjectDisk
 from plasmacloud.rpc.bulk import Bytes
 
 _OTHER_DISKS_S: Final = 25.0
-"""After so long a piece that a disk has not taken is offered to no other."""
+"""After this long, a piece that a disk failed to write is no longer retried on another disk."""
 _CALL_PIECES: Final = 64
 _CALL_BYTES: Final = 4 << 20
 
 
 class _Stripe:
-    """``taken``: the servers that have a piece of it, or are being asked."""
+    """A stripe being written. ``taken`` holds the servers that have a piece of it or are being sent one."""
 
     __slots__ = ("durable", "needed", "pieces", "taken", "unsettled", "until_s", "untried", "written")
 
@@ -48,7 +48,7 @@ _Placed = tuple[_Stripe, NewPiece]
 
 
 class StripeWriter:
-    """``short_writes``: stripes that were acknowledged and have not got all their pieces."""
+    """Writes stripes to disks. ``short_writes`` counts those that were acknowledged with pieces missing."""
 
     def __init__(self, peers: DiskPeers, copies: int) -> None:
         self.short_writes = 0
@@ -61,11 +61,15 @@ class StripeWriter:
 
     @property
     def is_busy(self) -> bool:
-        """With more than the last copy of one stripe."""
+        """Whether more is in flight than the last copy of one stripe."""
         return bool(self._queued) or len(self._calls) > 1
 
     def write(self, name: bytes, parts: list[Bytes], *, coded: bool) -> asyncio.Future[S3Error | None]:
-        """Done when enough pieces are on disk, or cannot be, within 40 s; the others are still written."""
+        """Start writing a stripe, and return a future of None or the error.
+
+        It resolves within 40 s, once enough pieces are on disk or that has become impossible. The rest are still
+        written.
+        """
         length = sum(map(len, parts))
         data = b"".join(parts) if coded or length <= SMALL_BYTES else self._peers.memory.join(parts, length)
         if coded:
@@ -75,7 +79,7 @@ class StripeWriter:
         needed = DATA_SHARDS + 1 if coded else self.copies // 2 + 1
         stripe = _Stripe(self._loop.create_future(), len(pieces), needed, self._peers.layout.writable(name))
         for piece in pieces:
-            self._place(stripe, piece, "no other one is there and has room")
+            self._place(stripe, piece, "no other machine is online with free space")
         self._queued_stripes += 1
         self._queued_bytes += length
         if self._queued_stripes >= _CALL_PIECES or self._queued_bytes >= _CALL_BYTES:
@@ -83,7 +87,7 @@ class StripeWriter:
         return stripe.durable
 
     async def close(self) -> None:
-        """The last copies get a moment."""
+        """Wait briefly for the writes in flight, then cancel them."""
         self._flush()
         if self._calls:
             await asyncio.wait(self._calls, timeout=1.0)
@@ -91,7 +95,7 @@ class StripeWriter:
         await cancel_all(*self._calls)
 
     def _place(self, stripe: _Stripe, piece: NewPiece, problem: str) -> None:
-        """On the best disk that is left, of a server that has no other piece."""
+        """Queue a piece for the best remaining disk on a server that has no other piece of the stripe."""
         if (disk := stripe.next_disk()) is None:
             self._settle(stripe, problem)
             return
@@ -109,20 +113,20 @@ class StripeWriter:
                 call.add_done_callback(self._calls.discard)
 
     async def _call(self, disk: ObjectDisk, placed: list[_Placed]) -> None:
-        """One that is late is given up but not cancelled: a disk that hangs must go on counting what it holds."""
+        """Write pieces to one disk. A late call is not cancelled, so that a hung disk keeps counting its backlog."""
         timer = self._loop.call_later(
-            ANSWER_S, self._place_elsewhere, disk, placed, f"{disk.server} has not taken it in time"
+            ANSWER_S, self._place_elsewhere, disk, placed, f"{disk.server} did not write the data in time"
         )
         try:
             await self._peers.put(disk, [piece for _, piece in placed])
         except PlasmaError as error:
-            self._place_elsewhere(disk, placed, str(error) or "it has failed")
+            self._place_elsewhere(disk, placed, str(error) or "the write failed")
         timer.cancel()
         for stripe, _ in placed:
             self._settle(stripe, "")
 
     def _place_elsewhere(self, disk: ObjectDisk, placed: list[_Placed], problem: str) -> None:
-        """Empties the list."""
+        """Retry the pieces on other disks while time remains. Clears ``placed``."""
         for stripe, piece in placed:
             stripe.taken.remove(disk.server)
             if time.monotonic() < stripe.until_s:
@@ -132,7 +136,7 @@ class StripeWriter:
         placed.clear()
 
     def _settle(self, stripe: _Stripe, problem: str) -> None:
-        """One piece is written, or with a problem never will be."""
+        """Record that one piece was written, or has failed permanently if ``problem`` is set."""
         stripe.unsettled -= 1
         stripe.written += not problem
         if not stripe.unsettled and stripe.needed <= stripe.written < stripe.pieces:
@@ -143,7 +147,7 @@ class StripeWriter:
             stripe.durable.set_result(None)
         elif stripe.written + stripe.unsettled < stripe.needed:
             code = "ServiceUnavailable" if all(self._peers.layout.free_bytes.values()) else "InsufficientStorage"
-            stripe.durable.set_result(S3Error(code, f"fewer than {stripe.needed} machines have taken it: {problem}"))
+            stripe.durable.set_result(S3Error(code, f"written to fewer than {stripe.needed} machines: {problem}"))
 
 
 def _piece(name: bytes, data: Bytes) -> NewPiece:

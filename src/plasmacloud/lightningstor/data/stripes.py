@@ -1,4 +1,4 @@
-"""A blob is cut into stripes; a stripe is kept as pieces, which are copies of it or its six shards. Pure.
+"""Stripe naming and erasure coding. A blob is cut into stripes, each stored as pieces: copies, or six shards.
 
 ::
 
@@ -22,32 +22,32 @@ BLOB_ID_BYTES: Final = 16
 
 
 def stripe_name(blob_id: bytes, number: int) -> bytes:
-    """From 0 on."""
+    """Return the name of a blob's stripe; ``number`` starts at 0."""
     return blob_id + number.to_bytes(4)
 
 
 def count_stripes(blob: Blob) -> int:
-    """An empty blob has none."""
+    """Return the number of stripes in a blob; an empty blob has none."""
     return -(-blob.size // STRIPE_BYTES)
 
 
 def epoch_of(name: bytes) -> int:
-    """Of a blob, a stripe or a piece."""
+    """Return the epoch in the name of a blob, stripe or piece."""
     return int.from_bytes(name[12:BLOB_ID_BYTES])
 
 
 def piece_checksum(name: bytes, data: Bytes) -> int:
-    """With the name, so that the right bytes at the wrong place are damage too."""
+    """Return a piece's CRC. It covers the name, so that valid data in the wrong place counts as damage."""
     return crc32(data, crc32(name))
 
 
 def encode(stripe: Bytes) -> list[bytes]:
-    """Its shards, of which any four will do."""
+    """Erasure-code a stripe into six shards, any four of which can restore it."""
     return list(_coder().encode(bytes(stripe)))
 
 
 def decode(shards: Iterable[Bytes]) -> bytes:
-    """The stripe."""
+    """Restore a stripe from at least four shards."""
     return bytes(_coder().decode([bytes(shard) for shard in shards]))
 
 

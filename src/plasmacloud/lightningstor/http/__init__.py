@@ -1,1 +1,1 @@
-"""HTTP/1.1 for the gateway (RFC 9112). A general server costs a small request more than S3 does."""
+"""A minimal HTTP/1.1 server for the gateway (RFC 9112). A general one would dominate the cost of small requests."""

@@ -1,4 +1,4 @@
-"""The body of a request, by its length or in the chunks of HTTP (RFC 9112, section 7.1)."""
+"""Request bodies framed by Content-Length or chunked transfer coding (RFC 9112, section 7.1)."""
 
 import re
 import time
@@ -14,9 +14,9 @@ _TRAILER: Final = re.compile(rb"[\w-]+:[^\x00\r\n]*\r\n")
 
 
 class RequestBody:
-    """Raises `TimeoutError` after `IDLE_S` of silence, `EOFError`, and `ValueError`; then it is ``broken``.
+    """A request body reader. Its method names match aiohttp's stream, so that aiohttp's multipart reader can use it.
 
-    The names are those of aiohttp's stream, whose reader of forms takes this in its place.
+    Reads raise `TimeoutError` after `IDLE_S` without data, `EOFError` or `ValueError`; the body is then ``broken``.
     """
 
     def __init__(self, stream: ClientStream, length: int | None) -> None:
@@ -27,11 +27,11 @@ class RequestBody:
         self._in_chunk = False
 
     def at_eof(self) -> bool:
-        """Of chunks that is known only when a read has given nothing."""
+        """Return whether all is read. For a chunked body, this is known only after a read has returned nothing."""
         return not (self._left or self._more_chunks)
 
     async def read(self, most: int = 1 << 20, end: bytes = b"") -> bytes:
-        """Nothing only at its end."""
+        """Read up to ``most`` bytes, stopping after ``end``. Returns no bytes only at the end of the body."""
         deadline_s = time.monotonic() + IDLE_S
         try:
             if not self._left and self._more_chunks:
@@ -44,7 +44,7 @@ class RequestBody:
         return piece
 
     async def readline(self, *, max_line_length: int | None = None) -> bytes:
-        """With its line feed, unless the body ends before."""
+        """Read one line, including its line feed unless the body ends first."""
         line, most = b"", max_line_length or _LINE_BYTES
         while not line.endswith(b"\n") and (piece := await self.read(most, b"\n")):
             if len(line := line + piece) > most:
@@ -52,7 +52,7 @@ class RequestBody:
         return line
 
     async def readexactly(self, length: int) -> bytes:
-        """Or `EOFError`."""
+        """Read exactly ``length`` bytes, or raise `EOFError`."""
         data = bytearray()
         while len(data) < length:
             if not (piece := await self.read(length - len(data))):
@@ -61,14 +61,14 @@ class RequestBody:
         return bytes(data)
 
     def unread_data(self, data: bytes) -> None:
-        """It is read again."""
+        """Push data back, so that the next read returns it."""
         if data:
             self._stream.give_back(data)
             self._left += len(data)
 
     async def _begin_chunk(self, deadline_s: float) -> None:
         if self._in_chunk and await self._framing(deadline_s) != b"\r\n":
-            raise ValueError("a chunk is longer than it says")
+            raise ValueError("a chunk is longer than its declared size")
         if (size := _CHUNK_SIZE.fullmatch(await self._framing(deadline_s))) is None:
             raise ValueError("a chunk has no size")
         self._left, self._in_chunk = int(size[1], 16), True
@@ -80,7 +80,7 @@ class RequestBody:
                 return
             if not _TRAILER.fullmatch(line):
                 break
-        raise ValueError("the last chunk has no end")
+        raise ValueError("the last chunk is not properly terminated")
 
     async def _framing(self, deadline_s: float) -> bytes:
         line = b""

@@ -1,4 +1,4 @@
-"""One request and its answer."""
+"""One HTTP request and its response."""
 
 import time
 from collections.abc import AsyncGenerator
@@ -10,11 +10,11 @@ from plasmacloud.lightningstor.http.stream import ClientStream
 from plasmacloud.rpc.bulk import Bytes
 
 _TAKEN_S: Final = 300.0
-"""A client has so long for each piece of an answer."""
+"""How long a client may take to receive each piece of a response."""
 
 
 class Response(NamedTuple):
-    """``rest``: what follows ``body``; the headers then have the Content-Length of both."""
+    """An HTTP response. If ``rest`` streams more after ``body``, the headers must give the total Content-Length."""
 
     status: int
     headers: dict[str, str]
@@ -23,7 +23,7 @@ class Response(NamedTuple):
 
 
 class Exchange:
-    """``answered``: with all that the answer has promised."""
+    """One request on a connection. ``answered`` becomes true once the whole response has been sent."""
 
     def __init__(self, stream: ClientStream, head: RequestHead) -> None:
         self.stream = stream
@@ -33,14 +33,17 @@ class Exchange:
         self._waits_to_send = head.headers.get("expect", "").lower() == "100-continue"
 
     def ask_for_body(self) -> None:
-        """If the client waits for that."""
+        """Send ``100 Continue`` if the client is waiting for it."""
         if self._waits_to_send:
             self.stream.send([b"HTTP/1.1 100 Continue\r\n\r\n"])
         self._waits_to_send = False
 
     async def answer(self, response: Response) -> None:
-        """Raises what `ClientStream` and the rest of the body raise; the connection is then closed, which is the
-        only way to tell of an error behind the status."""
+        """Send the response.
+
+        Errors of the stream or of ``response.rest`` propagate and close the connection, which is the only way to signal
+        an error after the status line.
+        """
         status, headers, body, rest = response
         if self.body.broken or (self._waits_to_send and not self.body.at_eof()):
             self.keep_alive = False  # nobody knows where the next request begins

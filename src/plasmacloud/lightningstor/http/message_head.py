@@ -1,6 +1,6 @@
-"""The head of a request from its bytes, and that of an answer into them. Pure.
+"""Parsing of request heads and encoding of response heads.
 
-Whatever a proxy in front might frame differently is refused (RFC 9112, sections 5 and 6.3).
+Anything that a proxy in front might frame differently is rejected (RFC 9112, sections 5 and 6.3).
 """
 
 import functools
@@ -20,15 +20,15 @@ _STATUS_LINES: Final = {status.value: f"HTTP/1.1 {status.value} {status.phrase}"
 
 
 class HeadError(Exception):
-    """This is no request."""
+    """The request head is malformed."""
 
 
 class HeadTooLarge(HeadError):
-    """In bytes, or in headers."""
+    """The request head has too many bytes or headers."""
 
 
 class RequestHead(NamedTuple):
-    """``target``: as it was sent. ``headers``: by names in lower case. ``length`` None: the body comes in chunks."""
+    """A parsed request head. ``target`` is raw, ``headers`` has lower-case names, and ``length`` is None if chunked."""
 
     method: str
     target: str
@@ -38,14 +38,14 @@ class RequestHead(NamedTuple):
 
 
 def parse_head(data: bytes) -> RequestHead:
-    """``data``: without the empty line, and the line break before that. Raises `HeadError`."""
+    """Parse a request head, given without its final CR LF CR LF. Raises `HeadError`."""
     first, *lines = data.decode(errors="surrogateescape").split("\r\n")
     if (request := _REQUEST_LINE.fullmatch(first)) is None:
-        raise HeadError("its first line must be METHOD /PATH HTTP/1.1")
+        raise HeadError("the request line must be METHOD /PATH HTTP/1.1")
     if len(data) - len(data.translate(None, _CONTROLS)) != 2 * len(lines):
-        raise HeadError("it has a control character")
+        raise HeadError("the request head has a control character")
     if len(lines) > _MOST_HEADERS:
-        raise HeadTooLarge(f"it may have {_MOST_HEADERS} headers")
+        raise HeadTooLarge(f"the request has more than {_MOST_HEADERS} headers")
     headers: dict[str, str] = {}
     for line in lines:
         name, colon, value = line.partition(":")
@@ -55,13 +55,13 @@ def parse_head(data: bytes) -> RequestHead:
         headers[name] = f"{headers[name]},{value}" if name in headers else value
     method, target, minor = request.groups()
     if minor == "1" and "," in headers.get("host", ","):
-        raise HeadError("it must name one Host")
+        raise HeadError("exactly one Host header is required")
     keep_alive = minor == "1" and "close" not in headers.get("connection", "").lower()
     return RequestHead(method, target, headers, _body_length(headers, may_chunk=minor == "1"), keep_alive)
 
 
 def encode_head(status: int, headers: dict[str, str]) -> bytes:
-    """With the empty line. Raises `ValueError` if a header would break its line."""
+    """Encode a response head with its final empty line. Raises `ValueError` if a header contains a line break."""
     text = "\r\n".join([_STATUS_LINES[status], *map(": ".join, headers.items()), "\r\n"])
     if not text.count("\n") == text.count("\r") == len(headers) + 2:
         raise ValueError("a header has a line break")
@@ -69,13 +69,13 @@ def encode_head(status: int, headers: dict[str, str]) -> bytes:
 
 
 def by_names(function: Callable[..., T]) -> Callable[..., T]:
-    """For what depends on the names of the headers alone, which are the same in most requests of a client."""
+    """Cache a function of the header names alone, which are the same in most requests of a client."""
     return functools.lru_cache(maxsize=32)(function)
 
 
 @functools.lru_cache(maxsize=1024)
 def http_date(second: int) -> str:
-    """Of the Unix time."""
+    """Format a Unix time as an HTTP date."""
     return format_date_time(second)
 
 
@@ -87,7 +87,7 @@ def _field_name(name: str) -> str:
 
 
 def _field_text(value: str) -> str:
-    """Python's clients send Latin-1, and sign the same text as UTF-8."""
+    """Decode a header value as UTF-8, or else Latin-1: Python clients send Latin-1 but sign the text as UTF-8."""
     raw = value.encode(errors="surrogateescape")
     try:
         return raw.decode()

@@ -1,8 +1,8 @@
-"""Lets the requests of a crowd go on in groups, which then share every step: a round of the store with its quorum, a
-turn of the disk's thread, a sync. Each of these costs more than all that one small request adds to it.
+"""Batches concurrent requests so that they share each step: a store round trip, a disk thread handoff, a sync.
 
-A group waits for no more than half of the crowd, so that the other half has work meanwhile, and for no more than are
-likely to come in time. Up to three clients never wait, nor do any who do not overlap.
+Each of these costs more than one small request adds to it. A batch waits for at most half of the concurrent clients, so
+that the other half keeps working, and for no more than are likely to arrive in time. There is no wait with up to three
+clients, or when requests do not overlap.
 """
 
 import asyncio
@@ -14,13 +14,13 @@ from plasmacloud.lightningstor.http.stream import ClientStream
 T = TypeVar("T")
 _WINDOW_S: Final = 0.25
 _MOST: Final = 32
-"""A larger group gains nothing."""
+"""The largest batch; larger ones gain nothing."""
 _LONGEST_WRITERS_WAIT_S: Final = 0.1
 _REMEMBERED_WRITES: Final = 32
 
 
 class _Gathering:
-    """``limit_s``: nobody waits for longer."""
+    """Holds requests until a batch is full, or for at most ``limit_s`` seconds."""
 
     def __init__(self, limit_s: float) -> None:
         self.wanted = 0
@@ -32,7 +32,7 @@ class _Gathering:
         self._timer: asyncio.TimerHandle | None = None
 
     def _count_crowd(self) -> int:
-        """Since the last call."""
+        """Return the number of concurrent clients since the last call."""
         raise NotImplementedError
 
     def _join(self, *, alone: bool) -> asyncio.Future[None] | None:
@@ -65,14 +65,14 @@ class _Gathering:
 
 
 class Readers(_Gathering):
-    """A read is over too soon to meet many others: the crowd is all connections on which one has met any."""
+    """Batches reads. They are too short to overlap much, so every connection with an overlapping read is counted."""
 
     def __init__(self, limit_s: float) -> None:
         super().__init__(limit_s)
         self._clients: set[ClientStream] = set()
 
     def join(self, client: ClientStream, *, alone: bool) -> asyncio.Future[None] | None:
-        """What to wait for, if anything. ``alone``: no other request is at work."""
+        """Return a future to wait on, or None to proceed. ``alone`` means that no other request is in progress."""
         if not alone:
             self._clients.add(client)
         return self._join(alone=alone)
@@ -83,15 +83,17 @@ class Readers(_Gathering):
 
 
 class Writers(_Gathering):
-    """The crowd is the most that were at work at once. The limit follows the disks: it is twice what a write takes, so
-    that on average the wait is no longer than the write."""
+    """Batches writes, counting their peak concurrency.
+
+    The wait limit is twice the recent write time, so that on average the wait is no longer than the write.
+    """
 
     def __init__(self) -> None:
         super().__init__(0.0)
         self._at_work = self._most_at_work = 0
 
     async def run(self, write: Callable[[], Awaitable[T]]) -> T:
-        """With its group. It must not wait for a client."""
+        """Run ``write`` together with its batch. It must not wait for a client."""
         self._at_work += 1
         self._most_at_work = max(self._most_at_work, self._at_work)
         try:

@@ -1,4 +1,4 @@
-"""Takes connections, and on each one request after the other."""
+"""The HTTP server: accepts connections, and serves the requests on each in sequence."""
 
 import asyncio
 import contextlib
@@ -25,9 +25,9 @@ Handler = Callable[[Exchange], Awaitable[None]]
 Refuser = Callable[[Exception], Response]
 
 _IDLE_S: Final = 75.0
-"""Also for the head of a request."""
+"""The idle timeout of a connection, which also limits the time to send a request head."""
 _LINGER_S: Final = 10.0
-"""What a client still sends is read so long: closing before that could destroy the answer on its way."""
+"""How long to keep reading from a client before closing; closing earlier could destroy the response in transit."""
 _DRAIN_S: Final = 2.0
 _LOOK_S: Final = 1.0
 _READERS_WAIT_S: Final = 0.01
@@ -40,8 +40,10 @@ log = get_logger("s3")
 async def serve_http(
     sock: socket.socket, handler: Handler, refuse: Refuser, files: TlsFiles | None
 ) -> AsyncIterator[None]:
-    """While the block lasts. ``refuse``: makes the answer to what is no request. With an authority, clients may show a
-    certificate of it."""
+    """Serve HTTP for the duration of the block.
+
+    ``refuse`` builds the response to a malformed request. If ``files`` has a CA, clients may present a certificate.
+    """
     tls = None if files is None else ServerTls(files, ask_client=files.authority is not None, protocols=("http/1.1",))
     connections = _Connections(handler, refuse)
     server = await asyncio.get_running_loop().create_server(
@@ -77,7 +79,7 @@ class _Connections:
                 stream.expire(now_s)
 
     async def close(self) -> None:
-        """Requests at work get a moment."""
+        """Wait briefly for requests in progress, then close all connections."""
         self._stopping = True
         for _ in range(100):
             if self._at_work:
@@ -99,12 +101,12 @@ class _Connections:
         except (TimeoutError, EOFError):
             pass
         except Exception:
-            log.error("a connection has failed", address=stream.address, exc_info=True)
+            log.error("HTTP connection failed with an internal error", address=stream.address, exc_info=True)
         finally:
             stream.close(_IDLE_S)
 
     async def _exchange(self, stream: ClientStream) -> bool:
-        """Whether another may follow."""
+        """Serve one request, and return whether the connection can be reused."""
         try:
             exchange = await self._answer(stream, await _receive_head(stream))
         except HeadError as error:
@@ -137,7 +139,7 @@ class _Connections:
 
 
 async def _receive_head(stream: ClientStream) -> bytes:
-    """Empty lines before it are skipped."""
+    """Read a request head, skipping leading empty lines."""
     deadline_s = time.monotonic() + _IDLE_S
     piece = await stream.receive(MOST_HEAD_BYTES, deadline_s, _END)
     if piece.endswith(_END) and piece[0] != _END[0]:
@@ -145,11 +147,11 @@ async def _receive_head(stream: ClientStream) -> bytes:
     head, searched, left = bytearray(piece.lstrip(b"\r\n")), 0, MOST_HEAD_BYTES - len(piece)
     while (length := head.find(_END, searched)) < 0:
         if not left:
-            raise HeadTooLarge(f"its head may have {MOST_HEAD_BYTES} bytes")
+            raise HeadTooLarge(f"the request head exceeds {MOST_HEAD_BYTES} bytes")
         if head[:1] and not head[:1].isupper():
             raise HeadError("this port speaks HTTP" + ("" if stream.secure else ", without TLS"))
         if head.find(b"\n\n", searched) >= 0:
-            raise HeadError("its lines must end with CR LF")
+            raise HeadError("header lines must end with CR LF")
         searched, piece = max(0, len(head) - len(_END)), await stream.receive(left, deadline_s, _END)
         head += piece if head else piece.lstrip(b"\r\n")
         left -= len(piece)
@@ -159,7 +161,7 @@ async def _receive_head(stream: ClientStream) -> bytes:
 
 
 async def _linger(stream: ClientStream) -> None:
-    """Ends with an error of the stream."""
+    """Half-close the connection, and discard input until the stream raises on EOF or timeout."""
     stream.end_sending()
     deadline_s = time.monotonic() + _LINGER_S
     while True:

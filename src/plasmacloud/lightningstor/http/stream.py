@@ -1,6 +1,6 @@
-"""The bytes of one connection, in bounded memory, and with a deadline for every wait.
+"""Buffered I/O on one client connection, with bounded memory and a deadline for every wait.
 
-A deadline is only a number here, which the server looks at once a second: a timer for each wait would cost too much.
+Deadlines are plain numbers that the server checks once a second, because a timer per wait would cost too much.
 """
 
 import asyncio
@@ -14,16 +14,16 @@ from plasmacloud.rpc.bulk import Bytes
 _BUFFERED_BYTES: Final = 1 << 20
 _LITTLE_BYTES: Final = 64 << 10
 _OBJECT_BYTES: Final = 64
-"""What a piece costs beside its length, so that who sends byte by byte gets no more memory."""
+"""The overhead charged per buffered piece, so that tiny packets cannot exceed the memory limit."""
 _TURN_RECEIPTS: Final = 200
-"""After so many without a wait the others get their turn."""
+"""After this many reads without waiting, the task yields to the event loop."""
 _NEVER: Final = float("inf")
 
 
 class ClientStream(asyncio.Protocol):
-    """For one task. Waiting raises `TimeoutError`, or `EOFError` if nothing more can come or go.
+    """A client connection, used by one task. Waits raise `TimeoutError`, or `EOFError` once it is closed.
 
-    Times are of `time.monotonic`. ``ended_s``: when the client has closed its side.
+    Times are from `time.monotonic`. ``ended_s`` is when the client closed its side.
     """
 
     transport: asyncio.Transport
@@ -73,7 +73,7 @@ class ClientStream(asyncio.Protocol):
         self._wake()
 
     def expire(self, now_s: float) -> None:
-        """Ends a wait that is over its time, and a connection whose last bytes are not taken."""
+        """Time out an overdue wait, or abort a closing connection whose last bytes are not being read."""
         if now_s < self._deadline_s:
             return
         if self._waiter is not None and not self._waiter.done():
@@ -82,7 +82,7 @@ class ClientStream(asyncio.Protocol):
             self.transport.abort()
 
     async def receive(self, most: int, deadline_s: float, end: bytes = b"") -> bytes:
-        """At least one byte, and none behind an ``end`` that has come in one piece."""
+        """Read from 1 to ``most`` bytes, stopping after ``end`` if that arrived in one piece."""
         self._receipts += 1
         if self._receipts > _TURN_RECEIPTS:
             self._receipts = 0
@@ -107,7 +107,7 @@ class ClientStream(asyncio.Protocol):
         return piece[start:]
 
     def give_back(self, data: bytes) -> None:
-        """It is received again, before everything else."""
+        """Push data back, so that it is received next."""
         if self._at:
             self._pieces[0] = self._pieces[0][self._at :]
             self._buffered -= self._at
@@ -116,13 +116,13 @@ class ClientStream(asyncio.Protocol):
         self._buffered += len(data) + _OBJECT_BYTES
 
     def send(self, pieces: list[Bytes]) -> None:
-        """In the next turn of the loop: a system call between two requests slows the second down."""
+        """Queue data for the next loop iteration; a system call between two requests would slow down the second."""
         if not self._unsent:
             self._loop.call_soon(self._flush)
         self._unsent += pieces
 
     async def drain(self, within_s: float) -> None:
-        """Returns when little of what was sent is left in this process."""
+        """Wait until little unsent data remains in this process."""
         if sum(map(len, self._unsent)) > _LITTLE_BYTES:
             await asyncio.sleep(0)
         deadline_s = time.monotonic() + within_s
@@ -132,13 +132,13 @@ class ClientStream(asyncio.Protocol):
             raise EOFError
 
     def end_sending(self) -> None:
-        """Where the transport can tell the client so."""
+        """Flush, and half-close the connection if the transport supports it."""
         self._flush()
         if self.transport.can_write_eof() and not self.transport.is_closing():
             self.transport.write_eof()
 
     def close(self, within_s: float) -> None:
-        """When all is sent, or after so long."""
+        """Close the connection once everything is sent, or abort it after ``within_s`` seconds."""
         self._flush()
         self._deadline_s = time.monotonic() + within_s
         self.transport.close()

@@ -1,4 +1,4 @@
-"""The way to the metadata, for requests and for the operator."""
+"""The metadata interface used by request handlers and operator commands."""
 
 import re
 from collections.abc import Awaitable, Callable
@@ -20,7 +20,7 @@ _ATTEMPTS: Final = 20
 
 
 class Records(NamedTuple):
-    """Those that exist, by their keys."""
+    """The result of a read: the records that exist, by key, at ``revision``."""
 
     revision: int
     values: dict[bytes, bytes]
@@ -28,7 +28,7 @@ class Records(NamedTuple):
 
 
 class Catalog:
-    """Raises `S3Error` and `ClientError`. ``server``: in whose name objects are changed."""
+    """Reads and changes metadata. Raises `S3Error` and `ClientError`. ``server`` names the usage record to update."""
 
     def __init__(self, client: Client, server: str) -> None:
         self.client = client
@@ -37,59 +37,59 @@ class Catalog:
         self._committers: dict[str, Batcher[Intent, Any]] = {}
 
     def read(self, *keys: bytes) -> Awaitable[Records]:
-        """Up to three records, of one moment after this call."""
+        """Read up to three records at a single revision, taken after this call."""
         return self._reads.submit(keys)
 
     def change(
         self, bucket: Bucket, key: str, decide: Callable[[ObjectChange], Awaitable[T]], seen: HeadState | None = None
     ) -> Awaitable[T]:
-        """Atomically; see `Intent`."""
+        """Change one object atomically; see `Intent`."""
         if bucket.name not in self._committers:
             committer = Committer(self.client, bucket.name, self._server)
             self._committers[bucket.name] = Batcher(committer.commit, MOST_CHANGES)
         return self._committers[bucket.name].submit(Intent(bucket, key, decide, seen))
 
     async def parts_of(self, version: Version) -> list[Part]:
-        """One, if it was put as a whole."""
+        """Return a version's parts; an object uploaded whole has one."""
         if version.blob is not None:
             return [Part(1, version.blob, version.checksum)]
         found = (await self.client.get(records.MANIFESTS + version.upload_id.encode())).first
         if found is None:
-            raise S3Error("ServiceUnavailable", "the object was replaced at this moment: ask again")
+            raise S3Error("ServiceUnavailable", "the object was replaced concurrently; retry the request")
         return records.decode_manifest(found.value)
 
     async def buckets(self) -> list[Bucket]:
-        """By name."""
+        """Return all buckets, sorted by name."""
         return [decode_bucket(kv.value) async for kv in self.client.scan(BUCKETS, prefix=True, page=50)]
 
     async def usage(self, bucket: str) -> BucketUsage:
-        """With all versions, and the parts of unfinished uploads."""
+        """Return a bucket's usage, including all versions and the parts of incomplete uploads."""
         found = [records.decode_usage(kv.value) for kv in await self.client.get(records.usage_key(bucket), prefix=True)]
         return BucketUsage(sum(each.size for each in found), sum(each.versions for each in found))
 
     async def create_bucket(self, bucket: Bucket) -> None:
-        """If its name is free."""
+        """Create a bucket if its name is valid and free."""
         if not _NAME.fullmatch(bucket.name):
-            raise S3Error("InvalidBucketName", "a bucket's name has 3 to 63 small letters, digits, dots and hyphens")
+            raise S3Error("InvalidBucketName", "a bucket name must be 3 to 63 lower-case letters, digits, . and -")
         key = BUCKETS + bucket.name.encode()
         if not (await self.client.txn(Txn().when(missing(key)).then(put(key, msgspec.json.encode(bucket))))).succeeded:
             own = (await self._bucket(bucket.name))[0].owner == bucket.owner
-            raise S3Error("BucketAlreadyOwnedByYou" if own else "BucketAlreadyExists", f"{bucket.name} exists")
+            raise S3Error("BucketAlreadyOwnedByYou" if own else "BucketAlreadyExists", f"{bucket.name} already exists")
 
     async def update_bucket(self, name: str, update: Callable[[Bucket], Bucket]) -> None:
-        """``update`` may be called more than once."""
+        """Update a bucket's record with compare-and-swap. ``update`` may be called more than once."""
         key = BUCKETS + name.encode()
         for _ in range(_ATTEMPTS):
             bucket, revision = await self._bucket(name)
             txn = Txn().when(mod_revision(key) == revision).then(put(key, msgspec.json.encode(update(bucket))))
             if (await self.client.txn(txn)).succeeded:
                 return
-        raise S3Error("OperationAborted", f"too many change {name} at once")
+        raise S3Error("OperationAborted", f"too many concurrent changes to bucket {name}")
 
     async def delete_bucket(self, name: str) -> None:
-        """If it has no versions. Unfinished uploads go with it."""
+        """Delete a bucket that has no versions, aborting its incomplete uploads."""
         (bucket, revision), heads, uploads = await self._bucket(name), records.head_key(name), records.upload_key(name)
-        not_empty = S3Error("BucketNotEmpty", f"{name} still has objects, or versions of them")
+        not_empty = S3Error("BucketNotEmpty", f"{name} still has objects or object versions")
         if (await self.client.get(heads, prefix=True, limit=1)).kvs:
             raise not_empty
         async for kv in self.client.scan(uploads, prefix=True, keys_only=True):
@@ -103,7 +103,7 @@ class Catalog:
         self._committers.pop(name, None)
 
     async def abort_upload(self, bucket: Bucket, key: str, upload_id: str) -> bool:
-        """Whether there was one."""
+        """Abort a multipart upload, and return whether it existed."""
         upload, parts = records.upload_key(bucket.name, key, upload_id), records.part_key(upload_id)
 
         async def decide(change: ObjectChange) -> bool:

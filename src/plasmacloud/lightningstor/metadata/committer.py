@@ -1,10 +1,10 @@
-"""Commits the changes of one bucket, many in one transaction: read, decide, and write if nothing has changed since.
+"""Group commit of one bucket's changes, with optimistic concurrency: read, decide, and write if nothing changed.
 
-Each server counts what it adds to the bucket in a record of its own, in that same transaction. So servers get in each
-other's way only over a key or a quota, and the record tells what became of a transaction whose answer was lost.
+Each server counts what it adds to the bucket in its own usage record, in the same transaction. So servers conflict only
+over a key or a quota, and the record reveals the outcome of a transaction whose response was lost.
 
-The read is left out where the requests have just read their keys: what the last round knew of the bucket is compared in
-the transaction like everything else.
+The read is skipped if the requests have just read their keys; the bucket state cached from the last round is then
+verified in the transaction like everything else.
 """
 
 import asyncio
@@ -30,18 +30,19 @@ from plasmacloud.lightningstor.records import Bucket, BucketUsage, Trash, decode
 
 MOST_CHANGES: Final = 48
 _MOST_OPS: Final = 110
-"""etcd takes 128, and 1.5 MiB."""
+"""The limit per transaction; etcd accepts 128 operations and 1.5 MiB."""
 _MOST_BYTES: Final = 256 << 10
 _DEADLINE_S: Final = 15.0
 _CALM_ROUNDS: Final = 32
-"""After a conflict so many rounds read first: where keys are contended, what a request has seen is seldom still so."""
+"""After a conflict, this many rounds read first, because under contention what a request saw is usually stale."""
 _random: Final = random.Random()
 
 
 class Intent(NamedTuple):
-    """``bucket``: as it was when the request was allowed. ``decide`` may be called more than once.
+    """A requested change to one key. ``decide`` may be called more than once.
 
-    ``seen``: read since the request came, and a moment ago; or presumed, by a change that refuses nothing for it.
+    ``bucket`` is its state when the request was authorized. ``seen`` is the head as read a moment ago, after the
+    request arrived; or a presumed head, if the change refuses nothing because of it.
     """
 
     bucket: Bucket
@@ -51,9 +52,10 @@ class Intent(NamedTuple):
 
 
 class _Basis(NamedTuple):
-    """What all changes of a round are decided on. ``unchanged``: of the first two.
+    """The state on which all changes of a round are decided.
 
-    ``usage``: this server's record, as written in ``usage_revision``. ``used``: bytes, by the records of all servers.
+    ``unchanged`` holds the revisions of the bucket and the epoch. ``usage`` is this server's record as of
+    ``usage_revision``. ``used`` is the bucket's bytes across all servers.
     """
 
     bucket: Bucket
@@ -65,7 +67,7 @@ class _Basis(NamedTuple):
 
 
 class _Transaction:
-    """The changes that go together."""
+    """The changes that are committed together."""
 
     def __init__(self) -> None:
         self.compares: list[Compare] = []
@@ -90,7 +92,7 @@ class _Transaction:
 
 
 class Committer:
-    """``server``: the name of this one."""
+    """Commits one bucket's changes on behalf of ``server``, this server's name."""
 
     def __init__(self, client: Client, bucket: str, server: str) -> None:
         self._client = client
@@ -102,16 +104,16 @@ class Committer:
         self._keys: set[str] = set()  # of the last round, which may have changed them since they were seen
 
     async def commit(self, intents: list[Intent]) -> list[Any]:
-        """For each what its ``decide`` has returned, or an `S3Error`."""
+        """Commit the intents, and return for each the result of its ``decide`` or an `S3Error`."""
         results: dict[int, Any] = {}
         deadline_s = time.monotonic() + _DEADLINE_S
-        refusal = S3Error("SlowDown", "too many change the same at once")
+        refusal = S3Error("SlowDown", "too many concurrent changes to the same object or bucket")
         while len(results) < len(intents) and time.monotonic() < deadline_s:
             first_of_key = {intents[at].key: at for at in reversed(range(len(intents))) if at not in results}
             try:
                 decided = await self._round({at: intents[at] for at in sorted(first_of_key.values())})
             except ClientError as error:
-                refusal = S3Error("ServiceUnavailable", f"the store of metadata: {error}")
+                refusal = S3Error("ServiceUnavailable", f"metadata store error: {error}")
                 break
             results |= decided
             if not decided:
@@ -119,7 +121,7 @@ class Committer:
         return [results.get(at, refusal) for at in range(len(intents))]
 
     async def _round(self, intents: dict[int, Intent]) -> dict[int, Any]:
-        """The results of those that are settled. With a `ClientError` nothing was written."""
+        """Try one transaction, and return the results that are final. After a `ClientError`, nothing was written."""
         basis, self._known = self._known, None
         keys_before, self._keys = self._keys, {intent.key for intent in intents.values()}
         heads = [each.seen for each in intents.values() if each.seen and basis and _may_rely(each, basis.bucket)]
@@ -147,11 +149,11 @@ class Committer:
             together.compares.append(mod_revision(usage_key(self._bucket), prefix=True) < heads[0].revision + 1)
         written = await self._write(together, basis)
         if written is None:
-            return dict.fromkeys(results, S3Error("InternalError", "it may or may not have been done: ask again"))
+            return dict.fromkeys(results, S3Error("InternalError", "the write's outcome is unknown; retry it"))
         return results if written else {}
 
     async def _read(self, keys: list[str]) -> tuple[_Basis | None, list[HeadState]]:
-        """None: the bucket is gone."""
+        """Read the bucket's state and the keys' heads. The basis is None if the bucket is gone."""
         reads = [get(self._bucket_key), get(records.EPOCH), get(usage_key(self._bucket), prefix=True)]
         answer = await self._client.txn(Txn().then(*reads, *(get(records.head_key(self._bucket, key)) for key in keys)))
         stored, epoch, usages, *heads = cast(tuple[RangeResult, ...], answer.responses)
@@ -174,7 +176,7 @@ class Committer:
         ]
 
     async def _write(self, together: _Transaction, basis: _Basis) -> bool | None:
-        """Whether it was executed; None: nobody can tell."""
+        """Write the transaction. Return whether it was executed, or None if that cannot be determined."""
         before = basis.usage
         usage = BucketUsage(before.size + together.size, before.versions + together.versions, _random.randbytes(8))
         after, unchanged = pack(usage), mod_revision(self._usage_key) == basis.usage_revision
@@ -200,7 +202,10 @@ class Committer:
 
 
 def _may_rely(intent: Intent, bucket: Bucket) -> bool:
-    """That a key is missing again does not show that it had no version meanwhile, whose ID the new one would repeat."""
+    """Return whether a change may rely on the head that its request saw.
+
+    A missing key in a versioned bucket may have had a version meanwhile, whose ID the new version would repeat.
+    """
     is_missing = intent.seen is None or intent.seen.version is None
     return intent.bucket == bucket and not (is_missing and bucket.versioning)
 
@@ -208,6 +213,6 @@ def _may_rely(intent: Intent, bucket: Bucket) -> bool:
 def _check(change: ObjectChange, used: int, oldest_epoch: int) -> None:
     quota = change.bucket.quota_bytes
     if quota and change.size > 0 and used + change.size > quota:
-        raise S3Error("QuotaExceeded", f"{change.bucket.name} may hold {quota} bytes, and holds {used}")
+        raise S3Error("QuotaExceeded", f"{change.bucket.name} has a quota of {quota} bytes and already holds {used}")
     if any(epoch_of(blob.id) < oldest_epoch for blob in change.adopted):
-        raise S3Error("RequestTimeout", "the body has taken more than twelve hours")
+        raise S3Error("RequestTimeout", "the upload took more than twelve hours")

@@ -1,4 +1,4 @@
-"""Keys in their order, with common prefixes. A page is of one revision; what a prefix hides is skipped, not read."""
+"""Ordered key listings with common prefixes. A page is from one revision, and keys under a prefix are skipped."""
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
@@ -18,14 +18,14 @@ _MOST: Final = 1001
 
 
 class Rows(NamedTuple):
-    """Keys and their records; a common prefix has None."""
+    """Keys and their records. A common prefix has the value None."""
 
     keys: list[str]
     values: list[bytes | None]
 
 
 class PresumptionFailed(Exception):
-    """A record has changed on which a listing was allowed."""
+    """A record on which an optimistic listing was authorized has changed."""
 
 
 async def walk(
@@ -40,9 +40,9 @@ async def walk(
     visible: Callable[[bytes], bool] | None = None,
     presumed: ModRevisions = (),
 ) -> Rows:
-    """Up to ``limit`` rows of the keys under ``base``, from ``start`` on. What follows a NUL has no delimiters.
+    """Return up to ``limit`` rows of the keys under ``base``, from ``start`` on. Delimiters after a NUL are ignored.
 
-    With ``presumed`` they are of the newest revision, at which these must hold.
+    With ``presumed``, the rows are read at the newest revision, at which those records must be unchanged.
     """
     rows = Rows([], [])
     at, end = base + max(prefix, start).encode(), prefix_end(base + prefix.encode())
@@ -83,7 +83,7 @@ async def walk(
 
 
 async def _read_page(client: Client, page: Get) -> Columns:
-    """A revision is the same on every member that has it, so no quorum is asked unless this one does not."""
+    """Read a page. A fixed revision is the same on every member, so a quorum is needed only if this one lacks it."""
     if page.revision:
         with contextlib.suppress(RequestRefused):
             return await client.get_columns(replace(page, serializable=True))
@@ -93,7 +93,10 @@ async def _read_page(client: Client, page: Get) -> Columns:
 async def walk_versions(
     client: Client, bucket: str, *, prefix: str, delimiter: str, after: tuple[str, str], limit: int, revision: int
 ) -> list[tuple[str, Version | None, bool]]:
-    """Key, version (None: a common prefix) and whether that is the newest. ``after``: a key, and a version or ""."""
+    """Return (key, version, is newest) rows; the version is None for a common prefix.
+
+    ``after`` is the key to continue after, with a version position or "".
+    """
     after_key, after_place = after
     start = after_key if after_place else after_key + "\0"
     heads = await walk(
@@ -102,7 +105,7 @@ async def walk_versions(
     rows = [(key, None if value is None else decode_version(value), True) for key, value in zip(*heads, strict=True)]
     if after_place and rows and rows[0][0] == after_key:
         head = rows[0][1]
-        if after_place == NULL:  # if that is gone, versions come twice rather than never
+        if after_place == NULL:  # if it is gone, repeat versions rather than skip any
             after_place = "0" if head is None else head.place if head.null else head.null_place or "0"
         if head is None or head.place <= after_place:
             del rows[0]
@@ -117,7 +120,7 @@ async def walk_versions(
 
 
 async def scan_slowly(client: Client, base: bytes, prefix: str = "") -> AsyncIterator[tuple[str, bytes]]:
-    """For work that outlasts the store's history: each page is of its own moment."""
+    """Yield all records, reading each page at its own revision, for scans that outlast the store's history."""
     start = ""
     while (rows := await walk(client, base, prefix=prefix, delimiter="", start=start, limit=500, revision=0)).keys:
         for key, value in zip(*rows, strict=True):

@@ -1,4 +1,4 @@
-"""One change of one key, decided on one revision of the store: the rules of versioning and of object lock."""
+"""A change to one key, decided at one store revision. This implements versioning and object lock."""
 
 import os
 from collections.abc import Iterable
@@ -25,11 +25,11 @@ from plasmacloud.lightningstor.records import (
 _LAST_PLACE: Final = 2**63 - 1
 
 ModRevisions = tuple[tuple[bytes, int], ...]
-"""Keys of records, and when each was last written; 0: it is missing."""
+"""Record keys with their mod revisions; 0 means that the record does not exist."""
 
 
 class HeadState(NamedTuple):
-    """The newest version of a key as of ``revision``. ``mod_revision``: of its record; 0: there is none."""
+    """A key's newest version as of ``revision``, with its record's ``mod_revision`` (0 if there is none)."""
 
     revision: int
     version: Version | None
@@ -37,9 +37,9 @@ class HeadState(NamedTuple):
 
 
 class ObjectChange:
-    """Collects comparisons and operations; nothing is written here. It adds, updates or removes one version at most.
+    """Collects the comparisons and operations that add, update or remove at most one version. It writes nothing.
 
-    ``size``, ``versions``: by how much the bucket grows. ``presumed``: it holds only if these are still so.
+    ``size`` and ``versions`` are the bucket's growth. ``presumed`` lists records that must be unchanged at commit.
     """
 
     def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState) -> None:
@@ -54,38 +54,38 @@ class ObjectChange:
         self._client = client
 
     async def read(self, key: bytes) -> bytes | None:
-        """Another record; the change holds only if that stays as it is."""
+        """Read another record, and make the change conditional on it being unchanged."""
         found = (await self._client.get(key, revision=self.revision)).first
         self.compares.append(mod_revision(key) == (0 if found is None else found.mod_revision))
         return None if found is None else found.value
 
     async def read_all(self, prefix: bytes) -> list[bytes]:
-        """The same for records that are never deleted one by one."""
+        """Read all records under a prefix, like `read`. They must never be deleted individually."""
         self.compares.append(mod_revision(prefix, prefix=True) < self.revision + 1)
         return [kv.value async for kv in self._client.scan(prefix, prefix=True, revision=self.revision)]
 
     async def find(self, version_id: str | None) -> Version | None:
-        """None asks for the newest."""
+        """Return the version with this ID, or the newest if the ID is None."""
         return await find_version(self._client, self.revision, self.bucket.name, self.key, self.head, version_id)
 
     async def newest_older(self) -> Version | None:
-        """The version before the head."""
+        """Return the newest noncurrent version, if any."""
         found = (await self._client.get(self._older(""), prefix=True, limit=1, revision=self.revision)).first
         return None if found is None else decode_version(found.value)
 
     def adopt(self, blob: Blob) -> None:
-        """From now on it is healed, and no garbage."""
+        """Register a blob, so that it is healed and not collected as garbage."""
         self.adopted.append(blob)
         self.size += blob.size
         self.ops.append(put(records.BLOBS + blob.id, pack(blob)))
 
     def discard(self, blob: Blob) -> None:
-        """One that was adopted."""
+        """Move an adopted blob to the trash."""
         self.size -= blob.size
         self.trash.blobs.append(blob.id)
 
     async def add(self, draft: Version) -> Version:
-        """A new newest version. Without versioning it takes the place of the null version."""
+        """Add a new current version. Unless versioning is enabled, it replaces the null version."""
         null, head, at_ms = self.bucket.versioning != "Enabled", self.head, now_ms()
         null_place = "" if null or head is None else head.place if head.null else head.null_place
         replaced = await self.find(NULL) if null else None
@@ -102,7 +102,7 @@ class ObjectChange:
         return version
 
     def update(self, version: Version) -> None:
-        """Other tags or locks for one that `find` has given."""
+        """Store new tags or lock settings for a version returned by `find`."""
         assert self.head is not None
         if version.place == self.head.place:
             self._set_head(version)
@@ -111,7 +111,7 @@ class ObjectChange:
             self._set_head(self.head)
 
     async def remove(self, version: Version, *, bypass: bool = False) -> None:
-        """For good. ``bypass``: of a retention in the mode GOVERNANCE. Raises `S3Error` if it is locked."""
+        """Permanently remove a version. Raises `S3Error` if it is locked; ``bypass`` overrides GOVERNANCE retention."""
         assert self.head is not None
         if version.legal_hold == "ON" or is_retained(version, bypass=bypass):
             raise S3Error("AccessDenied", "this version is protected by object lock")
@@ -127,7 +127,7 @@ class ObjectChange:
             self._set_head(replace(older, null_place="" if older.null else null_place, replaced_ms=0))
 
     async def delete_current(self) -> Version | None:
-        """As DELETE without a version does it. Returns the delete marker, where there is versioning."""
+        """Delete like a DELETE without a version ID. Return the delete marker if the bucket is versioned."""
         if self.bucket.versioning:
             return await self.add(Version(marker=True))
         if self.head is not None:
@@ -154,7 +154,7 @@ class ObjectChange:
 async def find_version(
     client: Client, revision: int, bucket: str, key: str, head: Version | None, version_id: str | None
 ) -> Version | None:
-    """``head``: as of this revision."""
+    """Return the version with this ID, or the newest for None. ``head`` must be as of ``revision``."""
     if head is None or version_id in (None, head.id):
         return head
     place = head.null_place if version_id == NULL else version_id
@@ -163,15 +163,15 @@ async def find_version(
 
 
 def as_compares(mod_revisions: Iterable[tuple[bytes, int]]) -> list[Compare]:
-    """That they are still so."""
+    """Return comparisons that hold while these records are unchanged."""
     return [Compare(key, CompareTarget.MOD, Relation.EQUAL, revision) for key, revision in mod_revisions]
 
 
 def is_retained(version: Version, *, bypass: bool) -> bool:
-    """By the clock of this server."""
+    """Return whether the version is under retention, by this server's clock."""
     return version.locked_until_ms > now_ms() and not (bypass and version.lock_mode == "GOVERNANCE")
 
 
 def throw_away(trash: Trash) -> Op:
-    """For the transaction that removes the last reference."""
+    """Return the operation that moves data to the trash, for the transaction that drops its last reference."""
     return put(records.TRASH + now_ms().to_bytes(8) + os.urandom(8), pack(trash))

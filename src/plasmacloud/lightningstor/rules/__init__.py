@@ -1,1 +1,1 @@
-"""The documents that users give a bucket or a key: read, checked and applied. Pure; mistakes are `S3Error`."""
+"""Parsing and evaluation of bucket and key configuration documents, without I/O. Invalid ones raise `S3Error`."""

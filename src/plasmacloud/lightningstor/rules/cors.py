@@ -1,4 +1,4 @@
-"""Which pages of other origins a browser may let see the answers."""
+"""Cross-origin resource sharing (CORS) rules of a bucket."""
 
 import functools
 from typing import NamedTuple
@@ -10,7 +10,7 @@ _ELEMENTS = ("AllowedOrigin", "AllowedMethod", "AllowedHeader", "ExposeHeader", 
 
 
 class CorsRule(NamedTuple):
-    """The texts of its elements."""
+    """One CORS rule, as the text of its XML elements."""
 
     origins: list[str]
     methods: list[str]
@@ -21,23 +21,23 @@ class CorsRule(NamedTuple):
 
 @functools.lru_cache(maxsize=256)
 def read_cors(text: str) -> list[CorsRule]:
-    """In their order."""
+    """Parse and validate a CORS configuration, keeping the order of its rules."""
     rules = [
         CorsRule(*([(each.text or "").strip() for each in rule.findall(name)] for name in _ELEMENTS))
         for rule in read_xml(text, "CORSConfiguration").findall("CORSRule")
     ]
     if not rules or not all(rule.origins and rule.methods for rule in rules):
-        raise malformed("it has rules, each with AllowedOrigin and AllowedMethod")
+        raise malformed("at least one CORSRule is required, each with AllowedOrigin and AllowedMethod")
     for rule in rules:
         if set(rule.methods) - {"GET", "HEAD", "PUT", "POST", "DELETE"}:
-            raise S3Error("InvalidRequest", "the methods are GET, HEAD, PUT, POST and DELETE")
+            raise S3Error("InvalidRequest", "AllowedMethod must be GET, HEAD, PUT, POST or DELETE")
         if not all(value.isprintable() for values in rule for value in values):
-            raise malformed("it has control characters")
+            raise malformed("a CORS rule contains control characters")
     return rules
 
 
 def cors_headers(text: str, origin: str, method: str, asked: str) -> dict[str, str]:
-    """By the first rule that allows it; none: it is not allowed. ``asked``: names of headers, with commas."""
+    """Return the response headers of the first matching rule, if any. ``asked`` is a comma-separated header list."""
     names = [name.strip().lower() for name in asked.split(",") if name.strip()]
     for rule in read_cors(text):
         if (

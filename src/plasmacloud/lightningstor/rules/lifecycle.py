@@ -1,4 +1,4 @@
-"""When versions and unfinished uploads expire. As in S3, days are counted up to the next midnight of UTC."""
+"""Lifecycle rules for versions and incomplete uploads. As in S3, expiry is rounded up to midnight UTC."""
 
 import functools
 from typing import NamedTuple
@@ -18,7 +18,7 @@ _KNOWN = {
 
 
 class ExpiryRule(NamedTuple):
-    """0: the rule says nothing of that."""
+    """One lifecycle rule. A value of 0 means that the rule does not set that action."""
 
     id: str
     prefix: str
@@ -32,22 +32,22 @@ class ExpiryRule(NamedTuple):
     upload_days: int
 
     def covers(self, key: str, version: Version) -> bool:
-        """By its filter."""
+        """Return whether the rule's filter matches the version."""
         return key.startswith(self.prefix) and version.size in self.sizes and self.tags.items() <= version.tags.items()
 
 
 def due_ms(since_ms: int, days: int) -> int:
-    """The first midnight after so many days."""
+    """Return the first midnight UTC that is at least ``days`` days after ``since_ms``."""
     return (-(-since_ms // DAY_MS) + days) * DAY_MS
 
 
 def rules_of(bucket: Bucket) -> list[ExpiryRule]:
-    """Those that are enabled."""
+    """Return the bucket's enabled lifecycle rules."""
     return read_lifecycle(bucket.settings["lifecycle"]) if "lifecycle" in bucket.settings else []
 
 
 def expiry(bucket: Bucket, key: str, head: Version) -> tuple[int, str] | None:
-    """When the newest version expires, and by which rule."""
+    """Return when the current version expires and by which rule ID, or None if it does not."""
     if "lifecycle" not in bucket.settings:
         return None
     rules = [rule for rule in rules_of(bucket) if (rule.days or rule.date_ms) and rule.covers(key, head)]
@@ -56,14 +56,14 @@ def expiry(bucket: Bucket, key: str, head: Version) -> tuple[int, str] | None:
 
 @functools.lru_cache(maxsize=256)
 def read_lifecycle(text: str) -> list[ExpiryRule]:
-    """The enabled rules of a document."""
+    """Parse and validate a lifecycle configuration, and return its enabled rules."""
     elements = read_xml(text, "LifecycleConfiguration").findall("Rule")
     rules = [_rule(element) for element in elements]
     names = [rule.id for rule in rules if rule.id]
     if not rules or any(element.findtext("Status") not in ("Enabled", "Disabled") for element in elements):
-        raise malformed("it has rules, each with the Status Enabled or Disabled")
+        raise malformed("at least one Rule is required, each with Status Enabled or Disabled")
     if len(set(names)) < len(names) or any(len(name) > 255 for name in names):
-        raise S3Error("InvalidArgument", "rules have different IDs of up to 255 characters")
+        raise S3Error("InvalidArgument", "rule IDs must be unique and at most 255 characters long")
     return [rule for rule, element in zip(rules, elements, strict=True) if element.findtext("Status") == "Enabled"]
 
 
@@ -72,13 +72,13 @@ def _rule(element: Element) -> ExpiryRule:
         text = element.findtext(path)
         return missing if text is None else integer(text, path.removeprefix(".//"), least, most)
 
-    if unknown := {each.tag for each in element.iter()} - _KNOWN:  # a filter that is overlooked deletes too much
-        raise not_implemented(f"{' and '.join(sorted(unknown))} in rules of a lifecycle")
+    if unknown := {each.tag for each in element.iter()} - _KNOWN:  # ignoring a filter would delete too much
+        raise not_implemented(f"{' and '.join(sorted(unknown))} in lifecycle rules")
     prefixes = {each.text for each in element.iter("Prefix") if each.text}
     date = element.findtext("Expiration/Date")
     date_ms = 0 if date is None else read_time(date, "Date")
     if date_ms % DAY_MS or len(prefixes) > 1:
-        raise S3Error("InvalidArgument", "a rule has one Prefix, and its Date is a midnight of UTC")
+        raise S3Error("InvalidArgument", "a rule may have only one Prefix, and its Date must be midnight UTC")
     larger = number(".//ObjectSizeGreaterThan", 0, 2**62, missing=-1)
     return ExpiryRule(
         id=element.findtext("ID", ""),

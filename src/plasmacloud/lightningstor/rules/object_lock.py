@@ -1,4 +1,4 @@
-"""For how long a bucket keeps new versions from being deleted."""
+"""A bucket's object lock configuration and default retention."""
 
 import functools
 from typing import Final
@@ -15,7 +15,7 @@ WITHOUT_DEFAULT: Final = document("ObjectLockConfiguration", fields(ObjectLockEn
 
 @functools.lru_cache(maxsize=256)
 def read_default_retention(text: str) -> tuple[str, int]:
-    """Mode and milliseconds; empty and 0: there is none."""
+    """Return the default retention's mode and period in milliseconds, or ("", 0) if there is none."""
     root = read_xml(text, "ObjectLockConfiguration")
     if root.findtext("ObjectLockEnabled") != "Enabled":
         raise malformed("ObjectLockEnabled must be Enabled")
@@ -24,12 +24,12 @@ def read_default_retention(text: str) -> tuple[str, int]:
         return "", 0
     mode, days, years = default.findtext("Mode", ""), default.findtext("Days"), default.findtext("Years")
     if mode not in MODES or (days is None) == (years is None):
-        raise malformed("a retention has a Mode, and either Days or Years")
+        raise malformed("DefaultRetention needs a Mode, and either Days or Years")
     unit = 365 if days is None else 1
     return mode, integer(days or years or "", "the period", 1, 36_500 // unit, "InvalidRetentionPeriod") * unit * DAY_MS
 
 
 def require_lock(bucket: Bucket) -> None:
-    """For requests about retention and legal holds."""
+    """Raise `S3Error` unless the bucket has object lock enabled."""
     if SETTING not in bucket.settings:
         raise S3Error("InvalidRequest", "Bucket is missing Object Lock Configuration")  # clients look for these words
