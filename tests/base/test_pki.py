@@ -57,7 +57,7 @@ def test_nothing_is_overwritten_by_accident(pki: Path) -> None:
 
 @pytest.mark.parametrize("name", ["", "ca", "../n1", "n 1", "a" * 65, "-n1"])
 def test_names_that_cannot_be_files_are_refused(pki: Path, name: str) -> None:
-    with pytest.raises(ConfigError, match="cannot name a certificate"):
+    with pytest.raises(ConfigError, match="not a valid certificate name"):
         issue(pki, name, ["127.0.0.1"])
 
 
@@ -75,7 +75,7 @@ def test_a_server_without_an_address_is_refused(pki: Path) -> None:
 
 def test_nothing_outlives_the_authority(tmp_path: Path) -> None:
     init_authority(tmp_path, days=10)
-    with pytest.raises(ConfigError, match="longer than the authority"):
+    with pytest.raises(ConfigError, match="would outlive the CA"):
         issue(tmp_path, "n1", ["127.0.0.1"], days=11)
 
 

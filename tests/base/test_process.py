@@ -64,7 +64,7 @@ def test_a_dead_child_is_never_signalled(tmp_path: Path) -> None:
     child = ManagedProcess("brief", [sys.executable, "-c", "pass"], log_path=tmp_path / "log")
     child.start()
     assert child.wait(30) == 0
-    with pytest.raises(ProcessError, match="does not run"):
+    with pytest.raises(ProcessError, match="is not running"):
         child.signal(signal.SIGTERM)
 
 
@@ -100,7 +100,7 @@ def test_free_ports_come_from_the_range_that_was_given(monkeypatch: pytest.Monke
         free_ports(51)
     for wrong in ("", "21000", "80-90", "21049-21000", "a-b", "60000-70000"):
         monkeypatch.setenv(PORT_RANGE, wrong)
-        with pytest.raises(ConfigError, match="is no range of ports"):
+        with pytest.raises(ConfigError, match="is not a port range"):
             free_ports(1)
 
 

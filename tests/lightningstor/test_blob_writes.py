@@ -144,7 +144,7 @@ def test_small_pieces_pass_large_ones_that_are_stuck_on_their_way(tmp_path, monk
 def test_a_piece_that_was_damaged_on_its_way_is_not_taken(tmp_path, monkeypatch):
     async def main():
         async with machines(tmp_path, 3) as (blobs, disks, _):
-            with pytest.raises(S3Error, match="damaged on its way"):
+            with pytest.raises(S3Error, match="damaged in transit"):
                 await write(blobs, b"a")
             assert await held(disks) == [0, 0, 0]
 

@@ -104,11 +104,11 @@ def test_users_buckets_and_quotas(ceph):
         ("bucket create photos", "already"),
         ("bucket create photos/small", "name"),
         ("bucket delete photos", "BucketNotEmpty"),
-        ("bucket set photos --owner bob", "could not read"),
+        ("bucket set photos --owner bob", "would be unable to read"),
         ("bucket set none --quota 1MiB", "NoSuchBucket"),
         ("user add bob --access-key boss", "already"),
-        ("user add bob --policy readonly", "with --ceph there is no"),
-        ("heal", "with --ceph there is no"),
+        ("user add bob --policy readonly", "is not supported with --ceph"),
+        ("heal", "is not supported with --ceph"),
     ):
         assert words in enter(line, fails=True), line
     enter("bucket create empty")

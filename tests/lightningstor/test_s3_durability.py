@@ -34,7 +34,7 @@ def test_three_machines_through_bad_days(tmp_path):
     with S3Cluster(tmp_path, "--heal-after", "1s", "--trash-for", "100ms") as cluster:
         s3 = begin(cluster, "n1", "n2", "n3")
         written = fill(s3, "a")
-        assert "add one first" in cluster.run("s3", "remove", "n3", code=6).output
+        assert "add a machine first" in cluster.run("s3", "remove", "n3", code=6).output
 
         cluster.servers["n3"].signal(signal.SIGSTOP)
         written |= fill(s3, "b")
@@ -107,7 +107,7 @@ def test_a_second_site_catches_up_and_disks_are_not_mixed_up(tmp_path):
         begin(there, "n1")
         written = fill(s3, "before ", [0, 100, 17 * MIB])
         replicate = "s3", "bucket", "replicate", "data", "s3://data", "--deletes"
-        assert "this very bucket" in here.run(*replicate, env=here.variables(), code=6).output
+        assert "is the source bucket itself" in here.run(*replicate, env=here.variables(), code=6).output
         here.run(*replicate, env=there.variables())
         eventually("all is sent", lambda: here.ask("bucket", "list")[0]["behind"] == 0)
         there.servers["n1"].kill()
@@ -117,7 +117,7 @@ def test_a_second_site_catches_up_and_disks_are_not_mixed_up(tmp_path):
         assert here.ask("bucket", "list")[0]["behind"] == 3
 
         assert here.launch("n2", "--data-dir", str(tmp_path / "b/n1")).wait(60) == 6
-        assert "knows nothing of" in here.log("n2")
+        assert "a different LightningStor installation" in here.log("n2")
         there.start("n1")
         eventually("all is sent", lambda: here.ask("bucket", "list")[0]["behind"] == 0)
         assert everything(there.client()) == written

@@ -192,7 +192,7 @@ def test_over_tls_boto3_sends_chunks_with_a_trailer(tmp_path):
         tmp_path, "--copies", "1", "--tls-cert", f"{tmp_path}/s3.crt", "--tls-key", f"{tmp_path}/s3.key"
     ) as cluster:
         cluster.launch("n1")
-        eventually("it serves", lambda: "serves S3" in cluster.log("n1") and cluster.status()["serving"])
+        eventually("it serves", lambda: "serving S3" in cluster.log("n1") and cluster.status()["serving"])
         s3, body = cluster.client(ca=f"{tmp_path}/ca.crt"), random.randbytes(3 * MIB)
         s3.create_bucket(Bucket="data")
         s3.put_object(Bucket="data", Key="k", Body=body)

@@ -66,7 +66,7 @@ def test_the_password_is_needed(make_server) -> None:
         wrong = server.passfile.with_name("wrong")
         wrong.write_text("*:*:*:plasma:wrong\n")
         wrong.chmod(0o600)
-        with pytest.raises(PostgresError, match="refuses the user"):
+        with pytest.raises(PostgresError, match="rejected the login"):
             await open_session(server.url(), timeout=5.0, passfile=str(wrong))
         with pytest.raises(PostgresError, match="nowhere") as caught:
             await server.connect(database="nowhere")
@@ -128,7 +128,7 @@ def test_a_smart_stop_waits_for_clients_and_says_so(make_server) -> None:
         await server.create()
         await server.start()
         session = await server.connect()
-        with pytest.raises(PostgresError, match="still runs after"):
+        with pytest.raises(PostgresError, match="is still running after"):
             await server.stop(StopMode.SMART, timeout=0.3)
         session.terminate()
         assert await server.process.wait_async(20) == 0

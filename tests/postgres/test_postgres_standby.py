@@ -92,7 +92,7 @@ def test_an_old_primary_is_rewound_and_forgets_what_it_alone_had(make_server) ->
         await standby.start()
         await promote(standby)
         await standby.execute("INSERT INTO t VALUES (9)")
-        with pytest.raises(PostgresError, match="runs and cannot be rewound"):
+        with pytest.raises(PostgresError, match="is running and cannot be rewound"):
             await rewind_to(standby, primary)
         await rewind_to(primary, standby)
         await primary.start()

@@ -11,7 +11,7 @@ STEADY_S = 30.0
 
 
 class Ending(Enum):
-    """What to do about a node that ended by itself."""
+    """The action to take for a node that exited unexpectedly."""
 
     RESTART = "restart"
     GIVE_UP = "give up"

@@ -1,6 +1,6 @@
 """Durations and sizes as people write them: ``300ms``, ``5s``, ``64MiB``.
 
-Settings carry their units in the text, so that nobody has to remember whether a number meant seconds or milliseconds.
+Settings carry their units in the text, so that a number cannot be mistaken for another unit.
 A bare number is refused.
 """
 

@@ -105,7 +105,7 @@ def _try(candidate: Confinement, command: tuple[str, ...]) -> str | None:
 
 
 def reachable(how: Confinement, directory: Path) -> bool:
-    """Whether a program run this way can enter the directory."""
+    """Return whether a program run with this confinement can enter the directory."""
     if how.owner is None:
         return True
     return _try(how, ("test", "-x", str(directory))) is None

@@ -46,7 +46,7 @@ def test_a_guest_that_is_paused_while_its_server_is_silent_goes_on_from_the_seco
         second.open(world.export_name())
         moved = Export(uuid=world.uuid, generation=1, name=world.export_name(), address=second.address)
         world.client.put(EXPORTS + world.vm, encode_record(moved))
-        eventually("it knows its new way", lambda: "another way to its disk" in world.host.log.read_text())
+        eventually("it knows its new way", lambda: "reconnecting guest to its disk" in world.host.log.read_text())
         world.change_spec(paused=False)
         world.wait_for_ticks()
         assert world.wait_until(RunState.RUNNING).pid == report.pid

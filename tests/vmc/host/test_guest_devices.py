@@ -68,7 +68,9 @@ def test_a_guest_reads_the_disk_of_cloud_init_and_cannot_write_it(world: World) 
 def test_a_vm_whose_cloud_init_is_not_there_says_so(world: World) -> None:
     world.client.delete(SEEDS + world.vm)
     world.launch(cloud_init=digest(SEED))
-    assert world.wait_until(RunState.ENDED).status == "clock: its cloud-init is not in the store as it was written"
+    assert (
+        world.wait_until(RunState.ENDED).status == "clock: its cloud-init data in the store is missing or has changed"
+    )
 
 
 def test_a_host_that_cannot_write_the_disk_says_so(world: World) -> None:
@@ -79,7 +81,7 @@ def test_a_host_that_cannot_write_the_disk_says_so(world: World) -> None:
         async with Client(world.store.endpoints) as client:
             await prepare_seed(client, Path("/dev/null"), spec, 1)
 
-    with pytest.raises(UnusableSpecError, match="clock: cannot write its cloud-init: Not a directory"):
+    with pytest.raises(UnusableSpecError, match="clock: cannot write its cloud-init disk: Not a directory"):
         asyncio.run(prepare())
 
 

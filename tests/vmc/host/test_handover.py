@@ -12,7 +12,7 @@ from plasmacloud.vmc.host.keeper.handover import REPLACES
 from plasmacloud.vmc.host.keeper.handover_guard import stands_still
 from plasmacloud.vmc.model.records import Phase, RunState
 
-TAKEN_OVER = "this version has taken over"
+TAKEN_OVER = "the new keeper version has taken over"
 
 
 def begin(world: World) -> int:
@@ -81,7 +81,7 @@ def test_a_keeper_that_is_killed_meanwhile_takes_its_guests_along_and_comes_back
     eventually("QEMU is gone", lambda: not Path(f"/proc/{pid}").exists())
     world.host.process.kill()
     world.host.process.start()
-    eventually("the host is back", lambda: "looking after VMs" in world.host.log.read_text().rpartition("consoles=")[2])
+    eventually("the host is back", lambda: "managing VMs" in world.host.log.read_text().rpartition("consoles=")[2])
 
 
 def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
@@ -93,7 +93,7 @@ def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
         return next((int(child) for child in children if b"--trial" in command_of(int(child))), 0)
 
     os.kill(eventually("it is tried", trial), signal.SIGKILL)
-    eventually("the old one goes on", lambda: "no other version takes over" in world.host.log.read_text())
+    eventually("the old one goes on", lambda: "keeper handover failed" in world.host.log.read_text())
     world.wait_for_ticks()
     assert b"run" in command_of(world.host.process.pid)
     assert world.wait_until(RunState.RUNNING).pid == pid

@@ -57,7 +57,7 @@ def test_a_paused_vm_stands_still_whatever_becomes_of_the_agent_and_can_be_stopp
     world.wait_until(RunState.PAUSED)
     agent, ticks = world.agent_pid(), world.pool.counter()
     os.kill(agent, signal.SIGKILL)
-    eventually("there is another agent", lambda: world.host.log.read_text().count("looking after VMs") == 2)
+    eventually("there is another agent", lambda: world.host.log.read_text().count("managing VMs") == 2)
     assert (world.status(), world.pool.counter()) == ("paused", ticks)
 
     world.change_spec(paused=False)
@@ -125,7 +125,7 @@ def test_a_frozen_leader_of_the_store_pauses_nobody(world: World) -> None:
     )
     leader.signal(signal.SIGSTOP)
     world.wait_for_ticks(100)  # they take longer than the lease
-    assert "may run out" not in world.host.log.read_text()
+    assert "lease may expire" not in world.host.log.read_text()
 
 
 def test_a_host_that_thaws_after_its_lease_cannot_write_and_ends_its_copy(world: World) -> None:
@@ -187,7 +187,7 @@ def test_another_host_of_the_same_name_is_refused_and_changes_nothing(world: Wor
     other = Host(world.pool.disk.parent / "other", world.store)
     other.process.start()
     assert other.process.wait(30.0) == 6
-    assert "another host of this name is alive" in other.log.read_text()
+    assert "another live host has this name" in other.log.read_text()
     assert world.read(HOSTS + "h1", HostRecord) == record
 
 
@@ -195,7 +195,7 @@ def test_a_second_keeper_is_refused(world: World) -> None:
     second = world.host.again()
     second.start()
     assert second.wait(20.0) == 6
-    assert "belongs to a host that is running" in second.log_path.read_text()
+    assert "is in use by a running host" in second.log_path.read_text()
 
 
 def test_a_vm_whose_disk_hangs_with_the_store_is_paused_and_not_killed(world: World) -> None:

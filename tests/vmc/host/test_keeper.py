@@ -42,11 +42,11 @@ def test_orders_that_make_no_sense_are_refused(world: World) -> None:
 
     async def work(keeper: KeeperClient) -> None:
         epoch = keeper.view.epoch
-        with pytest.raises(OrderRefused, match=f"generation {here} of clock is still here"):
+        with pytest.raises(OrderRefused, match=f"generation {here} of clock is still running"):
             await keeper.order(Start, generation=here + 1, epoch=epoch, **again)
-        with pytest.raises(OrderRefused, match=f"decided in epoch 0, and this is {epoch}: look again"):
+        with pytest.raises(OrderRefused, match=f"is from epoch 0, but the current epoch is {epoch}"):
             await keeper.order(Resume, vm=world.vm, generation=here, epoch=0)
-        with pytest.raises(OrderRefused, match=f"generation {here + 1} of clock is not here"):
+        with pytest.raises(OrderRefused, match=f"generation {here + 1} of clock is not on this host"):
             await keeper.order(Pause, vm=world.vm, generation=here + 1)
         with pytest.raises(OrderRefused, match="clock has not ended"):
             await keeper.order(Forget, vm=world.vm, generation=here)
@@ -146,4 +146,4 @@ def test_an_agent_that_worked_and_was_killed_is_no_crash_loop(tmp_path, worked, 
         if worked:
             agent.heard(now_s + 0.1)
         process.kill()
-        assert agent.tick(now_s + 0.2, 0.0).endswith(f"again in {wait} s")
+        assert agent.tick(now_s + 0.2, 0.0).endswith(f"restarting it in {wait} s")

@@ -118,7 +118,7 @@ def test_a_guest_whose_disk_fails_is_not_copied_any_further(tmp_path: Path) -> N
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
             departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, None, tasks)
             await until(lambda: store.said and store.said[-1].problem and not monitor.clients)
-        assert (store.said[-1].problem, store.said[-1].complete) == ("its disk could not be reached", False)
+        assert (store.said[-1].problem, store.said[-1].complete) == ("the VM's disk could not be reached", False)
 
     asyncio.run(main())
 
@@ -141,7 +141,7 @@ def test_a_host_without_a_certificate_is_told_by_name_what_it_lacks(tmp_path: Pa
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
             departures(store, tmp_path / "ctl").begin(GUEST, over_tls, None, tasks)
             await until(lambda: store.said and store.said[-1].problem and not monitor.clients)
-        assert store.said[-1].problem.startswith("h1 has no certificate, and the other side speaks TLS only")
+        assert store.said[-1].problem.startswith("h1 has no certificate, but the peer requires TLS")
         assert "migrate" not in monitor.commands
 
     asyncio.run(main())
@@ -156,7 +156,7 @@ def test_a_store_that_does_not_answer_is_mentioned_once(tmp_path: Path) -> None:
         async with await asyncio.start_unix_server(monitor.serve, tmp_path / "ctl"), asyncio.TaskGroup() as tasks:
             departures(store, tmp_path / "ctl").begin(GUEST, ARRIVAL, before, tasks)
             await until(lambda: store.said and not monitor.clients)
-        assert [said.problem for said in store.said] == ["the agent was restarted meanwhile"]
+        assert [said.problem for said in store.said] == ["the agent was restarted during the migration"]
 
     with kept_events() as events:
         asyncio.run(main())

@@ -106,7 +106,7 @@ def test_a_start_waits_for_the_way_to_the_disk_of_its_own_generation() -> None:
 def test_one_that_ran_and_is_not_there_is_reported() -> None:
     report = plan("h1", "life", Wanted(owner=OWNER, spec=SPEC, export=EXPORT), None).report
     assert report is not None
-    assert (report.state, report.status, report.clean) == (RunState.ENDED, "it is not here any more", False)
+    assert (report.state, report.status, report.clean) == (RunState.ENDED, "the guest is no longer on its host", False)
 
 
 def test_force_cuts_the_power_also_of_a_guest_that_takes_its_time() -> None:

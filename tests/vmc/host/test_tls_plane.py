@@ -88,7 +88,9 @@ def test_a_guest_whose_machines_speak_tls(tmp_path: Path, pki: Path) -> None:
 
         here = json.loads(plasma("vm", "show", "clock", "-o", "json"))["host"]
         issue(pki, here, ["127.0.0.1"], replace=True)
-        eventually("it uses the new certificate", lambda: "another way" in (tmp_path / f"{here}.log").read_text())
+        eventually(
+            "it uses the new certificate", lambda: "reconnecting guest" in (tmp_path / f"{here}.log").read_text()
+        )
         before = counter("a")
         eventually("it ticks on", lambda: counter("a") > before + 5)
 

@@ -37,7 +37,7 @@ def test_each_is_found_again(said: str, has: StoredNetwork) -> None:
     "said", ["", "LAN", "-lan", "lan\n", "a" * 33, "bridge:", "bridge:a/b", "bridge:" + "b" * 16, "a:b"]
 )
 def test_what_cannot_be_a_network_is_refused(said: str) -> None:
-    with pytest.raises(ConfigError, match="is no network"):
+    with pytest.raises(ConfigError, match="is not a valid network name"):
         stored(said)
 
 

@@ -28,7 +28,7 @@ def test_a_greeting_says_who_speaks() -> None:
 
 @pytest.mark.parametrize("said", [b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\0\0", b"\0\0\0\x02\x05\0\0\0\0\0", b"\xff" * 8])
 def test_what_is_no_message_is_refused(said: bytes) -> None:
-    with pytest.raises(BadMessage, match="a message of"):
+    with pytest.raises(BadMessage, match="invalid message length"):
         list(Unpacker().feed(said))
-    with pytest.raises(BadMessage, match="no greeting"):
+    with pytest.raises(BadMessage, match="invalid greeting"):
         read_greeting(said)

@@ -1,4 +1,4 @@
-"""How much of a disk a service may still fill."""
+"""The free disk space that a service may use."""
 
 import os
 from pathlib import Path

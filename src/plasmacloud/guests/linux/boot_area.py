@@ -14,7 +14,7 @@ _CHUNK_BYTES: Final = 64 << 10
 _SETUP_ADDRESS: Final = 0x10000
 _KERNEL_ADDRESS: Final = 0x100000
 _COMMAND_LINE_OFFSET: Final = 0xE000
-"""From the start of the real-mode code. The heap and the stack end here."""
+"""The command line's offset in the real-mode code. The heap and the stack end here."""
 _FIRMWARE_BYTES: Final = 1 << 20
 """The BIOS keeps its tables at the end of the memory."""
 _UNKNOWN_LOADER, _CAN_USE_HEAP, _NORMAL_VIDEO_MODE = 0xFF, 0x80, 0xFFFF

@@ -46,7 +46,7 @@ class Exchange:
         """
         status, headers, body, rest = response
         if self.body.broken or (self._waits_to_send and not self.body.at_eof()):
-            self.keep_alive = False  # nobody knows where the next request begins
+            self.keep_alive = False  # the start of the next request is unknown
         headers["Date"] = http_date(int(time.time()))
         if "Content-Length" not in headers and status not in (204, 304):
             headers["Content-Length"] = str(len(body))
