@@ -42,7 +42,7 @@ def waits(loop, clients, pause_s, writes=100, write_s=WRITE_S):
             await asyncio.sleep(pause_s)
 
     async def main():
-        writers = request_batching.Writers()
+        writers = request_batching.WriteBatcher()
         await asyncio.gather(*(client(writers, number) for number in range(clients)))
 
     loop.run_until_complete(main())
@@ -84,7 +84,7 @@ def test_how_many_readers_gather(clients, a_second, alone, wanted, monkeypatch):
         loop.time = lambda: now[0]
         loop.call_later = lambda _, give_up: timers.append(give_up)
         monkeypatch.setattr(asyncio, "get_running_loop", lambda: loop)
-        crowd, streams = request_batching.Readers(0.01), [Stream() for _ in range(clients)]
+        crowd, streams = request_batching.ReadBatcher(0.01), [Stream() for _ in range(clients)]
         for number in range(a_second * 3 // 10):
             now[0] = number / a_second
             turn = crowd.join(streams[number % clients], alone=alone)

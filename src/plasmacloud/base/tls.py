@@ -22,7 +22,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tls_errors import SpokenContext
+from plasmacloud.base.tls_errors import AlertContext
 
 _LOOK_EVERY_S = 1.0
 
@@ -97,12 +97,12 @@ class ServerTls:
     def _load(self) -> ssl.SSLContext:
         plain = self._verify == ssl.CERT_NONE
         context = self._without_files(
-            SpokenContext(ssl.PROTOCOL_TLS_SERVER) if plain else _ForgetfulContext(self._first)
+            AlertContext(ssl.PROTOCOL_TLS_SERVER) if plain else _NoResumptionContext(self._first)
         )
         _prepare(context, self._files, self._protocols)
         return context
 
-    def _without_files(self, context: SpokenContext) -> SpokenContext:
+    def _without_files(self, context: AlertContext) -> AlertContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_CIPHER_SERVER_PREFERENCE | ssl.OP_NO_RENEGOTIATION
         context.verify_mode = self._verify
@@ -111,9 +111,9 @@ class ServerTls:
             context.num_tickets = 0
         return context
 
-    def _first(self) -> SpokenContext:
+    def _first(self) -> AlertContext:
         """Create the initial context of one connection; the handshake then switches to the current certificate."""
-        context = self._without_files(SpokenContext(ssl.PROTOCOL_TLS_SERVER))
+        context = self._without_files(AlertContext(ssl.PROTOCOL_TLS_SERVER))
         context.sni_callback = self._choose
         return context
 
@@ -147,17 +147,17 @@ class ServerTls:
         log.info("certificate reloaded for new connections", file=str(self._files.certificate))
 
 
-class _ForgetfulContext(SpokenContext):
+class _NoResumptionContext(AlertContext):
     """A context that prevents session resumption by starting each connection with a new context from ``first``."""
 
-    first: Callable[[], SpokenContext]
+    first: Callable[[], AlertContext]
 
-    def __new__(cls, first: Callable[[], SpokenContext]) -> Self:
+    def __new__(cls, first: Callable[[], AlertContext]) -> Self:
         made = super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
         made.first = first
         return made
 
-    def __init__(self, first: Callable[[], SpokenContext]) -> None:
+    def __init__(self, first: Callable[[], AlertContext]) -> None:
         """Do nothing: `__new__` has stored ``first``."""
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **named: Any) -> ssl.SSLObject:
@@ -182,7 +182,7 @@ class ClientTls:
         self._context = self._load()
 
     def _load(self) -> ssl.SSLContext:
-        context = SpokenContext(ssl.PROTOCOL_TLS_CLIENT)
+        context = AlertContext(ssl.PROTOCOL_TLS_CLIENT)
         _prepare(context, self._files, self._protocols)
         if self._files.authority is None:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH)

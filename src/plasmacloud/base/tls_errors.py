@@ -1,7 +1,7 @@
 """Readable messages for TLS handshake failures, and delivery of TLS alerts to the peer.
 
 OpenSSL answers a rejected handshake with an alert that tells the peer why, but asyncio and uvloop close the connection
-before sending it. `SpokenContext` passes the alert to a `PartingWord`, so that the accepting code can send it.
+before sending it. `AlertContext` passes the alert to a `PartingWord`, so that the accepting code can send it.
 """
 
 import ssl
@@ -68,7 +68,7 @@ def describe_tls_error(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-class _SpokenObject(ssl.SSLObject):
+class _AlertSslObject(ssl.SSLObject):
     """An SSL object that passes the alert to its callback before raising a handshake error."""
 
     spoken_to: "tuple[ssl.MemoryBIO, Callable[[bytes, ssl.SSLError], None]] | None" = None
@@ -85,14 +85,14 @@ class _SpokenObject(ssl.SSLObject):
             raise
 
 
-class SpokenContext(ssl.SSLContext):
+class AlertContext(ssl.SSLContext):
     """An SSL context whose connections deliver handshake alerts to a `PartingWord`."""
 
-    sslobject_class = _SpokenObject
+    sslobject_class = _AlertSslObject
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **named: Any) -> ssl.SSLObject:
         made = super().wrap_bio(incoming, outgoing, *args, **named)
         speak = PartingWord.take()
-        if speak is not None and isinstance(made, _SpokenObject):
+        if speak is not None and isinstance(made, _AlertSslObject):
             made.spoken_to = (outgoing, speak)
         return made

@@ -58,7 +58,7 @@ async def _until(
     return layout
 
 
-async def name_lost(client: Client) -> list[tuple[str, str, str]]:
+async def list_lost_objects(client: Client) -> list[tuple[str, str, str]]:
     """Return (bucket, key, version) of the objects that the last healing pass could not read. Scans all metadata."""
     last, catalog, found = (await read_layout(client)).healing.last, Catalog(client, ""), []
     lost = set() if last is None else last.lost

@@ -32,7 +32,7 @@ from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
 from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.scrubber import Scrubber
 from plasmacloud.lightningstor.expiry import expire
-from plasmacloud.lightningstor.http.request_batching import Writers
+from plasmacloud.lightningstor.http.request_batching import WriteBatcher
 from plasmacloud.lightningstor.http.server import serve_http
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metrics import collect
@@ -103,7 +103,9 @@ async def serve(client: Client, config: S3Config) -> None:
         )
         identities = await stack.enter_async_context(open_verifier_at_once(client))
         gateway: S3Gateway = S3Gateway(
-            S3Backend(server.catalog, server.blobs, Writers(), identities, config.root, config.region, config.domains),
+            S3Backend(
+                server.catalog, server.blobs, WriteBatcher(), identities, config.root, config.region, config.domains
+            ),
             await stack.enter_async_context(open_audit(client, "s3")),
             Metrics(lambda: collect(gateway.answered, peers)).render,
             log_objects=config.log_objects,

@@ -218,14 +218,14 @@ class PostgresServer:
             status = await self.process.wait_async(timeout)
         except ProcessError as error:
             raise PostgresError(str(error), hint="use a faster shutdown mode") from error
-        await self._buried(offspring)
+        await self._wait_for_children(offspring)
         return status
 
     async def kill(self) -> int:
         """Kill the postmaster with SIGKILL, wait for its children to exit, and return its exit status."""
         offspring = self.children()
         self.process.kill()
-        await self._buried(offspring)
+        await self._wait_for_children(offspring)
         assert self.process.returncode is not None
         return self.process.returncode
 
@@ -308,7 +308,7 @@ class PostgresServer:
         except OSError as error:
             raise StorageError(f"cannot write {path}: {error.strerror}") from error
 
-    async def _buried(self, offspring: Sequence[int]) -> None:
+    async def _wait_for_children(self, offspring: Sequence[int]) -> None:
         """Wait for an exited server's children to exit, and kill those that linger (they may be frozen)."""
         deadline = time.monotonic() + STOP_TIMEOUT_S
         kill_at = time.monotonic() + _END_BY_THEMSELVES_S

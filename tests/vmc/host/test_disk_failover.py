@@ -12,7 +12,7 @@ from test_host_drain import running
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.guests.ticker import Tick, find_flaws, read_disk
-from plasmacloud.vmc.host.qemu.nbd_connection import broken_off
+from plasmacloud.vmc.host.qemu.nbd_connection import stale_connections
 from plasmacloud.vmc.model.records import EXPORTS, Export, Phase, RunState, encode_record
 
 
@@ -23,8 +23,8 @@ def children(pid: int) -> list[int]:
 def test_only_the_ways_to_servers_that_had_the_disk_are_broken_off() -> None:
     old, new = ({"type": "block-node", "node-name": f"way-{name}"} for name in ("old", "new"))
     others = [{"type": "migration"}, {"type": "chardev", "id": "keeper"}, {"type": "block-node", "node-name": "copy"}]
-    assert broken_off([old, new, *others], "way-new") == [old]
-    assert broken_off([new, *others], "way-new") == []
+    assert stale_connections([old, new, *others], "way-new") == [old]
+    assert stale_connections([new, *others], "way-new") == []
 
 
 def test_a_guest_that_is_paused_while_its_server_is_silent_goes_on_from_the_second_copy(world: World) -> None:

@@ -21,7 +21,7 @@ from plasmacloud.guests.caller import Call, read_calls
 from plasmacloud.vmc.host.data_dir import file_stem
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import HostLease, HostRecord, RunState
-from plasmacloud.vmc.network.control_protocol import Cabling, OtherSwitch
+from plasmacloud.vmc.network.control_protocol import PeerSwitch, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
 from plasmacloud.vmc.network.wire import Greeting
 
@@ -46,7 +46,7 @@ class OtherHost(Switch):
         self._ready.set()
         await self._over.wait()
         server.close()
-        self.obey(Cabling())
+        self.obey(SwitchSpec())
 
     def _greeting(self) -> Greeting:
         return Greeting("h0", ("lan",))
@@ -64,7 +64,7 @@ class OtherHost(Switch):
 
     def connect(self, address: str) -> None:
         """To the switch of the host."""
-        self._loop.call_soon_threadsafe(self.obey, Cabling(hosts={"h1": OtherSwitch(address)}))
+        self._loop.call_soon_threadsafe(self.obey, SwitchSpec(hosts={"h1": PeerSwitch(address)}))
 
     def stop(self) -> None:
         self._loop.call_soon_threadsafe(self._over.set)

@@ -9,7 +9,7 @@ from host_rig import Etcd, World, eventually
 
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.keeper.handover import REPLACES
-from plasmacloud.vmc.host.keeper.handover_guard import stands_still
+from plasmacloud.vmc.host.keeper.handover_guard import has_stopped
 from plasmacloud.vmc.model.records import Phase, RunState
 
 TAKEN_OVER = "the new keeper version has taken over"
@@ -101,7 +101,7 @@ def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
 
 def test_a_guest_stands_still_when_it_has_stopped_and_not_gone_on() -> None:
     stop, resume = b'{"event": "STOP"}\r\n', b'{"event": "RESUME"}\r\n'
-    assert stands_still(stop)
-    assert stands_still(resume + stop)
-    assert not stands_still(b"")
-    assert not stands_still(stop + resume)
+    assert has_stopped(stop)
+    assert has_stopped(resume + stop)
+    assert not has_stopped(b"")
+    assert not has_stopped(stop + resume)

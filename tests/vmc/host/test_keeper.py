@@ -13,9 +13,9 @@ from host_rig import Pool, World, eventually
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.guests.ticker import find_flaws, read_disk
-from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, OrderRefused
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperRefused
 from plasmacloud.vmc.host.keeper.agent_process import SILENT_S, AgentProcess, Restarts
-from plasmacloud.vmc.host.protocol import Forget, Look, Pause, Resume, Start
+from plasmacloud.vmc.host.protocol import Forget, GetView, Pause, Resume, Start
 from plasmacloud.vmc.model.records import RunState
 
 
@@ -42,16 +42,16 @@ def test_orders_that_make_no_sense_are_refused(world: World) -> None:
 
     async def work(keeper: KeeperClient) -> None:
         epoch = keeper.view.epoch
-        with pytest.raises(OrderRefused, match=f"generation {here} of clock is still running"):
-            await keeper.order(Start, generation=here + 1, epoch=epoch, **again)
-        with pytest.raises(OrderRefused, match=f"is from epoch 0, but the current epoch is {epoch}"):
-            await keeper.order(Resume, vm=world.vm, generation=here, epoch=0)
-        with pytest.raises(OrderRefused, match=f"generation {here + 1} of clock is not on this host"):
-            await keeper.order(Pause, vm=world.vm, generation=here + 1)
-        with pytest.raises(OrderRefused, match="clock has not ended"):
-            await keeper.order(Forget, vm=world.vm, generation=here)
-        with pytest.raises(OrderRefused, match="No such file"):
-            await keeper.order(Start, vm="x", uuid="x", generation=1, epoch=epoch, argv=("/no/qemu",))
+        with pytest.raises(KeeperRefused, match=f"generation {here} of clock is still running"):
+            await keeper.request(Start, generation=here + 1, epoch=epoch, **again)
+        with pytest.raises(KeeperRefused, match=f"is from epoch 0, but the current epoch is {epoch}"):
+            await keeper.request(Resume, vm=world.vm, generation=here, epoch=0)
+        with pytest.raises(KeeperRefused, match=f"generation {here + 1} of clock is not on this host"):
+            await keeper.request(Pause, vm=world.vm, generation=here + 1)
+        with pytest.raises(KeeperRefused, match="clock has not ended"):
+            await keeper.request(Forget, vm=world.vm, generation=here)
+        with pytest.raises(KeeperRefused, match="No such file"):
+            await keeper.request(Start, vm="x", uuid="x", generation=1, epoch=epoch, argv=("/no/qemu",))
 
     talk(world, work)
 
@@ -65,7 +65,7 @@ def test_nonsense_and_floods_end_the_connection_and_nothing_else(world: World) -
             mad.settimeout(20.0)
             with pytest.raises((BrokenPipeError, ConnectionResetError)):  # it never reads, either
                 mad.sendall(nonsense * 1_000_000)
-    talk(world, lambda keeper: keeper.order(Look))
+    talk(world, lambda keeper: keeper.request(GetView))
     world.wait_for_ticks()
 
 

@@ -22,7 +22,7 @@ def test_an_answer_that_comes_just_as_the_agent_gives_up_is_ignored(tmp_path: Pa
 
         path = tmp_path / "keeper.sock"
         async with await asyncio.start_unix_server(keeper, path), KeeperClient(str(path), asyncio.Event()) as client:
-            order = asyncio.create_task(client.order(protocol.Look))
+            order = asyncio.create_task(client.request(protocol.GetView))
             await asked.wait()
             client._reader.feed_data(protocol.encode(protocol.Answer(id=1)))  # the answer is there, not yet read
             order.cancel()

@@ -5,7 +5,7 @@ import math
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from plasmacloud.vmc.host.keeper.lease_guard import Due, GuardTimes, HeldLease, LeaseGuard
+from plasmacloud.vmc.host.keeper.lease_guard import FenceActions, GuardTimes, HeldLease, LeaseGuard
 
 TTL_S = 3.0
 TIMES = GuardTimes(pause_before_s=0.75, kill_before_s=0.2)
@@ -14,7 +14,7 @@ TIMES = GuardTimes(pause_before_s=0.75, kill_before_s=0.2)
 def guard_with(vm: str = "web") -> LeaseGuard:
     """Time 0: lease 1 was just renewed, and a guest runs."""
     guard = LeaseGuard(TIMES)
-    assert guard.check(0.0, HeldLease(1, TTL_S)) == Due()
+    assert guard.check(0.0, HeldLease(1, TTL_S)) == FenceActions()
     guard.set_running(vm)
     return guard
 
@@ -27,12 +27,12 @@ def test_guests_are_paused_before_the_lease_ends_and_killed_when_they_do_not_ans
     guard = guard_with()
     lease = HeldLease(1, TTL_S)
     assert guard.wake_at() == 2.25
-    assert guard.check(2.2, lease) == Due()
-    assert guard.check(2.25, lease) == Due(pause=("web",))
+    assert guard.check(2.2, lease) == FenceActions()
+    assert guard.check(2.25, lease) == FenceActions(pause=("web",))
     assert not guard.may_run
     assert guard.wake_at() == 2.8
-    assert guard.check(2.79, lease) == Due()
-    assert guard.check(2.8, lease) == Due(kill=("web",))
+    assert guard.check(2.79, lease) == FenceActions()
+    assert guard.check(2.8, lease) == FenceActions(kill=("web",))
     assert guard.wake_at() == math.inf
 
 
@@ -40,60 +40,60 @@ def test_a_paused_guest_lives() -> None:
     guard = guard_with()
     guard.check(2.25, HeldLease(1, TTL_S))
     guard.set_stopped("web")
-    assert guard.check(10.0, None) == Due()
+    assert guard.check(10.0, None) == FenceActions()
 
 
 def test_a_lease_that_the_store_has_ended_pauses_at_once() -> None:
     guard = guard_with()
-    assert guard.check(0.1, None) == Due(pause=("web",))
+    assert guard.check(0.1, None) == FenceActions(pause=("web",))
 
 
 def test_another_lease_is_a_gap_even_if_nobody_saw_one() -> None:
     guard = guard_with()
     epoch = guard.epoch
-    assert guard.check(0.5, HeldLease(2, 3.5)) == Due(pause=("web",))
-    assert guard.check(0.6, HeldLease(2, 3.5)) == Due()
+    assert guard.check(0.5, HeldLease(2, 3.5)) == FenceActions(pause=("web",))
+    assert guard.check(0.6, HeldLease(2, 3.5)) == FenceActions()
     assert guard.may_run
     assert guard.epoch == epoch + 1
-    assert guard.check(1.05, HeldLease(2, 3.5)) == Due(kill=("web",)), "it never answered; its time has passed"
+    assert guard.check(1.05, HeldLease(2, 3.5)) == FenceActions(kill=("web",)), "it never answered; its time has passed"
 
 
 def test_a_renewal_at_the_last_moment_spares_whoever_was_slow_to_pause() -> None:
     guard = guard_with()
-    assert guard.check(2.3, HeldLease(1, TTL_S)) == Due(pause=("web",))
-    assert guard.check(2.4, HeldLease(1, 5.3)) == Due()
-    assert guard.check(4.0, HeldLease(1, 5.3)) == Due()
-    assert guard.check(4.6, HeldLease(1, 5.3)) == Due(pause=("web",)), "told again the next time"
+    assert guard.check(2.3, HeldLease(1, TTL_S)) == FenceActions(pause=("web",))
+    assert guard.check(2.4, HeldLease(1, 5.3)) == FenceActions()
+    assert guard.check(4.0, HeldLease(1, 5.3)) == FenceActions()
+    assert guard.check(4.6, HeldLease(1, 5.3)) == FenceActions(pause=("web",)), "told again the next time"
 
 
 def test_after_a_freeze_guests_are_paused_first_and_get_time_to_answer() -> None:
     guard = guard_with()
-    assert guard.check(60.0, HeldLease(1, TTL_S)) == Due(pause=("web",))
+    assert guard.check(60.0, HeldLease(1, TTL_S)) == FenceActions(pause=("web",))
     assert guard.wake_at() == 60.55
-    assert guard.check(60.55, None) == Due(kill=("web",))
+    assert guard.check(60.55, None) == FenceActions(kill=("web",))
 
 
 def test_a_guest_that_somebody_lets_run_without_the_lease_is_paused() -> None:
     guard = LeaseGuard(TIMES)
     guard.set_running("web")
-    assert guard.check(1.0, None) == Due(pause=("web",))
+    assert guard.check(1.0, None) == FenceActions(pause=("web",))
 
 
 def test_a_lease_that_follows_another_without_a_gap_pauses_nobody() -> None:
     guard = guard_with()
     epoch = guard.epoch
-    assert guard.check(2.2, HeldLease(2, 5.0, follows=1)) == Due()
-    assert guard.check(4.0, HeldLease(2, 5.0, follows=1)) == Due()
+    assert guard.check(2.2, HeldLease(2, 5.0, follows=1)) == FenceActions()
+    assert guard.check(4.0, HeldLease(2, 5.0, follows=1)) == FenceActions()
     assert guard.epoch == epoch
-    assert guard.check(4.1, HeldLease(4, 7.0, follows=3)) == Due(pause=("web",))
+    assert guard.check(4.1, HeldLease(4, 7.0, follows=3)) == FenceActions(pause=("web",))
 
 
 def test_a_guard_that_goes_on_for_another_has_its_deadlines() -> None:
     guard = LeaseGuard(TIMES)
     guard.inherit(HeldLease(1, TTL_S), epoch=7, since_s=-9.0, running=["web"])
-    assert guard.check(2.2, HeldLease(1, TTL_S)) == Due()
+    assert guard.check(2.2, HeldLease(1, TTL_S)) == FenceActions()
     assert (guard.epoch, guard.since_s, guard.running) == (7, -9.0, ("web",))
-    assert guard.check(2.25, HeldLease(1, TTL_S)) == Due(pause=("web",))
+    assert guard.check(2.25, HeldLease(1, TTL_S)) == FenceActions(pause=("web",))
 
 
 GRACE_S = TIMES.pause_before_s - TIMES.kill_before_s

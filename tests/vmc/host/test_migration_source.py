@@ -9,7 +9,7 @@ import msgspec
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.client import Client, ClientError
-from plasmacloud.vmc.host.agent.migration_source import Departures
+from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.records import DEPARTURES, Arrival, Departure, Owner, Phase, decode_record
@@ -42,13 +42,13 @@ class Monitor:
             while said.strip():  # orders have no end of line
                 order, end = json.JSONDecoder().raw_decode(said)
                 said = said[end:].lstrip()
-                answer = await self._obey(order)
+                answer = await self._handle_request(order)
                 writer.write(json.dumps({"return": answer, "id": order.get("id")}).encode() + b"\n")
         writer.close()
         await writer.wait_closed()
         self.clients -= 1
 
-    async def _obey(self, order: dict[str, Any]) -> object:
+    async def _handle_request(self, order: dict[str, Any]) -> object:
         command = str(order["execute"])
         self.commands.append(command)
         if command == "query-version":
@@ -78,8 +78,10 @@ class Store:
 PLAIN = HostTls("h1", None, required=False)
 
 
-def departures(store: Store, path: Path) -> Departures:
-    return Departures(cast(Client, store), "h1", lambda _: str(path), asyncio.Event(), accelerator="kvm", tls=PLAIN)
+def departures(store: Store, path: Path) -> OutgoingMigrations:
+    return OutgoingMigrations(
+        cast(Client, store), "h1", lambda _: str(path), asyncio.Event(), accelerator="kvm", tls=PLAIN
+    )
 
 
 async def until(condition: Any) -> None:

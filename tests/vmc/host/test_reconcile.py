@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from plasmacloud.vmc.host.agent.reconcile import Step, Wanted, how_it_ended, plan
+from plasmacloud.vmc.host.agent.reconcile import Step, VmRecords, how_it_ended, plan
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.records import Arrival, Departure, Export, Owner, Phase, Report, RunState, VmSpec
 
@@ -19,7 +19,7 @@ RUNNING = Report(
 def step(owner: Owner | None, guest: GuestView | None, **wanted: object) -> Step:
     given = {"spec": SPEC, "export": EXPORT, **wanted}
     return plan(
-        "h1", "life", msgspec.convert({}, Wanted) if owner is None else Wanted(owner=owner, **given), guest
+        "h1", "life", msgspec.convert({}, VmRecords) if owner is None else VmRecords(owner=owner, **given), guest
     ).step
 
 
@@ -104,7 +104,7 @@ def test_a_start_waits_for_the_way_to_the_disk_of_its_own_generation() -> None:
 
 
 def test_one_that_ran_and_is_not_there_is_reported() -> None:
-    report = plan("h1", "life", Wanted(owner=OWNER, spec=SPEC, export=EXPORT), None).report
+    report = plan("h1", "life", VmRecords(owner=OWNER, spec=SPEC, export=EXPORT), None).report
     assert report is not None
     assert (report.state, report.status, report.clean) == (RunState.ENDED, "the guest is no longer on its host", False)
 
@@ -122,7 +122,7 @@ def test_a_generation_runs_once() -> None:
 
 
 def test_reports_follow_the_guest() -> None:
-    wanted = Wanted(owner=OWNER, spec=SPEC, export=EXPORT)
+    wanted = VmRecords(owner=OWNER, spec=SPEC, export=EXPORT)
     assert plan("h1", "life", wanted, GUEST).report == RUNNING
     blocked = plan("h1", "life", wanted, msgspec.structs.replace(GUEST, state=GuestState.BLOCKED)).report
     assert blocked is not None
@@ -136,7 +136,7 @@ def test_reports_follow_the_guest() -> None:
 
 
 def test_one_that_is_stopped_before_it_ran_is_reported_as_ended() -> None:
-    report = plan("h1", "life", Wanted(owner=with_phase(Phase.STOPPING)), None).report
+    report = plan("h1", "life", VmRecords(owner=with_phase(Phase.STOPPING)), None).report
     assert report is not None
     assert (report.state, report.clean) == (RunState.ENDED, True)
 
@@ -185,7 +185,7 @@ def test_a_guest_whose_disk_fails_before_it_is_copied_goes_on_as_soon_as_it_can(
     blocked = msgspec.structs.replace(GUEST, state=GuestState.BLOCKED)
     ready = Arrival(uuid="u", generation=4, host="h2", address="h2:1")
     assert step(migrating(), blocked, arrival=ready) is Step.RESUME
-    wanted = Wanted(owner=migrating(), spec=SPEC, export=EXPORT, arrival=ready)
+    wanted = VmRecords(owner=migrating(), spec=SPEC, export=EXPORT, arrival=ready)
     assert plan("h1", "life", wanted, blocked, behind=True).step is Step.FOLLOW
     copied = msgspec.structs.replace(wanted, departure=Departure(uuid="u", generation=4, host="h1", complete=True))
     assert plan("h1", "life", copied, blocked, behind=True).step is Step.NOTHING, "its memory is elsewhere"
@@ -212,7 +212,7 @@ def test_the_next_host_prepares_a_guest_and_lets_it_go_on_when_it_is_the_owner()
 def test_a_host_that_cannot_take_a_guest_says_why() -> None:
     coming = migrating(host="h2", incarnation="other", next_host="h1", next_incarnation="life")
     ended = msgspec.structs.replace(GUEST, generation=4, state=GuestState.ENDED, exit_code=1, arrives=True)
-    planned = plan("h1", "life", Wanted(owner=coming, spec=SPEC, export=EXPORT), ended, "no memory")
+    planned = plan("h1", "life", VmRecords(owner=coming, spec=SPEC, export=EXPORT), ended, "no memory")
     assert planned.arrival is not None
     assert planned.arrival.problem == "exit 1: no memory"
 
@@ -220,7 +220,7 @@ def test_a_host_that_cannot_take_a_guest_says_why() -> None:
 @pytest.mark.parametrize("state", [GuestState.RUNNING, GuestState.PAUSED, GuestState.BLOCKED])
 def test_a_guest_follows_its_disk_before_anything_else(state: GuestState) -> None:
     guest = msgspec.structs.replace(GUEST, state=state)
-    wanted = Wanted(owner=OWNER, spec=SPEC, export=EXPORT)
+    wanted = VmRecords(owner=OWNER, spec=SPEC, export=EXPORT)
     assert plan("h1", "life", wanted, guest, behind=True).step is Step.FOLLOW
     other = msgspec.structs.replace(guest, generation=2)
     assert plan("h1", "life", wanted, other, behind=True).step is Step.KILL

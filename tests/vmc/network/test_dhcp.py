@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plasmacloud.vmc.network import dhcp
-from plasmacloud.vmc.network.control_protocol import Cable, Cabling
+from plasmacloud.vmc.network.control_protocol import NicLink, SwitchSpec
 from plasmacloud.vmc.network.dhcp import address_of, answer, is_from_server
 from plasmacloud.vmc.network.switch import Switch
 
@@ -94,12 +94,12 @@ def test_a_client_that_is_not_ours_understands_it(kernel_guest: Callable[..., tu
 
     async def test() -> bytes:
         switch = Switch("h1")
-        switch.obey(Cabling(guests=(Cable("g1", "lan"),)))
+        switch.apply(SwitchSpec(guests=(NicLink("g1", "lan"),)))
         words = kernel_guest("g1", CARD.hex(":"), "-", *client)
         asking = await asyncio.create_subprocess_exec(*words, stdout=subprocess.PIPE)
         async with asyncio.timeout(60):
             said, _ = await asking.communicate()
-        switch.obey(Cabling())
+        switch.apply(SwitchSpec())
         return said
 
     assert asyncio.run(test()).split() == [b"10.170.187.204", b"255.0.0.0", b"4294967295"]

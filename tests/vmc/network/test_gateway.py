@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.vmc.network.control_protocol import Cable, Cabling
+from plasmacloud.vmc.network.control_protocol import NicLink, SwitchSpec
 from plasmacloud.vmc.network.gateway import GatewayConfig
 from plasmacloud.vmc.network.switch import Switch
 
@@ -56,7 +56,7 @@ def test_a_port_of_a_guest_is_reached_from_its_host(
 
     async def test() -> None:
         switch = Switch("h1")
-        switch.obey(Cabling(guests=(Cable("g1", "lan"), Cable("gw", "lan", gateway=True))))
+        switch.apply(SwitchSpec(guests=(NicLink("g1", "lan"), NicLink("gw", "lan", gateway=True))))
         async with asyncio.timeout(DEADLINE_S):
             while True:
                 try:
@@ -68,7 +68,7 @@ def test_a_port_of_a_guest_is_reached_from_its_host(
                 await asyncio.sleep(0.05)
             assert found.endswith((tmp_path / "page").read_bytes())
             assert await ask(81) == ("Connection refused", b"")
-        switch.obey(Cabling())
+        switch.apply(SwitchSpec())
 
     try:
         for process in processes:

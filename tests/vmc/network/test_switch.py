@@ -11,7 +11,7 @@ import pytest
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.network import guest_port
-from plasmacloud.vmc.network.control_protocol import Cable, Cabling, OtherSwitch
+from plasmacloud.vmc.network.control_protocol import NicLink, PeerSwitch, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
 from plasmacloud.vmc.network.tunnel import WAITING_BYTES as TUNNEL_BYTES
 
@@ -25,7 +25,7 @@ class Guest:
 
     def __init__(self, number: int, network: str, sockets: ExitStack) -> None:
         self.address = b"\x52\x54\0\0\0" + bytes((number,))
-        self.cable = Cable(f"g{number}", network)
+        self.cable = NicLink(f"g{number}", network)
         self.socket = sockets.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         self.socket.setblocking(False)
         self.socket.bind(f"{self.cable.path}.nic")
@@ -57,14 +57,14 @@ class Guest:
 
 
 @asynccontextmanager
-async def serving(switch: Switch, *, tls: bool = False) -> AsyncIterator[OtherSwitch]:
+async def serving(switch: Switch, *, tls: bool = False) -> AsyncIterator[PeerSwitch]:
     """As other hosts know it."""
     server = await switch.listen("127.0.0.1", tls=tls)
     try:
-        yield OtherSwitch(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", tls)
+        yield PeerSwitch(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", tls)
     finally:
         server.close()
-        switch.obey(Cabling())
+        switch.apply(SwitchSpec())
 
 
 class MakeGuest:
@@ -95,13 +95,13 @@ def test_guests_of_one_host_reach_each_other_in_their_network_only(guest: MakeGu
     async def test() -> None:
         one, two, other = guest(1), guest(2), guest(3, "dmz")
         switch = Switch("h1")
-        switch.obey(Cabling(guests=(one.cable, two.cable, other.cable)))
+        switch.apply(SwitchSpec(guests=(one.cable, two.cable, other.cable)))
         await two.hears(b"hello", lambda: one.send(EVERYBODY, b"hello"))
         await one.hears(b"to you", lambda: two.send(one.address, b"to you"))
         assert other.heard() == []
-        switch.obey(Cabling(guests=(one.cable, other.cable)))
+        switch.apply(SwitchSpec(guests=(one.cable, other.cable)))
         assert not two.send(EVERYBODY, b"gone"), "its cable is taken away"
-        switch.obey(Cabling())
+        switch.apply(SwitchSpec())
 
     asyncio.run(test())
 
@@ -112,12 +112,12 @@ def test_hosts_reach_each_other_as_long_as_their_agents_say_so(guest: MakeGuest)
         first, second = Switch("h1"), Switch("h2")
         async with serving(first) as at_first, serving(second) as at_second:
             hosts = {"h1": at_first, "h2": at_second}
-            first.obey(Cabling(guests=(one.cable,), hosts=hosts))
-            second.obey(Cabling(guests=(two.cable,), hosts=hosts))
+            first.apply(SwitchSpec(guests=(one.cable,), hosts=hosts))
+            second.apply(SwitchSpec(guests=(two.cable,), hosts=hosts))
             await two.hears(b"hello", lambda: one.send(EVERYBODY, b"hello"))
             await one.hears(b"to you", lambda: two.send(one.address, b"to you"))
 
-            second.obey(Cabling(guests=(two.cable,)))
+            second.apply(SwitchSpec(guests=(two.cable,)))
             await eventually(lambda: not first.connected)
             two.heard()
             for _ in range(5):
@@ -125,7 +125,7 @@ def test_hosts_reach_each_other_as_long_as_their_agents_say_so(guest: MakeGuest)
                 await asyncio.sleep(0.01)
             assert two.heard() == []
 
-            second.obey(Cabling(guests=(two.cable,), hosts=hosts))
+            second.apply(SwitchSpec(guests=(two.cable,), hosts=hosts))
             await two.hears(b"again", lambda: one.send(EVERYBODY, b"again"))
 
     asyncio.run(test())
@@ -134,15 +134,15 @@ def test_hosts_reach_each_other_as_long_as_their_agents_say_so(guest: MakeGuest)
 def test_a_switch_that_was_started_anew_finds_the_guests(guest: MakeGuest) -> None:
     async def test() -> None:
         one, two = guest(1), guest(2)
-        cabling = Cabling(guests=(one.cable, two.cable))
-        for cable in cabling.guests:  # the dead one has left its sockets behind
+        spec = SwitchSpec(guests=(one.cable, two.cable))
+        for cable in spec.guests:  # the dead one has left its sockets behind
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as left:
                 left.bind(f"{cable.path}.port")
         assert not one.send(EVERYBODY, b"nobody listens")
         switch = Switch("h1")
-        switch.obey(cabling)
+        switch.apply(spec)
         await two.hears(b"again", lambda: one.send(EVERYBODY, b"again"))
-        switch.obey(Cabling())
+        switch.apply(SwitchSpec())
 
     asyncio.run(test())
 
@@ -171,16 +171,16 @@ def test_a_switch_that_speaks_tls_only_takes_hosts_with_certificates(
         none = Switch("h0")
         client, second, third = (Switch(host, TlsFiles.of(authority, host)) for host in ("h1", "h2", "h3"))
         async with serving(second) as at_second, serving(third, tls=True) as at_third:
-            nowhere = OtherSwitch("127.0.0.1:1")
+            nowhere = PeerSwitch("127.0.0.1:1")
             hosts = {"h0": nowhere, "h1": nowhere, "h2": at_second, "h3": at_third}
             for switch, guests in ((none, ()), (client, ()), (second, (two.cable,)), (third, (three.cable,))):
-                switch.obey(Cabling(guests=guests, hosts=hosts))
+                switch.apply(SwitchSpec(guests=guests, hosts=hosts))
             await three.hears(b"hello", lambda: two.send(EVERYBODY, b"hello"))
             await eventually(refused)
             assert third.connected == ("h2",)
             await eventually(lambda: second.connected == ("h0", "h1", "h3"))
             for switch in (none, client):
-                switch.obey(Cabling())
+                switch.apply(SwitchSpec())
 
     asyncio.run(test())
 
@@ -189,7 +189,7 @@ def test_a_guest_that_reads_late_finds_what_there_was_room_for(guest: MakeGuest)
     async def test() -> None:
         one, two = guest(1), guest(2)
         switch = Switch("h1")
-        switch.obey(Cabling(guests=(one.cable, two.cable)))
+        switch.apply(SwitchSpec(guests=(one.cable, two.cable)))
         await two.hears(b"hello", lambda: one.send(EVERYBODY, b"hello"))
         sent = 0
         async with asyncio.timeout(DEADLINE_S):
@@ -205,7 +205,7 @@ def test_a_guest_that_reads_late_finds_what_there_was_room_for(guest: MakeGuest)
         await eventually(read)
         assert found[:_ROOM] == list(range(_ROOM)), "the first ones, in their order"
         assert len(found) < sent, "and not all"
-        switch.obey(Cabling())
+        switch.apply(SwitchSpec())
 
     asyncio.run(test())
 

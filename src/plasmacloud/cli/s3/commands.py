@@ -155,9 +155,9 @@ def heal(settings: Settings, *, scrub: bool, within_s: float) -> None:
 @cluster_command
 def lost(settings: Settings) -> None:
     """List up to 100 objects with no readable copy. An offline disk may still hold them."""
-    from plasmacloud.lightningstor.operations import name_lost
+    from plasmacloud.lightningstor.operations import list_lost_objects
 
-    rows = settings.run(name_lost)
+    rows = settings.run(list_lost_objects)
     if settings.output == "table":
         table(["BUCKET", "KEY", "VERSION"], [[printable(cell.encode()) for cell in row] for row in rows])
     else:

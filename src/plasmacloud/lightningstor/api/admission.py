@@ -17,7 +17,7 @@ from plasmacloud.lightningstor.api.bodies import DECODED_LENGTH
 from plasmacloud.lightningstor.api.listings import list_objects
 from plasmacloud.lightningstor.api.object_headers import refuse_missing
 from plasmacloud.lightningstor.api.object_writes import put_object
-from plasmacloud.lightningstor.api.request import Presumption, S3Request
+from plasmacloud.lightningstor.api.request import OptimisticAdmission, S3Request
 from plasmacloud.lightningstor.api.routes import SUBRESOURCES, S3Route, find_route
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.message_head import by_names
@@ -58,12 +58,14 @@ class S3Admission:
             with contextlib.suppress(S3Error):
                 if _may_presume(request, claim) and (route := find_route(request)).answer in (put_object, list_objects):
                     request.revision, request.found_bucket, request.read_at_s = known.revision, known.bucket, now_s
-                    request.presumption = Presumption(known.mod_revisions, functools.partial(self._admit_anew, claim))
+                    request.presumption = OptimisticAdmission(
+                        known.mod_revisions, functools.partial(self._admit_fresh, claim)
+                    )
                     request.headers = dict(request.headers)
                     return await _judge(request, claim, known.record, route)
-        return await self._admit_anew(claim, request)
+        return await self._admit_fresh(claim, request)
 
-    async def _admit_anew(self, claim: SignatureClaim | None, request: S3Request) -> S3Route:
+    async def _admit_fresh(self, claim: SignatureClaim | None, request: S3Request) -> S3Route:
         access_key = "" if claim is None else claim.access_key
         request.headers = request.http.headers  # as they were signed: a trailer may have joined the copy
         record, mod_revisions = await load(request, access_key)

@@ -7,7 +7,7 @@ from plasmacloud.common.authorization.verifier import Caller
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.records import AccessKey, Bucket, now_ms
-from plasmacloud.lightningstor.rules.policies import ARN, HEADER_KEYS, QUERY_KEYS, judge
+from plasmacloud.lightningstor.rules.policies import ARN, HEADER_KEYS, QUERY_KEYS, evaluate
 from plasmacloud.lightningstor.rules.values import iso_time
 
 _WRITES: Final = ("PutObject", "DeleteObject", "AbortMultipartUpload")
@@ -31,7 +31,7 @@ def may(request: S3Request, action: str, bucket: Bucket | None, key: str) -> boo
     if bucket and "policy" in bucket.settings and not (action.endswith("BucketPolicy") and owner == request.user):
         texts.append(bucket.settings["policy"])
     resource = f"{ARN}{name}/{key}" if key else f"{ARN}{name}"
-    effect = judge(texts, request.user, action, resource, lambda: _facts(request, owner))
+    effect = evaluate(texts, request.user, action, resource, lambda: _facts(request, owner))
     if caller is None or caller.iam_since_s is None:
         return effect == "Allow"
     project = DEFAULT_PROJECT if bucket is None else bucket.project

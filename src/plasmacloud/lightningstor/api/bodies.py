@@ -9,7 +9,7 @@ from typing import Final
 from plasmacloud.common.s3_protocol.signing import UNSIGNED
 from plasmacloud.lightningstor.api.aws_chunks import STREAMING, decode_chunks
 from plasmacloud.lightningstor.api.checksums import HEADER, RunningChecksum, algorithm_of
-from plasmacloud.lightningstor.api.client_errors import from_client, from_stranger
+from plasmacloud.lightningstor.api.client_errors import from_client, from_unauthenticated
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.rules.values import integer
@@ -111,7 +111,7 @@ async def read_unverified(request: S3Request) -> bytes:
     if length > _UNVERIFIED_BYTES or "transfer-encoding" in request.headers:
         raise S3Error("InvalidRequest", f"a body over 1 MiB needs x-amz-content-sha256, which may be {UNSIGNED}")
     request.http.ask_for_body()
-    return await from_stranger(request.http.body.readexactly(length)) if length else b""
+    return await from_unauthenticated(request.http.body.readexactly(length)) if length else b""
 
 
 def _read_md5(text: str) -> bytes:

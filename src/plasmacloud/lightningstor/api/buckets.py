@@ -6,7 +6,7 @@ from plasmacloud.common.s3_protocol.documents import Xml, document, escape, fiel
 from plasmacloud.lightningstor.api.authorization import authorize, may
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.listings import person
-from plasmacloud.lightningstor.api.object_reads import wanted_version
+from plasmacloud.lightningstor.api.object_reads import requested_version
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
@@ -95,7 +95,7 @@ async def put_versioning(request: S3Request) -> Response:
 async def get_acl(request: S3Request) -> Response:
     """Return a bucket's or object's ACL. As in S3 with ACLs disabled, the bucket owner has full control."""
     if request.key:
-        await wanted_version(request)
+        await requested_version(request)
     owner = person(request.bucket.owner)
     grant = Xml(_GRANTEE.format(owner) + fields(Permission="FULL_CONTROL"))
     return request.xml("AccessControlPolicy", fields(Owner=owner, AccessControlList=fields(Grant=grant)))
@@ -104,7 +104,7 @@ async def get_acl(request: S3Request) -> Response:
 async def put_acl(request: S3Request) -> Response:
     """Accept only the fixed ACL that gives the bucket owner full control."""
     if request.key:
-        await wanted_version(request)
+        await requested_version(request)
     if body := await read_document(request):
         grants = read_xml(body, "AccessControlPolicy").iter("Grant")
         given = [(grant.findtext("Grantee/ID"), grant.findtext("Permission")) for grant in grants]

@@ -22,7 +22,7 @@ async def from_client(reading: Awaitable[T]) -> T:
         raise broken_body() from None
 
 
-async def from_stranger(reading: Awaitable[T]) -> T:
+async def from_unauthenticated(reading: Awaitable[T]) -> T:
     """Await a read from a client that is not yet authenticated, with one deadline for all of it."""
     return await from_client(asyncio.wait_for(reading, IDLE_S))
 

@@ -44,7 +44,7 @@ def matches(etags: str, version: Version) -> bool:
     return any(each.strip(' "') in ("*", version.etag) for each in etags.split(","))
 
 
-def wanted_range(headers: Mapping[str, str], version: Version) -> tuple[int, int] | None:
+def requested_range(headers: Mapping[str, str], version: Version) -> tuple[int, int] | None:
     """Return the requested range as [start, end), or None for the whole object, as for invalid or multiple ranges."""
     if "range" not in headers:
         return None

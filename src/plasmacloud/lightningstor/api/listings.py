@@ -77,7 +77,7 @@ async def list_objects(request: S3Request) -> Response:
     if request.presumption is not None:
         with contextlib.suppress(PresumptionFailed, S3Error):
             return await _list_objects(request)
-        await request.presumption.admit_anew(request)
+        await request.presumption.readmit(request)
     return await _list_objects(request)
 
 

@@ -28,7 +28,7 @@ def existing(bucket: Bucket, version: Version | None, version_id: str | None) ->
     return version
 
 
-async def wanted_version(request: S3Request) -> Version:
+async def requested_version(request: S3Request) -> Version:
     """Return the version that a request addresses."""
     bucket, version_id = request.bucket, request.query.get("versionId")
     client, found = request.catalog.client, request.head
@@ -66,11 +66,11 @@ async def bytes_of(request: S3Request, version: Version, start: int, end: int) -
 
 async def get_object(request: S3Request) -> Response:
     """Handle GetObject and HeadObject."""
-    version = await wanted_version(request)
+    version = await requested_version(request)
     headers = read_headers(request, version)
     if not conditions.is_modified(request.headers, version):
         return request.reply(304, headers)
-    span = conditions.wanted_range(request.headers, version)
+    span = conditions.requested_range(request.headers, version)
     checksum = "" if span else version.checksum
     if "partNumber" in request.query:
         if span is not None:
@@ -103,7 +103,7 @@ def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
 
 async def get_attributes(request: S3Request) -> Response:
     """Handle GetObjectAttributes."""
-    version = await wanted_version(request)
+    version = await requested_version(request)
     checksum = checksums.as_fields(version.algorithm, version.checksum.partition("-")[0])
     known = {
         "ETag": version.etag,

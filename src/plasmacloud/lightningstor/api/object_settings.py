@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from plasmacloud.common.s3_protocol.documents import fields
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.object_headers import future_ms, version_headers
-from plasmacloud.lightningstor.api.object_reads import existing, wanted_version
+from plasmacloud.lightningstor.api.object_reads import existing, requested_version
 from plasmacloud.lightningstor.api.object_writes import bypasses_governance
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
@@ -20,7 +20,7 @@ from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
 
 async def get_tagging(request: S3Request) -> Response:
     """Handle GetObjectTagging."""
-    version = await wanted_version(request)
+    version = await requested_version(request)
     tags = fields(Tag=[fields(Key=key, Value=value) for key, value in version.tags.items()])
     return request.xml("Tagging", fields(TagSet=tags), headers=version_headers(request.bucket, version))
 
@@ -39,7 +39,7 @@ async def delete_tagging(request: S3Request) -> Response:
 async def get_retention(request: S3Request) -> Response:
     """Handle GetObjectRetention. An expired retention is returned too."""
     require_lock(request.bucket)
-    version = await wanted_version(request)
+    version = await requested_version(request)
     if not version.lock_mode:
         raise S3Error("NoSuchObjectLockConfiguration", "this version has no retention")
     return request.xml("Retention", fields(Mode=version.lock_mode, RetainUntilDate=iso_time(version.locked_until_ms)))
@@ -65,7 +65,7 @@ async def put_retention(request: S3Request) -> Response:
 async def get_legal_hold(request: S3Request) -> Response:
     """Handle GetObjectLegalHold, which fails if a hold was never set."""
     require_lock(request.bucket)
-    if not (status := (await wanted_version(request)).legal_hold):
+    if not (status := (await requested_version(request)).legal_hold):
         raise S3Error("NoSuchObjectLockConfiguration", "this version has no legal hold")
     return request.xml("LegalHold", fields(Status=status))
 

@@ -23,7 +23,7 @@ from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
 from plasmacloud.lightningstor.api.request import S3Request, check_key
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
-from plasmacloud.lightningstor.metadata.object_change import ObjectChange, throw_away
+from plasmacloud.lightningstor.metadata.object_change import ObjectChange, move_to_trash
 from plasmacloud.lightningstor.records import Blob, Trash, Version
 from plasmacloud.lightningstor.rules.values import iso_time, malformed, read_xml
 from plasmacloud.rpc.bulk import Bytes
@@ -54,7 +54,7 @@ async def store_blob(
     except S3Error as error:
         if error.code != "InternalError":
             with contextlib.suppress(ClientError):
-                await request.catalog.client.txn(Txn().then(throw_away(Trash([writer.id], []))), timeout=0.5)
+                await request.catalog.client.txn(Txn().then(move_to_trash(Trash([writer.id], []))), timeout=0.5)
         raise
 
 
@@ -74,7 +74,7 @@ async def _commit(request: S3Request, decide: Callable[[ObjectChange], Awaitable
         except S3Error as error:
             if error.status >= 500:
                 raise
-        await presumption.admit_anew(request)
+        await presumption.readmit(request)
     return await request.change(request.key, decide, request.recent_head)
 
 

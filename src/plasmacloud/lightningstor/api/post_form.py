@@ -17,7 +17,7 @@ from plasmacloud.lightningstor.api import checksums
 from plasmacloud.lightningstor.api.authentication import find_key, sign_version_2, split_credential
 from plasmacloud.lightningstor.api.authorization import authorize
 from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests
-from plasmacloud.lightningstor.api.client_errors import from_client, from_stranger
+from plasmacloud.lightningstor.api.client_errors import from_client, from_unauthenticated
 from plasmacloud.lightningstor.api.object_headers import check_header, draft_of, refuse_missing, written_headers
 from plasmacloud.lightningstor.api.object_writes import store_object
 from plasmacloud.lightningstor.api.request import S3Request, check_key
@@ -42,7 +42,7 @@ async def post_object(request: S3Request) -> Response:
     if kind.partition(";")[0].strip().lower() != "multipart/form-data" or request.caller is not None:
         raise S3Error("InvalidArgument", "a POST to a bucket must be multipart/form-data, signed in the form")
     request.http.ask_for_body()
-    form, file = await from_stranger(_read_fields(request))
+    form, file = await from_unauthenticated(_read_fields(request))
     if not form.get("key"):
         raise S3Error("InvalidArgument", "the form has no key before its file")
     form["bucket"], request.key = request.bucket_name, check_key(form["key"])

@@ -11,7 +11,7 @@ from plasmacloud.common.s3_protocol.signing import Signer, split_query
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.http.exchange import Exchange, Response
-from plasmacloud.lightningstor.http.request_batching import Writers
+from plasmacloud.lightningstor.http.request_batching import WriteBatcher
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ModRevisions, ObjectChange
 from plasmacloud.lightningstor.records import AccessKey, Bucket, Version
@@ -30,21 +30,21 @@ class S3Backend(NamedTuple):
 
     catalog: Catalog
     blobs: Blobs
-    writers: Writers
+    writers: WriteBatcher
     identities: Verifier
     root: AccessKey | None
     region: str
     domains: Sequence[str]
 
 
-class Presumption(NamedTuple):
+class OptimisticAdmission(NamedTuple):
     """An optimistic admission, based on cached records and without reading the object's head.
 
-    ``admit_anew`` admits the request again on a fresh read, which clears its presumption.
+    ``readmit`` admits the request again on a fresh read, which clears its presumption.
     """
 
     mod_revisions: ModRevisions
-    admit_anew: Callable[["S3Request"], Awaitable[object]]
+    readmit: Callable[["S3Request"], Awaitable[object]]
 
 
 class S3Request:
@@ -68,7 +68,7 @@ class S3Request:
         self.head: Version | None = None
         self.signed: tuple[Signer, str] | None = None
         self.read_at_s: float | None = None
-        self.presumption: Presumption | None = None
+        self.presumption: OptimisticAdmission | None = None
         self.early_body: bytes | None = None
         if backend.domains:
             host = self.headers.get("host", "").partition(":")[0].lower()

@@ -19,7 +19,7 @@ _LONGEST_WRITERS_WAIT_S: Final = 0.1
 _REMEMBERED_WRITES: Final = 32
 
 
-class _Gathering:
+class _RequestBatcher:
     """Holds requests until a batch is full, or for at most ``limit_s`` seconds."""
 
     def __init__(self, limit_s: float) -> None:
@@ -64,7 +64,7 @@ class _Gathering:
                 turn.set_result(None)
 
 
-class Readers(_Gathering):
+class ReadBatcher(_RequestBatcher):
     """Batches reads. They are too short to overlap much, so every connection with an overlapping read is counted."""
 
     def __init__(self, limit_s: float) -> None:
@@ -82,7 +82,7 @@ class Readers(_Gathering):
         return sum(not client.transport.is_closing() for client in clients)
 
 
-class Writers(_Gathering):
+class WriteBatcher(_RequestBatcher):
     """Batches writes, counting their peak concurrency.
 
     The wait limit is twice the recent write time, so that on average the wait is no longer than the write.

@@ -18,7 +18,7 @@ from plasmacloud.lightningstor.http.message_head import (
     RequestHead,
     parse_head,
 )
-from plasmacloud.lightningstor.http.request_batching import Readers
+from plasmacloud.lightningstor.http.request_batching import ReadBatcher
 from plasmacloud.lightningstor.http.stream import ClientStream
 
 Handler = Callable[[Exchange], Awaitable[None]]
@@ -64,7 +64,7 @@ class _Connections:
         self._refuse = refuse
         self._streams: set[ClientStream] = set()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._readers = Readers(_READERS_WAIT_S)
+        self._readers = ReadBatcher(_READERS_WAIT_S)
         self._at_work = 0
         self._stopping = False
 

@@ -24,7 +24,7 @@ from plasmacloud.lightningstor.metadata.object_change import (
     ModRevisions,
     ObjectChange,
     as_compares,
-    throw_away,
+    move_to_trash,
 )
 from plasmacloud.lightningstor.records import Bucket, BucketUsage, Trash, decode_usage, pack, usage_key
 
@@ -180,7 +180,7 @@ class Committer:
         before = basis.usage
         usage = BucketUsage(before.size + together.size, before.versions + together.versions, _random.randbytes(8))
         after, unchanged = pack(usage), mod_revision(self._usage_key) == basis.usage_revision
-        trash = [throw_away(together.trash)] if together.trash.blobs or together.trash.manifests else []
+        trash = [move_to_trash(together.trash)] if together.trash.blobs or together.trash.manifests else []
         txn = Txn().when(unchanged, *together.compares).then(put(self._usage_key, after), *together.ops, *trash)
         try:
             done = await self._client.txn(txn)

@@ -172,6 +172,6 @@ def is_retained(version: Version, *, bypass: bool) -> bool:
     return version.locked_until_ms > now_ms() and not (bypass and version.lock_mode == "GOVERNANCE")
 
 
-def throw_away(trash: Trash) -> Op:
+def move_to_trash(trash: Trash) -> Op:
     """Return the operation that moves data to the trash, for the transaction that drops its last reference."""
     return put(records.TRASH + now_ms().to_bytes(8) + os.urandom(8), pack(trash))

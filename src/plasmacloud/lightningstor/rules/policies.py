@@ -127,7 +127,9 @@ def _check_statement(statement: PolicyStatement, *, of_bucket: bool) -> None:
                 _TESTS[_plain(name)](value.partition("/")[0], value)
 
 
-def judge(texts: Iterable[str], user: str, action: str, resource: str, facts: Callable[[], Mapping[str, str]]) -> str:
+def evaluate(
+    texts: Iterable[str], user: str, action: str, resource: str, facts: Callable[[], Mapping[str, str]]
+) -> str:
     """Evaluate policies, and return ``Deny``, ``Allow``, or "" if no statement applies.
 
     An empty ``user`` is anonymous. ``facts`` returns the request's values by lower-case condition key.

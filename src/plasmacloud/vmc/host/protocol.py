@@ -1,7 +1,7 @@
 """The protocol between agent and keeper, on the Unix socket ``keeper.sock`` in the host's data directory.
 
-Each line is one JSON object. The agent sends an `Order`, and the keeper replies to each in turn with an `Answer` of the
-same ``id``. It also sends every client a `View`: on connecting, after each change, and in response to `Look`. A view
+Each line is one JSON object. The agent sends an `KeeperRequest`, and the keeper replies to each in turn with an `Answer` of the
+same ``id``. It also sends every client a `View`: on connecting, after each change, and in response to `GetView`. A view
 holds the complete state, so missing one loses nothing::
 
     > {"order":"pause","id":7,"vm":"web","generation":3}
@@ -16,7 +16,7 @@ from enum import Enum
 
 import msgspec
 
-MAX_ORDER_BYTES = 1 << 16
+MAX_REQUEST_BYTES = 1 << 16
 MAX_REPLY_BYTES = 1 << 24
 
 
@@ -70,15 +70,15 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="an
     refused: str = ""
 
 
-class _Order(msgspec.Struct, frozen=True, kw_only=True, tag_field="order"):
+class _Request(msgspec.Struct, frozen=True, kw_only=True, tag_field="order"):
     id: int
 
 
-class Look(_Order, frozen=True, kw_only=True, tag="look"):
+class GetView(_Request, frozen=True, kw_only=True, tag="look"):
     """Request a `View`."""
 
 
-class Start(_Order, frozen=True, kw_only=True, tag="start"):
+class Start(_Request, frozen=True, kw_only=True, tag="start"):
     """Start QEMU with this command line, and let the guest run; one that ``arrives`` waits for `Resume`."""
 
     vm: str
@@ -92,14 +92,14 @@ class Start(_Order, frozen=True, kw_only=True, tag="start"):
     segment: str = ""
 
 
-class Pause(_Order, frozen=True, kw_only=True, tag="pause"):
+class Pause(_Request, frozen=True, kw_only=True, tag="pause"):
     """Stop the guest's processors."""
 
     vm: str
     generation: int
 
 
-class Resume(_Order, frozen=True, kw_only=True, tag="resume"):
+class Resume(_Request, frozen=True, kw_only=True, tag="resume"):
     """Resume a guest that was paused on request or by a disk error."""
 
     vm: str
@@ -107,7 +107,7 @@ class Resume(_Order, frozen=True, kw_only=True, tag="resume"):
     epoch: int
 
 
-class HangUp(_Order, frozen=True, kw_only=True, tag="hang-up"):
+class DisconnectDisk(_Request, frozen=True, kw_only=True, tag="hang-up"):
     """Break the guest's disk connections, except the one named ``keep`` (see `qemu.nbd_connection`)."""
 
     vm: str
@@ -115,7 +115,7 @@ class HangUp(_Order, frozen=True, kw_only=True, tag="hang-up"):
     keep: str
 
 
-class PowerDown(_Order, frozen=True, kw_only=True, tag="power-down"):
+class PowerDown(_Request, frozen=True, kw_only=True, tag="power-down"):
     """Press the ACPI power button if the guest has enabled it, and quit QEMU after ``within_s`` seconds."""
 
     vm: str
@@ -123,32 +123,32 @@ class PowerDown(_Order, frozen=True, kw_only=True, tag="power-down"):
     within_s: float
 
 
-class End(_Order, frozen=True, kw_only=True, tag="end"):
+class End(_Request, frozen=True, kw_only=True, tag="end"):
     """Kill the process."""
 
     vm: str
     generation: int
 
 
-class Forget(_Order, frozen=True, kw_only=True, tag="forget"):
+class Forget(_Request, frozen=True, kw_only=True, tag="forget"):
     """Drop what is remembered of a guest that has ended."""
 
     vm: str
     generation: int
 
 
-Order = Look | Start | Pause | Resume | HangUp | PowerDown | End | Forget
+KeeperRequest = GetView | Start | Pause | Resume | DisconnectDisk | PowerDown | End | Forget
 
-_order_decoder: msgspec.json.Decoder[Order] = msgspec.json.Decoder(Order)
+_order_decoder: msgspec.json.Decoder[KeeperRequest] = msgspec.json.Decoder(KeeperRequest)
 _reply_decoder: msgspec.json.Decoder[View | Answer] = msgspec.json.Decoder(View | Answer)
 
 
-def encode(message: Order | View | Answer) -> bytes:
+def encode(message: KeeperRequest | View | Answer) -> bytes:
     """Encode a message as one line of JSON."""
     return msgspec.json.encode(message) + b"\n"
 
 
-def decode_order(line: bytes) -> Order:
+def decode_request(line: bytes) -> KeeperRequest:
     """Decode a request. Raises `msgspec.MsgspecError` if it is invalid."""
     return _order_decoder.decode(line)
 

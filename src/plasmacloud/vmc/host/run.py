@@ -19,7 +19,7 @@ from plasmacloud.base.nonblocking_log import NonBlockingLog
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.host.config import AgentConfig, HostConfig
 from plasmacloud.vmc.host.data_dir import DataDir
-from plasmacloud.vmc.host.keeper.handover import Inheritance, inherit
+from plasmacloud.vmc.host.keeper.handover import HandoverState, inherit
 from plasmacloud.vmc.host.keeper.keeper import Keeper
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, LeaseGuard
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
@@ -56,36 +56,36 @@ def _run_keeper(config: HostConfig, listen: Address) -> None:
         log.info(
             "host started", name=config.name, accelerator=accelerator, consoles=config.console, process=os.getpid()
         )
-        estate = Inheritance(
+        initial = HandoverState(
             config=config, incarnation=incarnation, accelerator=accelerator, lock=lock, consoles=consoles.fileno()
         )
-        _keep(estate, data_dir, before)
+        _keep(initial, data_dir, before)
 
 
 def take_over(file: int, *, trial: bool) -> None:
-    """Continue as the keeper from a previous version's `Inheritance`. With ``trial``, only check that it parses."""
-    estate = inherit(file)
+    """Continue as the keeper from a previous version's `HandoverState`. With ``trial``, only check that it parses."""
+    initial = inherit(file)
     if trial:
         return
     said = NonBlockingLog(sys.stderr)
-    configure_logging(estate.config.log_level, estate.config.log_format, said)  # type: ignore[arg-type]
+    configure_logging(initial.config.log_level, initial.config.log_format, said)  # type: ignore[arg-type]
     try:
         protect_this_process()
-        _keep(estate, DataDir(Path(estate.config.data_dir)), estate.incarnation)
+        _keep(initial, DataDir(Path(initial.config.data_dir)), initial.incarnation)
     finally:
         said.close()
 
 
-def _keep(estate: Inheritance, data_dir: DataDir, before: str) -> None:
+def _keep(initial: HandoverState, data_dir: DataDir, before: str) -> None:
     """Build and run the keeper. ``before`` is the previous incarnation (see `LeaseHolder`)."""
-    config = estate.config
+    config = initial.config
     log_fd = os.dup(sys.stderr.fileno())
     encoded = msgspec.json.encode(
         AgentConfig(
             host=config,
-            incarnation=estate.incarnation,
-            accelerator=estate.accelerator,
-            console_fd=estate.consoles,
+            incarnation=initial.incarnation,
+            accelerator=initial.accelerator,
+            console_fd=initial.consoles,
             log_fd=log_fd,
         )
     )
@@ -93,15 +93,15 @@ def _keep(estate: Inheritance, data_dir: DataDir, before: str) -> None:
         "the agent",
         [sys.executable, "-m", "plasmacloud", "host", "agent", encoded.decode()],
         log_path=data_dir.path / "agent.log",
-        pass_fds=(estate.consoles, log_fd),
+        pass_fds=(initial.consoles, log_fd),
     )
     guard = LeaseGuard(GuardTimes.of(config.lease_ttl_s))
-    if estate.lease is not None:
-        guard.inherit(estate.lease, estate.epoch, estate.since_s, estate.running)
-    if estate.agent_pid:
-        agent.adopt(estate.agent_pid)
-    lease = LeaseHolder(config.name, estate.incarnation, before, config.store, config.lease_ttl_s, estate.lease)
-    Keeper(estate=estate, data_dir=data_dir, guard=guard, lease=lease, agent=agent).run()
+    if initial.lease is not None:
+        guard.inherit(initial.lease, initial.epoch, initial.since_s, initial.running)
+    if initial.agent_pid:
+        agent.adopt(initial.agent_pid)
+    lease = LeaseHolder(config.name, initial.incarnation, before, config.store, config.lease_ttl_s, initial.lease)
+    Keeper(initial=initial, data_dir=data_dir, guard=guard, lease=lease, agent=agent).run()
 
 
 def _bind(listen: Address) -> socket.socket:

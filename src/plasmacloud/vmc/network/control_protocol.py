@@ -1,6 +1,6 @@
 """The protocol between the agent and the host's switch: one JSON object per line on ``switch.sock``.
 
-Each `Cabling` is the complete configuration, so a restarted switch needs only the next one.
+Each `SwitchSpec` is the complete configuration, so a restarted switch needs only the next one.
 """
 
 from typing import Final
@@ -11,7 +11,7 @@ SOCKET: Final = "switch.sock"
 MAX_LINE_BYTES: Final = 1 << 22
 
 
-class Cable(msgspec.Struct, frozen=True):
+class NicLink(msgspec.Struct, frozen=True):
     """The link between a guest's NIC and the switch.
 
     ``path`` is the path of its sockets without ``.nic`` and ``.port``. ``gateway`` marks a gateway's link, which
@@ -25,18 +25,18 @@ class Cable(msgspec.Struct, frozen=True):
     address: str = ""
 
 
-class OtherSwitch(msgspec.Struct, frozen=True):
+class PeerSwitch(msgspec.Struct, frozen=True):
     """The address of another host's switch, and whether it requires TLS."""
 
     address: str
     tls: bool = False
 
 
-class Cabling(msgspec.Struct, frozen=True, kw_only=True):
+class SwitchSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The switch's complete configuration: the local guests' links, and the other switches by host name."""
 
-    guests: tuple[Cable, ...] = ()
-    hosts: dict[str, OtherSwitch] = {}
+    guests: tuple[NicLink, ...] = ()
+    hosts: dict[str, PeerSwitch] = {}
 
 
 class Answer(msgspec.Struct, frozen=True):

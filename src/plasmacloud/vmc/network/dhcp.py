@@ -16,7 +16,7 @@ VENDOR: Final = b"\x52\x54\x00"
 """The MAC address prefix of the NICs that are served."""
 SERVER: Final = ipaddress.IPv4Address("10.255.255.254")
 """The source address of DHCP replies."""
-SERVER_CARD: Final = b"\x02\x00\x00\xff\xff\xfe"
+SERVER_MAC: Final = b"\x02\x00\x00\xff\xff\xfe"
 _FOR_EVER: Final = b"\xff\xff\xff\xff"
 _EVERYBODY: Final = b"\xff" * 6
 
@@ -39,11 +39,11 @@ class Answer(msgspec.Struct, frozen=True):
     at_once: bool
 
 
-def address_of(card: bytes) -> ipaddress.IPv4Address | None:
+def address_of(mac: bytes) -> ipaddress.IPv4Address | None:
     """Return the IP address for a MAC address, or None for another vendor prefix or a reserved address."""
-    address = ipaddress.IPv4Address(b"\x0a" + card[3:6])
+    address = ipaddress.IPv4Address(b"\x0a" + mac[3:6])
     special = (ipaddress.IPv4Address("10.0.0.0"), SERVER, ipaddress.IPv4Address("10.255.255.255"))
-    return None if card[:3] != VENDOR or address in special else address
+    return None if mac[:3] != VENDOR or address in special else address
 
 
 def is_from_server(frame: bytes) -> bool:
@@ -53,7 +53,7 @@ def is_from_server(frame: bytes) -> bool:
 
 
 def server_of(address: str) -> ipaddress.IPv4Interface:
-    """Return the DHCP server's address and netmask for a guest's `Cable.address`."""
+    """Return the DHCP server's address and netmask for a guest's `NicLink.address`."""
     if not address:
         return ipaddress.IPv4Interface((SERVER, 8))
     network = ipaddress.IPv4Interface(address).network
@@ -69,18 +69,18 @@ def answer(frame: bytes, given: str = "") -> Answer | None:
     if found is None or found[:2] != (_CLIENT_PORT, _SERVER_PORT) or len(found[2]) < _MESSAGE.size:
         return None
     message = _MESSAGE.unpack_from(found[2])
-    kind, hardware, size, number, has, card, cookie = (message[at] for at in (0, 1, 2, 4, 7, 11, 14))
-    address, server = ipaddress.IPv4Interface(given).ip if given else address_of(card[:6]), server_of(given)
-    if (kind, hardware, size, cookie, card[:6]) != (_REQUEST, 1, 6, _COOKIE, frame[6:12]) or address is None:
+    kind, hardware, size, number, has, mac, cookie = (message[at] for at in (0, 1, 2, 4, 7, 11, 14))
+    address, server = ipaddress.IPv4Interface(given).ip if given else address_of(mac[:6]), server_of(given)
+    if (kind, hardware, size, cookie, mac[:6]) != (_REQUEST, 1, 6, _COOKIE, frame[6:12]) or address is None:
         return None
     options = dict(_options(found[2][_MESSAGE.size :]))
     chosen = options.get(_SERVER_ID)
     match options.get(_TYPE):
         case b"\x01":
-            return Answer(_reply(number, card, _OFFER, address, server), at_once=False)
+            return Answer(_reply(number, mac, _OFFER, address, server), at_once=False)
         case b"\x03" if chosen in (None, server.packed):
             right = options.get(_WANTED, has) == address.packed
-            return Answer(_reply(number, card, _ACK if right else _NAK, address, server), at_once=chosen is not None)
+            return Answer(_reply(number, mac, _ACK if right else _NAK, address, server), at_once=chosen is not None)
         case _:
             return None
 
@@ -112,7 +112,7 @@ def _options(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def _reply(
-    number: int, card: bytes, kind: int, address: ipaddress.IPv4Address, server: ipaddress.IPv4Interface
+    number: int, mac: bytes, kind: int, address: ipaddress.IPv4Address, server: ipaddress.IPv4Interface
 ) -> bytes:
     """Build a reply frame. It is broadcast, because the guest has no address yet."""
     given = b"" if kind == _NAK else address.packed
@@ -120,11 +120,11 @@ def _reply(
     if given:
         said += [(_LEASE, _FOR_EVER), (_NETMASK_OPTION, server.netmask.packed)]
     options = b"".join(bytes((option, len(value))) + value for option, value in said) + bytes((_END,))
-    message = _MESSAGE.pack(_REPLY, 1, 6, 0, number, 0, 0x8000, b"", given, b"", b"", card, b"", b"", _COOKIE) + options
+    message = _MESSAGE.pack(_REPLY, 1, 6, 0, number, 0, 0x8000, b"", given, b"", b"", mac, b"", b"", _COOKIE) + options
     packet = _UDP_HEAD.pack(_SERVER_PORT, _CLIENT_PORT, _UDP_HEAD.size + len(message), 0) + message
     fields = (0x45, 0, _IP.size + len(packet), 0, 0, 64, _UDP, 0, server.packed, b"\xff" * 4)
     head = _IP.pack(*fields[:7], _checksum(_IP.pack(*fields)), *fields[8:])
-    return _EVERYBODY + SERVER_CARD + b"\x08\x00" + head + packet
+    return _EVERYBODY + SERVER_MAC + b"\x08\x00" + head + packet
 
 
 def _checksum(head: bytes) -> int:

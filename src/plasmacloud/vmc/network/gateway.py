@@ -19,10 +19,10 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.network.bridges import open_tap, set_up
-from plasmacloud.vmc.network.dhcp import SERVER_CARD, server_of
+from plasmacloud.vmc.network.dhcp import SERVER_MAC, server_of
 from plasmacloud.vmc.network.wire import MAX_FRAME
 
-_CARD: Final = "vms"
+_NIC_NAME: Final = "vms"
 _SIOCSIFADDR, _SIOCSIFNETMASK, _SIOCSIFHWADDR = 0x8916, 0x891C, 0x8924
 _ETHERNET: Final = 1
 _ADDRESS = struct.Struct("16sHH4s16x")  # struct ifreq with an IPv4 address
@@ -36,7 +36,7 @@ class GatewayConfig(msgspec.Struct, frozen=True):
     """A gateway's startup configuration.
 
     ``path`` is the path of its sockets without the suffix. It exits when the process ``agent`` does. ``guest`` is the
-    `Cable.address` of any guest on the network.
+    `NicLink.address` of any guest on the network.
     """
 
     path: str
@@ -51,45 +51,45 @@ def run_gateway(encoded: str) -> None:
         agent = os.pidfd_open(config.agent)
         for ending in ("nic", "gate"):
             Path(f"{config.path}.{ending}").unlink(missing_ok=True)
-        asyncio.run(_serve(config.path, agent, _make_card(config.guest)))
+        asyncio.run(_serve(config.path, agent, _create_nic(config.guest)))
 
 
-def _make_card(guest: str) -> int:
+def _create_nic(guest: str) -> int:
     own = server_of(guest)
-    card = open_tap(_CARD)
-    name = _CARD.encode()
+    tap = open_tap(_NIC_NAME)
+    name = _NIC_NAME.encode()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
-        fcntl.ioctl(control, _SIOCSIFHWADDR, _HARDWARE.pack(name, _ETHERNET, SERVER_CARD))
+        fcntl.ioctl(control, _SIOCSIFHWADDR, _HARDWARE.pack(name, _ETHERNET, SERVER_MAC))
         fcntl.ioctl(control, _SIOCSIFADDR, _ADDRESS.pack(name, socket.AF_INET, 0, own.packed))
         fcntl.ioctl(control, _SIOCSIFNETMASK, _ADDRESS.pack(name, socket.AF_INET, 0, own.netmask.packed))
-        set_up(control, _CARD)
-    os.set_blocking(card, False)
-    return card
+        set_up(control, _NIC_NAME)
+    os.set_blocking(tap, False)
+    return tap
 
 
-async def _serve(path: str, agent: int, card: int) -> None:
+async def _serve(path: str, agent: int, tap: int) -> None:
     over = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.add_reader(agent, over.set)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as cable:
-        cable.setblocking(False)
-        cable.bind(f"{path}.nic")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as link:
+        link.setblocking(False)
+        link.bind(f"{path}.nic")
 
         def from_network() -> None:
             with contextlib.suppress(OSError):
                 for _ in range(_FRAMES_AT_ONCE):
-                    os.write(card, cable.recv(MAX_FRAME))
+                    os.write(tap, link.recv(MAX_FRAME))
 
         def to_network() -> None:
             """Forward frames to the switch. Those that it cannot take are dropped, and TCP retransmits them."""
             with contextlib.suppress(BlockingIOError):
                 for _ in range(_FRAMES_AT_ONCE):
-                    frame = os.read(card, MAX_FRAME)
+                    frame = os.read(tap, MAX_FRAME)
                     with contextlib.suppress(OSError):
-                        cable.sendto(frame, f"{path}.port")
+                        link.sendto(frame, f"{path}.port")
 
-        loop.add_reader(cable, from_network)
-        loop.add_reader(card, to_network)
+        loop.add_reader(link, from_network)
+        loop.add_reader(tap, to_network)
         with contextlib.closing(await asyncio.start_unix_server(_connect, f"{path}.gate")):  # waits for no connection
             await over.wait()
 

@@ -26,7 +26,7 @@ class GuestPort:
     """The switch port of one guest.
 
     ``path`` is the path of both sockets without the suffix; it is relative because socket paths must be short.
-    ``receive`` is called with each frame from the guest. ``gateway`` and ``address`` are as in `Cable`.
+    ``receive`` is called with each frame from the guest. ``gateway`` and ``address`` are as in `NicLink`.
     """
 
     def __init__(

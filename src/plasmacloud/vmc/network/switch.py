@@ -1,6 +1,6 @@
 """A host's virtual switch, which connects its guests' NICs to the switches of other hosts.
 
-It applies the agent's latest `Cabling`, and keeps working without an agent. Of two hosts, the one whose name sorts
+It applies the agent's latest `SwitchSpec`, and keeps working without an agent. Of two hosts, the one whose name sorts
 first opens the tunnel. Only hosts named by the agent are accepted, so a host that has lost its lease is cut off along
 with its guests.
 """
@@ -14,7 +14,7 @@ from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
-from plasmacloud.vmc.network.control_protocol import Cable, Cabling, OtherSwitch
+from plasmacloud.vmc.network.control_protocol import NicLink, PeerSwitch, SwitchSpec
 from plasmacloud.vmc.network.forwarding import Segment
 from plasmacloud.vmc.network.guest_port import GuestPort
 from plasmacloud.vmc.network.tunnel import Tunnel
@@ -36,8 +36,8 @@ class Switch:
         self._files = files
         self._segments: dict[bytes, Segment[GuestPort | Tunnel]] = {}
         self._heads: dict[bytes, bytes] = {}
-        self._guests: dict[Cable, GuestPort] = {}
-        self._hosts: dict[str, OtherSwitch] = {}
+        self._guests: dict[NicLink, GuestPort] = {}
+        self._hosts: dict[str, PeerSwitch] = {}
         self._calls: dict[str, asyncio.Task[None]] = {}  # by host
         self._tunnels: dict[str, Tunnel] = {}  # by host
         self._wanted_by: dict[str, frozenset[bytes]] = {}  # by host: the networks that it has
@@ -63,10 +63,10 @@ class Switch:
     def _greeting(self) -> Greeting:
         return Greeting(self._host, tuple(sorted(network.decode() for network in self._segments)))
 
-    def obey(self, cabling: Cabling) -> None:
+    def apply(self, spec: SwitchSpec) -> None:
         """Apply a configuration: update the guest ports, and open or close tunnels."""
-        self._connect_guests(frozenset(cabling.guests))
-        self._hosts = {host: switch for host, switch in cabling.hosts.items() if host != self._host}
+        self._connect_guests(frozenset(spec.guests))
+        self._hosts = {host: switch for host, switch in spec.hosts.items() if host != self._host}
         for host, tunnel in tuple(self._tunnels.items()):
             if host not in self._hosts:
                 tunnel.close("the remote host is no longer alive")
@@ -77,19 +77,19 @@ class Switch:
             if host > self._host and host not in self._calls:
                 self._calls[host] = asyncio.get_running_loop().create_task(self._call(host))
 
-    def _connect_guests(self, wanted: frozenset[Cable]) -> None:
+    def _connect_guests(self, wanted: frozenset[NicLink]) -> None:
         before = set(self._segments)
-        for cable in self._guests.keys() - wanted:
-            port, network = self._guests.pop(cable), cable.network.encode()
+        for link in self._guests.keys() - wanted:
+            port, network = self._guests.pop(link), link.network.encode()
             port.close()
             self._segments[network].remove(port)
-        for cable in wanted - self._guests.keys():
-            network = cable.network.encode()
-            port = self._guests[cable] = GuestPort(
-                cable.path, functools.partial(self._pass, network), gateway=cable.gateway, address=cable.address
+        for link in wanted - self._guests.keys():
+            network = link.network.encode()
+            port = self._guests[link] = GuestPort(
+                link.path, functools.partial(self._pass, network), gateway=link.gateway, address=link.address
             )
             self._segments.setdefault(network, Segment()).ports.add(port)
-        here = {cable.network.encode() for cable in wanted}
+        here = {link.network.encode() for link in wanted}
         self._segments = {network: segment for network, segment in self._segments.items() if network in here}
         self._heads = {network: head(network) for network in here}
         if here != before:

@@ -15,7 +15,7 @@ import uvloop
 from plasmacloud.base.logging import configure_logging, get_logger
 from plasmacloud.base.nonblocking_log import NonBlockingLog
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Answer, Cabling, SwitchConfig
+from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Answer, SwitchConfig, SwitchSpec
 from plasmacloud.vmc.network.switch import Switch
 
 log = get_logger("switch")
@@ -49,22 +49,22 @@ async def _serve(config: SwitchConfig, keeper: int, orders: socket.socket) -> No
     tunnels = await switch.listen(config.address, tls=config.tls)
     port = tunnels.sockets[0].getsockname()[1]
 
-    async def obey(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def apply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one agent connection until it closes."""
         try:
             async for line in reader:
-                switch.obey(msgspec.json.decode(line, type=Cabling))
+                switch.apply(msgspec.json.decode(line, type=SwitchSpec))
                 writer.write(msgspec.json.encode(Answer(port, switch.connected)) + b"\n")
         except (OSError, ValueError) as error:
             log.warning("cannot read the agent's request", problem=str(error))
         finally:
             writer.close()
 
-    server = await asyncio.start_unix_server(obey, sock=orders, limit=MAX_LINE_BYTES)
+    server = await asyncio.start_unix_server(apply, sock=orders, limit=MAX_LINE_BYTES)
     log.info("the switch is ready", port=port, encrypted=config.tls)
     forgetting = loop.create_task(switch.forget())
     await over.wait()
     forgetting.cancel()
     server.close()
     tunnels.close()
-    switch.obey(Cabling())
+    switch.apply(SwitchSpec())

@@ -14,7 +14,7 @@ from plasmacloud.vmc.network.bridges import add_tap, remove_tap
 from plasmacloud.vmc.network.names import bridge_of, tap_name
 
 
-def plug_in(vms: Path, spec: VmSpec) -> None:
+def create_tap(vms: Path, spec: VmSpec) -> None:
     """Create the VM's TAP interface if it is on a bridge or OVN. ``vms`` holds the markers. Raises `ConfigError`."""
     if bridge_of(spec.segment) or is_on_ovn(spec.segment):
         file, tap = vms / f"{file_stem(spec.name, spec.uuid)}.tap", tap_name(spec.uuid, spec.segment)
@@ -24,7 +24,7 @@ def plug_in(vms: Path, spec: VmSpec) -> None:
         add_tap(tap, bridge_of(spec.segment))
 
 
-def unplug(vms: Path, here: Collection[str], starting: tuple[str, ...]) -> None:
+def remove_unused_taps(vms: Path, here: Collection[str], starting: tuple[str, ...]) -> None:
     """Remove the TAP interfaces of VMs that are neither ``here`` (file stems) nor ``starting`` (name prefixes).
 
     Raises `OSError`.

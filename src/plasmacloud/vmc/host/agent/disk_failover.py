@@ -13,7 +13,7 @@ from collections.abc import Callable
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from plasmacloud.vmc.host.agent.tls import HostTls
-from plasmacloud.vmc.host.protocol import GuestState, GuestView, HangUp
+from plasmacloud.vmc.host.protocol import DisconnectDisk, GuestState, GuestView
 from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.model.records import Export
@@ -28,7 +28,7 @@ class DiskFollower:
         self._keeper = keeper
         self._tls = tls
         self._monitor_path = monitor_path
-        self._known: dict[str, tuple[int, str, str]] = {}  # by VM: see `_way_to`
+        self._known: dict[str, tuple[int, str, str]] = {}  # by VM: see `_connection_key`
 
     def is_behind(self, guest: GuestView | None, export: Export | None) -> bool:
         """Return whether the guest may be using an outdated storage server or certificate."""
@@ -36,28 +36,28 @@ class DiskFollower:
             return False
         if (guest.uuid, guest.generation) != (export.uuid, export.generation):
             return False
-        return self._known.get(guest.vm) != self._way_to(export)
+        return self._known.get(guest.vm) != self._connection_key(export)
 
-    def _way_to(self, export: Export) -> tuple[int, str, str]:
+    def _connection_key(self, export: Export) -> tuple[int, str, str]:
         return export.generation, export.address, self._tls.stamp(needed=export.tls)
 
-    async def hang_up(self, guest: GuestView, export: Export) -> None:
-        """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.order`."""
-        keep = nbd_connection.way_name(export)
-        await self._keeper.order(HangUp, vm=guest.vm, generation=guest.generation, keep=keep)
+    async def disconnect_disk(self, guest: GuestView, export: Export) -> None:
+        """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.request`."""
+        keep = nbd_connection.node_prefix(export)
+        await self._keeper.request(DisconnectDisk, vm=guest.vm, generation=guest.generation, keep=keep)
 
     async def follow(self, guest: GuestView, export: Export) -> None:
         """Connect the guest to the export, unless it is connected already.
 
-        Raises `MonitorError`, `NoCertificate`, and the errors of `hang_up`.
+        Raises `MonitorError`, `NoCertificate`, and the errors of `disconnect_disk`.
         """
-        way_to = self._way_to(export)
-        await self.hang_up(guest, export)
+        connection_key = self._connection_key(export)
+        await self.disconnect_disk(guest, export)
         path = self._monitor_path(guest)
         if _exists(path):  # guests started by an older release keep their connection
             async with connect(path) as monitor:
-                way = nbd_connection.way(export, await self._tls.for_connecting(monitor, needed=export.tls))
-                if await nbd_connection.has_others(monitor, way):
+                node = nbd_connection.nbd_node(export, await self._tls.for_connecting(monitor, needed=export.tls))
+                if await nbd_connection.has_other_connections(monitor, node):
                     log.info(
                         "reconnecting guest to its disk",
                         vm=guest.vm,
@@ -65,9 +65,9 @@ class DiskFollower:
                         to=export.address,
                     )
                     if guest.state is GuestState.RUNNING:  # QEMU would block until its requests have failed
-                        await self._keeper.news_of(guest, nbd_connection.RECONNECT_S)
-                    await nbd_connection.attach(monitor, way)
-        self._known[guest.vm] = way_to
+                        await self._keeper.wait_for_change(guest, nbd_connection.RECONNECT_S)
+                    await nbd_connection.attach(monitor, node)
+        self._known[guest.vm] = connection_key
 
 
 def _exists(path: str) -> bool:

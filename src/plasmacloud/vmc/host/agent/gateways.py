@@ -18,7 +18,7 @@ from plasmacloud.common.network_model.nics import interface_address
 from plasmacloud.vmc.host.agent.websocket_relay import relay
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.protocol import GuestView
-from plasmacloud.vmc.network.control_protocol import Cable
+from plasmacloud.vmc.network.control_protocol import NicLink
 from plasmacloud.vmc.network.gateway import GatewayConfig
 from plasmacloud.vmc.network.names import ip_address, is_switched, network_of
 
@@ -38,15 +38,15 @@ class Gateways:
         self._data_dir = data_dir
         self._guests = guests
         self._running: dict[str, ManagedProcess] = {}  # by network
-        self.changed = asyncio.Event()  # set when `cables` has changed
+        self.changed = asyncio.Event()  # set when `links` has changed
 
-    def cables(self, networks: Collection[str]) -> tuple[Cable, ...]:
+    def links(self, networks: Collection[str]) -> tuple[NicLink, ...]:
         """Stop the gateways of networks not in ``networks``, and return the switch links of the remaining ones."""
         for network in self._running.keys() - networks:
             self._running.pop(network).kill()
             for ending in ("nic", "gate"):
                 (self._data_dir.path / f"{_path(network)}.{ending}").unlink(missing_ok=True)
-        return tuple(Cable(_path(network), network, gateway=True) for network in self._running)
+        return tuple(NicLink(_path(network), network, gateway=True) for network in self._running)
 
     def leads_to(self, vm: str) -> bool:
         """Return whether the VM is on this host and attached to a VM network."""

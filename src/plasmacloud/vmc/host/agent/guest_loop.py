@@ -20,10 +20,10 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, KeyValue, Mirror, Txn, mod_revision, put
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent import console_log
-from plasmacloud.vmc.host.agent.bridge_nics import plug_in, unplug
+from plasmacloud.vmc.host.agent.bridge_nics import create_tap, remove_unused_taps
 from plasmacloud.vmc.host.agent.disk_failover import DiskFollower
-from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperGone, KeeperSilent, OrderRefused
-from plasmacloud.vmc.host.agent.migration_source import Departures
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperGone, KeeperRefused, KeeperTimeout
+from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.migration_target import (
     MemoryLost,
     announce,
@@ -33,7 +33,7 @@ from plasmacloud.vmc.host.agent.migration_target import (
     own_address,
     take_over,
 )
-from plasmacloud.vmc.host.agent.reconcile import ReconcilePlan, Step, Wanted, cannot_arrive, never_ran, plan
+from plasmacloud.vmc.host.agent.reconcile import ReconcilePlan, Step, VmRecords, cannot_arrive, never_ran, plan
 from plasmacloud.vmc.host.agent.tls import NoCertificate, host_tls
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
@@ -98,7 +98,7 @@ class GuestLoop:
         self._changed = changed
         self._listen_host = listen_host
         self._tls = host_tls(config.host, data_dir.path / "tls")
-        self._departures = Departures(
+        self._departures = OutgoingMigrations(
             client, self._host, self._monitor_path, changed, accelerator=config.accelerator, tls=self._tls
         )
         self._follower = DiskFollower(keeper, self._monitor_path, self._tls)
@@ -140,7 +140,7 @@ class GuestLoop:
             console_log.tidy(self._data_dir.vms, known | here)
             guests = {run_stem(guest.vm, guest.uuid, guest.generation) for guest in self._keeper.guests.values()}
             starting = tuple(f"{vm}-" for vm in self._busy)
-            unplug(self._data_dir.vms, here, starting)
+            remove_unused_taps(self._data_dir.vms, here, starting)
             for seed in self._data_dir.vms.glob("*.seed"):
                 if seed.stem not in guests and not seed.name.startswith(starting):
                     seed.unlink(missing_ok=True)
@@ -170,7 +170,7 @@ class GuestLoop:
                 self._departures.begin(guest, wanted.arrival, wanted.departure, tasks)
             if self._departures.has(vm) and planned.step in _WHILE_COPIED:
                 if behind:  # QEMU stops the guest to finish the migration, which waits for the disk
-                    planned = ReconcilePlan(Step.HANG_UP)
+                    planned = ReconcilePlan(Step.DISCONNECT_DISK)
                 elif planned.step in (Step.RESUME, Step.FOLLOW):
                     continue  # the mirror lags behind this agent's own writes
             said = planned.report in (None, wanted.report) and planned.arrival in (None, wanted.arrival)
@@ -187,7 +187,7 @@ class GuestLoop:
         self._changed.set()
 
     async def _do(
-        self, vm: str, planned: ReconcilePlan, wanted: Wanted, guest: GuestView | None, owner: KeyValue | None
+        self, vm: str, planned: ReconcilePlan, wanted: VmRecords, guest: GuestView | None, owner: KeyValue | None
     ) -> None:
         """Write the planned report and carry out the step. A failure is retried after a second."""
         doing = "report"
@@ -202,8 +202,8 @@ class GuestLoop:
                     await self._start(vm, wanted, owner)
                 case Step.PAUSE if guest is not None:
                     log.info("pausing guest on request or for a disk move", vm=vm, generation=guest.generation)
-                    await self._order(protocol.Pause, guest)
-                    await self._keeper.news_of(guest, LOOK_EVERY_S)
+                    await self._request(protocol.Pause, guest)
+                    await self._keeper.wait_for_change(guest, LOOK_EVERY_S)
                 case Step.PREPARE if owner is not None:
                     await self._prepare(vm, wanted, owner)
                 case Step.LISTEN if guest is not None and owner is not None:
@@ -212,21 +212,21 @@ class GuestLoop:
                     await self._take_over(guest, wanted, owner)
                 case Step.FOLLOW if guest is not None and wanted.export is not None:
                     await self._follower.follow(guest, wanted.export)
-                case Step.HANG_UP if guest is not None and wanted.export is not None:
-                    await self._follower.hang_up(guest, wanted.export)
+                case Step.DISCONNECT_DISK if guest is not None and wanted.export is not None:
+                    await self._follower.disconnect_disk(guest, wanted.export)
                     self._wait(vm)  # until the copy has ended
                 case Step.RESUME if guest is not None and owner is not None:
                     await self._resume(guest, owner)
                 case Step.POWER_DOWN if guest is not None:
                     within_s = self._config.host.stop_within_s
-                    await self._order(protocol.PowerDown, guest, within_s=within_s)
+                    await self._request(protocol.PowerDown, guest, within_s=within_s)
                 case Step.KILL if guest is not None and await self._is_so(vm, owner):
                     log.info("killing a guest that must not run on this host", vm=vm, generation=guest.generation)
-                    await self._order(protocol.End, guest)
+                    await self._request(protocol.End, guest)
                 case Step.FORGET if guest is not None:
-                    await self._order(protocol.Forget, guest)
+                    await self._request(protocol.Forget, guest)
             self._problems.pop(vm, None)
-        except (ClientError, OrderRefused, KeeperSilent, MonitorError, NoCertificate) as error:
+        except (ClientError, KeeperRefused, KeeperTimeout, MonitorError, NoCertificate) as error:
             self._wait(vm)
             self._warn(vm, f"could not {doing}; retrying", error)
         except KeeperGone:
@@ -260,7 +260,7 @@ class GuestLoop:
         now = (await self._client.get(OWNERS + vm)).kvs
         return (now[0].mod_revision if now else 0) == (owner.mod_revision if owner is not None else 0)
 
-    async def _start(self, vm: str, wanted: Wanted, owner: KeyValue) -> None:
+    async def _start(self, vm: str, wanted: VmRecords, owner: KeyValue) -> None:
         assert wanted.spec is not None
         assert wanted.export is not None
         assert wanted.owner is not None
@@ -271,7 +271,7 @@ class GuestLoop:
         try:
             credentials = self._tls.as_client() if wanted.export.tls else None
             argv = qemu_command(self._program, spec, wanted.export, credentials=credentials)
-            plug_in(self._data_dir.vms, spec)
+            create_tap(self._data_dir.vms, spec)
             await prepare_seed(self._client, self._data_dir.vms, spec, wanted.owner.generation)
         except (UnusableSpecError, ConfigError) as error:
             log.error("cannot start VM", vm=vm, problem=str(error))
@@ -283,7 +283,7 @@ class GuestLoop:
     async def _launch(
         self, spec: VmSpec, generation: int, epoch: int, argv: tuple[str, ...], *, arrives: bool = False
     ) -> None:
-        await self._keeper.order(
+        await self._keeper.request(
             protocol.Start,
             vm=spec.name,
             uuid=spec.uuid,
@@ -296,7 +296,7 @@ class GuestLoop:
             segment=spec.segment,
         )
 
-    async def _prepare(self, vm: str, wanted: Wanted, owner: KeyValue) -> None:
+    async def _prepare(self, vm: str, wanted: VmRecords, owner: KeyValue) -> None:
         """Start an empty migration target with the same size and devices as the running guest."""
         now = wanted.owner
         assert now is not None
@@ -307,7 +307,7 @@ class GuestLoop:
             own_address(self._listen_host, parse_address(wanted.export.address))
             none = Export(uuid=now.uuid, generation=now.next_generation, name="")
             argv = qemu_command(self._program, spec, none, arrives=True)
-            plug_in(self._data_dir.vms, spec)
+            create_tap(self._data_dir.vms, spec)
             await prepare_seed(self._client, self._data_dir.vms, spec, now.next_generation)
         except (UnusableSpecError, ConfigError, MonitorError) as error:
             await self._say(ARRIVALS + vm, cannot_arrive(self._host, now, str(error)), owner)
@@ -315,7 +315,7 @@ class GuestLoop:
         log.info("preparing for an incoming migration", vm=vm, generation=now.next_generation, host=now.host)
         await self._launch(spec, now.next_generation, self._keeper.view.epoch, argv, arrives=True)
 
-    async def _listen(self, guest: GuestView, wanted: Wanted, owner: KeyValue) -> None:
+    async def _listen(self, guest: GuestView, wanted: VmRecords, owner: KeyValue) -> None:
         """Make the migration target listen, and publish its address."""
         assert wanted.export is not None
         here = own_address(self._listen_host, parse_address(wanted.export.address))
@@ -330,7 +330,7 @@ class GuestLoop:
         )
         await self._say(ARRIVALS + guest.vm, arrival, owner)
 
-    async def _take_over(self, guest: GuestView, wanted: Wanted, owner: KeyValue) -> None:
+    async def _take_over(self, guest: GuestView, wanted: VmRecords, owner: KeyValue) -> None:
         """Resume a migrated guest once its memory has arrived and the disk is exported to it alone.
 
         An unreachable disk is retried, because the storage server may come back or be replaced.
@@ -343,10 +343,10 @@ class GuestLoop:
             await take_over(self._monitor_path(guest), wanted.export, self._tls)
         except MemoryLost as error:  # the guest cannot resume; its disk is intact
             log.error("cannot resume the migrated guest; killing it", vm=guest.vm, problem=str(error))
-            await self._order(protocol.End, guest)
+            await self._request(protocol.End, guest)
             return
-        await self._order(protocol.Resume, guest, epoch=epoch)
-        await self._keeper.news_of(guest, LOOK_EVERY_S)
+        await self._request(protocol.Resume, guest, epoch=epoch)
+        await self._keeper.wait_for_change(guest, LOOK_EVERY_S)
         if guest.segment:
             await announce(self._monitor_path(guest))
 
@@ -358,11 +358,11 @@ class GuestLoop:
         if await self._is_so(guest.vm, owner):
             say = log.debug if guest.state is GuestState.BLOCKED else log.info  # that is retried until the disk works
             say("resuming guest", vm=guest.vm, generation=guest.generation, was=guest.state.value)
-            await self._order(protocol.Resume, guest, epoch=epoch)
+            await self._request(protocol.Resume, guest, epoch=epoch)
             if guest.state is GuestState.BLOCKED:  # its disk may fail again at once
                 self._wait(guest.vm, self._disk_retry_delay(guest.vm))
             else:
-                await self._keeper.news_of(guest, LOOK_EVERY_S)
+                await self._keeper.wait_for_change(guest, LOOK_EVERY_S)
 
     def _disk_retry_delay(self, vm: str) -> float:
         """Return a delay that doubles while a guest's disk keeps failing, up to a second."""
@@ -372,8 +372,8 @@ class GuestLoop:
         self._disk_retries[vm] = now, delay_s
         return delay_s
 
-    async def _order(self, kind: type[protocol.Order], guest: GuestView, **more: Any) -> None:
-        await self._keeper.order(kind, vm=guest.vm, generation=guest.generation, **more)
+    async def _request(self, kind: type[protocol.KeeperRequest], guest: GuestView, **more: Any) -> None:
+        await self._keeper.request(kind, vm=guest.vm, generation=guest.generation, **more)
 
     def _last_line(self, guest: GuestView | None) -> str:
         """Return the last log line of a QEMU process that has exited."""
@@ -388,8 +388,8 @@ class GuestLoop:
             return ""
 
 
-def _wanted(view: View, vm: str) -> Wanted:
-    return Wanted(
+def _wanted(view: View, vm: str) -> VmRecords:
+    return VmRecords(
         owner=_record(view, OWNERS + vm, Owner),
         spec=_record(view, VMS + vm, VmSpec),
         export=_record(view, EXPORTS + vm, Export),

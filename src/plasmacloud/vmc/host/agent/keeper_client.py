@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.host import protocol
-from plasmacloud.vmc.host.protocol import GuestView, Order, View
+from plasmacloud.vmc.host.protocol import GuestView, KeeperRequest, View
 
 _ANSWER_WITHIN_S = 10.0
 
@@ -17,11 +17,11 @@ class KeeperGone(PlasmaError):
     """The keeper has exited or cannot be reached."""
 
 
-class KeeperSilent(PlasmaError):
+class KeeperTimeout(PlasmaError):
     """The keeper did not answer in time; it may still carry out the request."""
 
 
-class OrderRefused(PlasmaError):
+class KeeperRefused(PlasmaError):
     """The keeper refused a request and did nothing."""
 
 
@@ -68,10 +68,12 @@ class KeeperClient:
         """The keeper's guests by VM name."""
         return {guest.vm: guest for guest in self.view.guests}
 
-    async def order(self, kind: type[Order], *, answer_within_s: float = _ANSWER_WITHIN_S, **fields: Any) -> None:
-        """Send a request, such as ``order(Pause, vm="web", generation=3)``, and wait for the answer.
+    async def request(
+        self, kind: type[KeeperRequest], *, answer_within_s: float = _ANSWER_WITHIN_S, **fields: Any
+    ) -> None:
+        """Send a request, such as ``request(Pause, vm="web", generation=3)``, and wait for the answer.
 
-        Raises `OrderRefused`, `KeeperSilent` or `KeeperGone`.
+        Raises `KeeperRefused`, `KeeperTimeout` or `KeeperGone`.
         """
         number = next(self._ids)
         answer = self._waiting[number] = asyncio.get_running_loop().create_future()
@@ -82,20 +84,20 @@ class KeeperClient:
             async with asyncio.timeout(answer_within_s):
                 refused = await answer
         except TimeoutError as error:
-            raise KeeperSilent(f"the keeper did not answer within {answer_within_s:g} s") from error
+            raise KeeperTimeout(f"the keeper did not answer within {answer_within_s:g} s") from error
         finally:
             del self._waiting[number]
         if refused:
-            raise OrderRefused(refused)
+            raise KeeperRefused(refused)
 
-    async def news_of(self, guest: GuestView, within_s: float) -> None:
+    async def wait_for_change(self, guest: GuestView, within_s: float) -> None:
         """Wait up to ``within_s`` seconds for the keeper to report a change to the guest."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while self.guests.get(guest.vm) == guest and not self.gone.is_set():
                     await self._next.wait()
 
-    async def other_than(self, view: View) -> None:
+    async def wait_for_new_view(self, view: View) -> None:
         """Wait until the keeper sends a view newer than ``view``."""
         while self._view is view and not self.gone.is_set():
             await self._next.wait()

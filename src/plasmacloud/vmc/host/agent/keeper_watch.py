@@ -10,9 +10,9 @@ import asyncio
 from qemu.qmp import QMPClient, QMPError
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperSilent
+from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperTimeout
 from plasmacloud.vmc.host.data_dir import DataDir, run_stem
-from plasmacloud.vmc.host.protocol import GuestState, GuestView, Look
+from plasmacloud.vmc.host.protocol import GetView, GuestState, GuestView
 
 _PAUSED_WITHIN_S = 1.0
 
@@ -33,9 +33,9 @@ class KeeperWatch:
         silent = False
         while True:
             try:
-                await self._keeper.order(Look, answer_within_s=self._answer_within_s)
+                await self._keeper.request(GetView, answer_within_s=self._answer_within_s)
                 silent = False
-            except KeeperSilent as error:
+            except KeeperTimeout as error:
                 if not silent:
                     log.error("the keeper is not responding; pausing its guests", problem=str(error))
                     running = [guest for guest in self._keeper.guests.values() if guest.state is GuestState.RUNNING]

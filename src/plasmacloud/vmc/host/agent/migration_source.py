@@ -31,7 +31,7 @@ _LOSES_PAGES: Final = (9,)
 log = get_logger("agent")
 
 
-def must_stand_still(accelerator: str, version: tuple[int, ...]) -> bool:
+def must_pause(accelerator: str, version: tuple[int, ...]) -> bool:
     """Return whether the guest must be paused for the whole migration."""
     return accelerator != "kvm" and version < _LOSES_PAGES
 
@@ -41,7 +41,7 @@ def allowed_pause_ms(passed_s: float) -> int:
     return [pause_ms for since_s, pause_ms in _PAUSES_MS if passed_s >= since_s][-1]
 
 
-class Departures:
+class OutgoingMigrations:
     """The outgoing migrations of this host. ``changed`` is set when one finishes."""
 
     def __init__(
@@ -117,7 +117,7 @@ class Departures:
                 credentials = await self._tls.for_connecting(monitor, needed=arrival.tls)
                 # QEMU may have been upgraded on this host since the guest started.
                 version = (await monitor.execute("query-version"))["qemu"]
-                pause = must_stand_still(self._accelerator, (version["major"], version["minor"]))
+                pause = must_pause(self._accelerator, (version["major"], version["minor"]))
                 stopped_ns = await _begin(monitor, arrival.address, credentials, pause=pause)
                 async for status in _follow(monitor):
                     await self._say(guest, _read(arrival, self._host, status, stopped_ns))

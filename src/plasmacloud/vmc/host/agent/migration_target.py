@@ -85,7 +85,7 @@ async def take_over(path: str, export: Export, tls: HostTls) -> None:
     async with connect(path) as monitor:
         await _wait_until_complete(monitor)
         credentials = await tls.for_connecting(monitor, needed=export.tls)
-        await nbd_connection.attach(monitor, nbd_connection.way(export, credentials))
+        await nbd_connection.attach(monitor, nbd_connection.nbd_node(export, credentials))
 
 
 async def announce(path: str) -> None:

@@ -25,7 +25,7 @@ from plasmacloud.vmc.host.protocol import GuestState
 from plasmacloud.vmc.host.qemu.monitor import MonitorError
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import ALIVE, SWITCHES, HostLease, Switch
-from plasmacloud.vmc.network.control_protocol import Cable, Cabling, OtherSwitch, SwitchConfig
+from plasmacloud.vmc.network.control_protocol import NicLink, PeerSwitch, SwitchConfig, SwitchSpec
 from plasmacloud.vmc.network.names import is_switched, network_of
 
 _LOOK_EVERY_S: Final = 1.0
@@ -95,11 +95,15 @@ class Networks:
                     revision, view = mirror.revision, self._keeper.view
                     self._gateways.changed.clear()
                     guests = self._guests()
-                    guests += self._gateways.cables({guest.network for guest in guests})
+                    guests += self._gateways.links({guest.network for guest in guests})
                     used = used or bool(guests)
                     if used:
-                        await self._connect(Cabling(guests=guests, hosts=self._others(mirror.view)), mirror.view)
-                    changes = (mirror.changed(revision), self._keeper.other_than(view), self._gateways.changed.wait())
+                        await self._connect(SwitchSpec(guests=guests, hosts=self._others(mirror.view)), mirror.view)
+                    changes = (
+                        mirror.changed(revision),
+                        self._keeper.wait_for_new_view(view),
+                        self._gateways.changed.wait(),
+                    )
                     tasks = [asyncio.ensure_future(change) for change in changes]
                     await asyncio.wait(tasks, timeout=_LOOK_EVERY_S, return_when=asyncio.FIRST_COMPLETED)
                     for task in tasks:
@@ -107,10 +111,10 @@ class Networks:
         finally:
             self._switch.close()
 
-    def _guests(self) -> tuple[Cable, ...]:
+    def _guests(self) -> tuple[NicLink, ...]:
         """Return the switch links of all guests on VM networks, including migration targets."""
         return tuple(
-            Cable(
+            NicLink(
                 f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}",
                 network_of(guest.segment),
                 address=interface_address(guest.segment),
@@ -119,7 +123,7 @@ class Networks:
             if is_switched(guest.segment) and guest.state is not GuestState.ENDED
         )
 
-    def _others(self, view: Mapping[str, KeyValue]) -> dict[str, OtherSwitch]:
+    def _others(self, view: Mapping[str, KeyValue]) -> dict[str, PeerSwitch]:
         """Return the switch addresses of the other live hosts."""
         found = {}
         for key, kv in view.items():
@@ -133,12 +137,12 @@ class Networks:
             except msgspec.MsgspecError:
                 continue
             if alive:
-                found[host] = OtherSwitch(switch.address, switch.tls)
+                found[host] = PeerSwitch(switch.address, switch.tls)
         return found
 
-    async def _connect(self, cabling: Cabling, view: Mapping[str, KeyValue]) -> None:
+    async def _connect(self, spec: SwitchSpec, view: Mapping[str, KeyValue]) -> None:
         try:
-            answer = await self._switch.tell(cabling)
+            answer = await self._switch.tell(spec)
         except SwitchGone as error:
             log.warning("the switch is unavailable; guest networking is interrupted", problem=str(error))
             return

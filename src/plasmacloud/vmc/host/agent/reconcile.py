@@ -38,7 +38,7 @@ class Step(Enum):
     PAUSE = "pause"
     RESUME = "resume"
     FOLLOW = "reconnect the guest's disk"
-    HANG_UP = "close the guest's old disk connection"
+    DISCONNECT_DISK = "close the guest's old disk connection"
     PREPARE = "prepare the migration target"
     LISTEN = "listen for the migration"
     DEPART = "start the migration"
@@ -48,7 +48,7 @@ class Step(Enum):
     FORGET = "forget"
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+class VmRecords(msgspec.Struct, frozen=True, kw_only=True):
     """The records of one VM in the store."""
 
     owner: Owner | None = None
@@ -78,7 +78,7 @@ _STATES = {
 
 
 def plan(
-    host: str, incarnation: str, wanted: Wanted, guest: GuestView | None, said: str = "", *, behind: bool = False
+    host: str, incarnation: str, wanted: VmRecords, guest: GuestView | None, said: str = "", *, behind: bool = False
 ) -> ReconcilePlan:
     """Plan the next step for one VM.
 
@@ -135,7 +135,7 @@ def is_next(owner: Owner, host: str, incarnation: str) -> bool:
     return owner.phase is Phase.MIGRATING and (owner.next_host, owner.next_incarnation) == (host, incarnation)
 
 
-def _arriving(host: str, owner: Owner, wanted: Wanted, guest: GuestView | None, said: str) -> ReconcilePlan:
+def _arriving(host: str, owner: Owner, wanted: VmRecords, guest: GuestView | None, said: str) -> ReconcilePlan:
     """Plan for a migration target: prepare it and make it listen, or record why that failed."""
     told = wanted.arrival
     if told is not None and (told.uuid, told.generation) != (owner.uuid, owner.next_generation):
@@ -156,7 +156,7 @@ def cannot_arrive(host: str, owner: Owner, problem: str) -> Arrival:
     return Arrival(uuid=owner.uuid, generation=owner.next_generation, host=host, problem=problem)
 
 
-def _departing(owner: Owner, wanted: Wanted, report: Report, *, to_pause: bool) -> ReconcilePlan:
+def _departing(owner: Owner, wanted: VmRecords, report: Report, *, to_pause: bool) -> ReconcilePlan:
     """Plan for a migration source. The guest runs until the final copy, after which it must not be resumed.
 
     A guest that is paused before the migration has begun is resumed: it was paused by an earlier attempt, a lost lease
@@ -174,12 +174,12 @@ def _departing(owner: Owner, wanted: Wanted, report: Report, *, to_pause: bool) 
     )
 
 
-def _copy_begun(owner: Owner, wanted: Wanted) -> bool:
+def _copy_begun(owner: Owner, wanted: VmRecords) -> bool:
     told = wanted.departure
     return told is not None and (told.uuid, told.generation) == (owner.uuid, owner.next_generation)
 
 
-def _forced(wanted: Wanted) -> bool:
+def _forced(wanted: VmRecords) -> bool:
     return wanted.spec is not None and wanted.spec.force
 
 
@@ -187,7 +187,7 @@ def _kill(guest: GuestView) -> Step:
     return Step.NOTHING if guest.killed else Step.KILL
 
 
-def _without_guest(host: str, owner: Owner, wanted: Wanted) -> ReconcilePlan:
+def _without_guest(host: str, owner: Owner, wanted: VmRecords) -> ReconcilePlan:
     told = wanted.report
     over = told is not None and (told.uuid, told.generation) == (owner.uuid, owner.generation)
     if over and told is not None and told.state is RunState.ENDED:
@@ -204,7 +204,7 @@ def _without_guest(host: str, owner: Owner, wanted: Wanted) -> ReconcilePlan:
     return ReconcilePlan()
 
 
-def _reachable(owner: Owner, wanted: Wanted) -> bool:
+def _reachable(owner: Owner, wanted: VmRecords) -> bool:
     """Return whether the disk is exported to the owner's generation."""
     export = wanted.export
     if export is None or not export.name:

@@ -14,7 +14,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.data_dir import DataDir
-from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Answer, Cabling, SwitchConfig
+from plasmacloud.vmc.network.control_protocol import MAX_LINE_BYTES, SOCKET, Answer, SwitchConfig, SwitchSpec
 
 _STARTED_WITHIN_S: Final = 10.0
 _ANSWER_WITHIN_S: Final = 10.0
@@ -38,11 +38,11 @@ class SwitchClient:
         self._process: subprocess.Popen[bytes] | None = None  # only if this agent started it
         self._connection: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def tell(self, cabling: Cabling) -> Answer:
+    async def tell(self, spec: SwitchSpec) -> Answer:
         """Send the switch its configuration and return its answer. Raises `SwitchGone`."""
         reader, writer = self._connection = self._connection or await self._connect()
         try:
-            writer.write(msgspec.json.encode(cabling) + b"\n")
+            writer.write(msgspec.json.encode(spec) + b"\n")
             async with asyncio.timeout(_ANSWER_WITHIN_S):
                 return msgspec.json.decode(await reader.readline(), type=Answer)
         except (OSError, msgspec.DecodeError) as error:  # TimeoutError is an OSError

@@ -20,11 +20,11 @@ async def relay(viewer: Connection, reader: asyncio.StreamReader, writer: asynci
             writer.write(data if isinstance(data, bytes) else data.encode())
             await writer.drain()
 
-    ways = [asyncio.create_task(to_viewer()), asyncio.create_task(from_viewer())]
+    tasks = [asyncio.create_task(to_viewer()), asyncio.create_task(from_viewer())]
     try:
-        await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for way in ways:
-            way.cancel()
-        await asyncio.gather(*ways, return_exceptions=True)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
         writer.close()

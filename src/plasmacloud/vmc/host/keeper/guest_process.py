@@ -4,7 +4,7 @@ This monitor needs no file, exists before QEMU does, and cannot be taken by anot
 https://www.qemu.org/docs/master/interop/qmp-spec.html. Commands are sent without waiting, and their effects are learned
 from events. After `stop`, the STOP event means that no vCPU runs, but the reply can take as long as an unreachable disk
 does. Until then QEMU accepts no other command and no new monitor connection, except for out-of-band commands on a
-monitor that is already open, such as this one (`Guest.hang_up`).
+monitor that is already open, such as this one (`Guest.disconnect_disk`).
 """
 
 import contextlib
@@ -57,7 +57,7 @@ FACTS: Final = (
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
 
-class KeptGuest(msgspec.Struct, frozen=True, kw_only=True):
+class GuestHandoverState(msgspec.Struct, frozen=True, kw_only=True):
     """A guest's state as handed over to the next keeper version.
 
     ``monitor`` and ``exit_fd`` are file descriptors, or -1 if closed. ``received`` is an incomplete QMP line. ``facts``
@@ -139,7 +139,7 @@ class Guest:
         return guest
 
     @classmethod
-    def inherit(cls, kept: KeptGuest, data_dir: DataDir) -> Self:
+    def inherit(cls, kept: GuestHandoverState, data_dir: DataDir) -> Self:
         """Take over a guest that the previous keeper version started."""
         sock = socket.socket(socket.AF_UNIX) if kept.monitor < 0 else socket.socket(fileno=kept.monitor)
         monitor = LineSocket(sock, max_line_bytes=_MAX_LINE_BYTES, received=kept.received)
@@ -153,10 +153,10 @@ class Guest:
             setattr(guest, name, kept.facts.get(name, getattr(guest, name)))
         return guest
 
-    def keep(self) -> KeptGuest:
+    def keep(self) -> GuestHandoverState:
         """Return the state that `inherit` needs."""
         ended = self.state is GuestState.ENDED
-        return KeptGuest(
+        return GuestHandoverState(
             order=self._order,
             pid=self.process.pid,
             exit_code=self.process.returncode,
@@ -196,7 +196,7 @@ class Guest:
         """Stop the vCPUs; `GuestState.PAUSED` follows."""
         self._let("stop")
 
-    def hang_up(self, keep: str) -> None:
+    def disconnect_disk(self, keep: str) -> None:
         """Break all disk connections except ``keep``, even while QEMU is blocked."""
         self._keep_way = keep
         self._say("query-yank", at_once=True)
@@ -246,7 +246,7 @@ class Guest:
             elif message.id == self._unanswered:
                 self._unanswered = ""
             elif message.id == "query-yank":
-                old = nbd_connection.broken_off(message.value or (), self._keep_way)
+                old = nbd_connection.stale_connections(message.value or (), self._keep_way)
                 self._say("yank", {"instances": old}, at_once=True)
             elif message.id == "human-monitor-command":
                 self._on_power_button(now_s, str(message.value))

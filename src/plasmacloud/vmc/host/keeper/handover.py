@@ -1,7 +1,7 @@
 """Live upgrade of the keeper: the process executes the new version with ``exec``.
 
 The guests remain its children and are unaffected. State is passed in a memory file and in inherited descriptors
-(`Inheritance`). The sequence ensures that the lease is watched at all times:
+(`HandoverState`). The sequence ensures that the lease is watched at all times:
 
 1. The new version does a dry run as a child: it reads the state and exits. If that fails, nothing changes.
 2. Right after a lease renewal, a forked `handover_guard` starts watching the lease.
@@ -29,8 +29,8 @@ from plasmacloud.base.signals import stopping_signals
 from plasmacloud.client.leases import boottime_s
 from plasmacloud.vmc.host.config import HostConfig
 from plasmacloud.vmc.host.data_dir import DataDir
-from plasmacloud.vmc.host.keeper import handover_guard as stand_in
-from plasmacloud.vmc.host.keeper.guest_process import KeptGuest
+from plasmacloud.vmc.host.keeper import handover_guard
+from plasmacloud.vmc.host.keeper.guest_process import GuestHandoverState
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, HeldLease
 
 BEGINS_WITHIN_S: Final = 60.0
@@ -44,7 +44,7 @@ _FRESH: Final = 0.8
 log = get_logger("keeper")
 
 
-class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
+class HandoverState(msgspec.Struct, frozen=True, kw_only=True):
     """The keeper's complete state at handover. Later releases read it too, so new fields need defaults.
 
     ``lock`` (of the data directory), ``consoles`` and ``stand_in`` are file descriptors. ``running`` lists the guests
@@ -60,7 +60,7 @@ class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int = 0
     since_s: float = 0.0
     running: tuple[str, ...] = ()
-    guests: tuple[KeptGuest, ...] = ()
+    guests: tuple[GuestHandoverState, ...] = ()
     agent_pid: int = 0
     stand_in: int = -1
     stand_in_pid: int = 0
@@ -72,20 +72,20 @@ class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(number for number in (self.lock, self.consoles, self.stand_in, *guests) if number >= 0)
 
 
-def _command(inheritance: Inheritance) -> tuple[int, list[str]]:
+def _command(inheritance: HandoverState) -> tuple[int, list[str]]:
     """Write the state to a memory file; return its descriptor and the command line that reads it."""
     file = os.memfd_create("keeper")
     os.write(file, msgspec.json.encode(inheritance))
     return file, [sys.executable, "-m", "plasmacloud", "host", "take-over", str(file)]
 
 
-class Succession:
+class Handover:
     """Drives a handover to a new keeper version.
 
     ``look`` returns the current state, or None if a handover is not possible now. ``let_go`` is called before ``exec``.
     """
 
-    def __init__(self, data_dir: DataDir, look: Callable[[], Inheritance | None], let_go: Callable[[], None]) -> None:
+    def __init__(self, data_dir: DataDir, look: Callable[[], HandoverState | None], let_go: Callable[[], None]) -> None:
         self._data_dir = data_dir
         self._look = look
         self._let_go = let_go
@@ -106,7 +106,7 @@ class Succession:
             self._trial.kill()
             self._stay(f"the handover did not start within {_PREPARED_WITHIN_S:g} s")
         elif self._trial is not None and self._trial.returncode:
-            self._stay(f"the new version cannot take over: {self._last_words()}")
+            self._stay(f"the new version cannot take over: {self._last_log_line()}")
         elif self._trial is not None and self._trial.returncode == 0:
             inheritance = self._look()
             lease = inheritance.lease if inheritance is not None else None
@@ -132,25 +132,25 @@ class Succession:
         finally:
             os.close(file)
 
-    def _hand_over(self, inheritance: Inheritance, lease: HeldLease) -> None:
+    def _hand_over(self, inheritance: HandoverState, lease: HeldLease) -> None:
         """Start the guard and execute the new version. Returns only on failure."""
         self._let_go()
         times = GuardTimes.of(inheritance.config.lease_ttl_s)
         guests = (guest for guest in inheritance.guests if guest.order.vm in inheritance.running)
-        pid, door = stand_in.begin(
-            tuple(stand_in.RunningGuest(guest.monitor, guest.exit_fd) for guest in guests),
+        pid, guard_socket = handover_guard.begin(
+            tuple(handover_guard.RunningGuest(guest.monitor, guest.exit_fd) for guest in guests),
             pause_at_s=lease.valid_until_s - times.pause_before_s,
             kill_at_s=lease.valid_until_s - times.kill_before_s,
         )
         problem = "the process that guards the lease during the handover did not start"
         try:
-            door.settimeout(_WATCHES_WITHIN_S)
-            if door.recv(1) == stand_in.READY:
-                begin(msgspec.structs.replace(inheritance, stand_in=door.fileno(), stand_in_pid=pid))
+            guard_socket.settimeout(_WATCHES_WITHIN_S)
+            if guard_socket.recv(1) == handover_guard.READY:
+                begin(msgspec.structs.replace(inheritance, stand_in=guard_socket.fileno(), stand_in_pid=pid))
         except OSError as error:
             problem = str(error)
-        stand_in.end(pid)
-        door.close()
+        handover_guard.end(pid)
+        guard_socket.close()
         self._stay(problem)
 
     def _stay(self, problem: str) -> None:
@@ -161,7 +161,7 @@ class Succession:
     def _log(self) -> Path:
         return self._data_dir.path / "next-keeper.log"
 
-    def _last_words(self) -> str:
+    def _last_log_line(self) -> str:
         try:
             said = self._log.read_text(errors="replace").strip().rpartition("\n")[2]
         except OSError:
@@ -169,7 +169,7 @@ class Succession:
         return said or f"status {self._trial.returncode if self._trial else 0}"
 
 
-def begin(inheritance: Inheritance) -> NoReturn:
+def begin(inheritance: HandoverState) -> NoReturn:
     """Execute the new keeper version. If ``exec`` fails, restore the process state and raise `OSError`."""
     file, argv = _command(inheritance)
     kept = (file, *inheritance.descriptors)
@@ -188,17 +188,17 @@ def begin(inheritance: Inheritance) -> NoReturn:
         os.close(file)
 
 
-def inherit(file: int) -> Inheritance:
+def inherit(file: int) -> HandoverState:
     """Read the state left by the previous keeper version. Raises `msgspec.MsgspecError`."""
-    inheritance = msgspec.json.decode(os.pread(file, os.fstat(file).st_size, 0), type=Inheritance)
+    inheritance = msgspec.json.decode(os.pread(file, os.fstat(file).st_size, 0), type=HandoverState)
     os.close(file)
     return inheritance
 
 
-def is_here(inheritance: Inheritance) -> None:
+def complete_handover(inheritance: HandoverState) -> None:
     """Complete the handover: cancel the timer and dismiss the guard process."""
     signal.setitimer(signal.ITIMER_REAL, 0)
     for number in inheritance.descriptors:
         os.set_inheritable(number, False)
-    stand_in.relieve(socket.socket(fileno=inheritance.stand_in), _WATCHES_WITHIN_S)
-    stand_in.end(inheritance.stand_in_pid)
+    handover_guard.relieve(socket.socket(fileno=inheritance.stand_in), _WATCHES_WITHIN_S)
+    handover_guard.end(inheritance.stand_in_pid)

@@ -64,7 +64,7 @@ def end(pid: int) -> None:
         os.waitpid(pid, 0)
 
 
-def stands_still(said: bytes) -> bool:
+def has_stopped(said: bytes) -> bool:
     """Return whether QEMU's output shows that a running guest has stopped."""
     return said.rfind(b'"STOP"') > said.rfind(b'"RESUME"')
 
@@ -81,7 +81,7 @@ def _watch(guests: tuple[RunningGuest, ...], keeper: socket.socket, pause_at_s: 
                 with contextlib.suppress(OSError):  # then it is killed
                     monitor.send(_STOP)
         if told:
-            running = {guest: monitor for guest, monitor in running.items() if not stands_still(_peek(monitor))}
+            running = {guest: monitor for guest, monitor in running.items() if not has_stopped(_peek(monitor))}
         if now_s >= kill_at_s:
             for guest in running:
                 with contextlib.suppress(OSError):  # it has ended

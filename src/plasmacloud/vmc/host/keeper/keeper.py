@@ -23,7 +23,7 @@ from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.agent_process import AgentProcess
 from plasmacloud.vmc.host.keeper.guest_process import Guest
-from plasmacloud.vmc.host.keeper.handover import REPLACES, Inheritance, Succession, is_here
+from plasmacloud.vmc.host.keeper.handover import REPLACES, Handover, HandoverState, complete_handover
 from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
@@ -42,7 +42,7 @@ log = get_logger("keeper")
 
 
 class Keeper:
-    """The keeper's main loop. ``estate`` is its initial state, with any guests of the previous version.
+    """The keeper's main loop. ``initial`` is its initial state, with any guests of the previous version.
 
     Call `run` on the main thread, which must not exit.
     """
@@ -50,19 +50,19 @@ class Keeper:
     def __init__(
         self,
         *,
-        estate: Inheritance,
+        initial: HandoverState,
         data_dir: DataDir,
         guard: LeaseGuard,
         lease: LeaseHolder,
         agent: ManagedProcess,
     ) -> None:
-        self._estate = estate
+        self._initial = initial
         self._data_dir = data_dir
         self._guard = guard
         self._lease = lease
         self._agent_process = agent
         self._agent = AgentProcess(agent, boottime_s())
-        self._succession = Succession(data_dir, self._leave, self._drop_all)
+        self._handover = Handover(data_dir, self._leave, self._drop_all)
         self._guests: dict[str, Guest] = {}
         self._clients: set[LineSocket] = set()
         self._selector = selectors.DefaultSelector()
@@ -78,8 +78,8 @@ class Keeper:
             woke_s = boottime_s()
             while not self._stops:
                 now_s = self._turn()
-                self._look_after_agent(now_s, now_s - woke_s)
-                self._succession.tick(now_s)
+                self._supervise_agent(now_s, now_s - woke_s)
+                self._handover.tick(now_s)
                 woke_s = now_s
             self._shut_down()
 
@@ -96,7 +96,7 @@ class Keeper:
                 log.error("internal error in the keeper", exc_info=True)
         for guest in self._guests.values():
             guest.tick(now_s)
-            self._mention(guest, now_s)
+            self._log_state(guest, now_s)
         self._tell_all()
         return now_s
 
@@ -117,7 +117,7 @@ class Keeper:
         if self._guard.may_run and not could_run:
             log.info("the lease is valid; guests may run", epoch=self._guard.epoch)
 
-    def _look_after_agent(self, now_s: float, gap_s: float) -> None:
+    def _supervise_agent(self, now_s: float, gap_s: float) -> None:
         if self._lease.name_taken and self._guard.epoch == 0:
             raise ConfigError(
                 "another live host has this name",
@@ -142,7 +142,7 @@ class Keeper:
         elif before is GuestState.RUNNING is not guest.state:
             self._guard.set_stopped(guest.vm)
         if guest.ready and not was_ready and not guest.arrives:
-            if self._not_now(guest.epoch):
+            if self._refusal(guest.epoch):
                 guest.state = GuestState.PAUSED  # the lease was lost meanwhile; the agent decides
             else:
                 self._let_run(guest)
@@ -151,7 +151,7 @@ class Keeper:
         if guest.state is not before:
             guest.changed_s = now_s
 
-    def _mention(self, guest: Guest, now_s: float) -> None:
+    def _log_state(self, guest: Guest, now_s: float) -> None:
         """Log a change of the guest's state. `_on_exit` logs its exit."""
         if guest.state in (guest.mentioned, GuestState.ENDED):
             return
@@ -198,7 +198,7 @@ class Keeper:
         if len(self._clients) >= _MAX_CLIENTS:
             connection.close()
             return
-        client = LineSocket(connection, max_line_bytes=protocol.MAX_ORDER_BYTES)
+        client = LineSocket(connection, max_line_bytes=protocol.MAX_REQUEST_BYTES)
         self._clients.add(client)
         self._selector.register(client, selectors.EVENT_READ, lambda now_s: self._hear_client(client, now_s))
         self._tell(client, self._said)
@@ -211,15 +211,15 @@ class Keeper:
             return
         for line in lines:
             try:
-                order = protocol.decode_order(line)
+                order = protocol.decode_request(line)
             except msgspec.MsgspecError as error:
                 log.warning("invalid request on the keeper's socket", problem=str(error))
                 self._drop(client)
                 return
             self._agent.heard(now_s)
-            if isinstance(order, protocol.Look):
+            if isinstance(order, protocol.GetView):
                 self._tell(client, self._said)
-            refused = self._obey(order, now_s)
+            refused = self._handle_request(order, now_s)
             self._answers.append((client, protocol.Answer(id=order.id, refused=refused)))
 
     def _tell(self, client: LineSocket, line: bytes) -> None:
@@ -231,7 +231,7 @@ class Keeper:
     def _tell_all(self) -> None:
         """Broadcast the view if it has changed, then send the answers, so that the view already shows their effects."""
         view = protocol.View(
-            incarnation=self._estate.incarnation,
+            incarnation=self._initial.incarnation,
             epoch=self._guard.epoch,
             may_run=self._guard.may_run,
             since_s=self._guard.since_s,
@@ -255,9 +255,9 @@ class Keeper:
             self._selector.unregister(client)
             client.close()
 
-    def _obey(self, order: protocol.Order, now_s: float) -> str:
+    def _handle_request(self, order: protocol.KeeperRequest, now_s: float) -> str:
         """Carry out a request. Return the reason if it is refused, otherwise ""."""
-        if isinstance(order, protocol.Look):
+        if isinstance(order, protocol.GetView):
             return ""
         guest = self._guests.get(order.vm)
         if isinstance(order, protocol.Start):
@@ -276,18 +276,18 @@ class Keeper:
             case protocol.Pause():
                 guest.pause()
             case protocol.Resume():
-                if refused := self._not_now(order.epoch):
+                if refused := self._refusal(order.epoch):
                     return refused
                 self._let_run(guest)
-            case protocol.HangUp():
-                guest.hang_up(order.keep)
+            case protocol.DisconnectDisk():
+                guest.disconnect_disk(order.keep)
             case protocol.PowerDown():
                 guest.power_down(now_s, order.within_s)
             case protocol.End():
                 guest.kill(ordered=True)
         return ""
 
-    def _not_now(self, epoch: int) -> str:
+    def _refusal(self, epoch: int) -> str:
         """Return why a guest may not run on a decision made in ``epoch``, or "" if it may."""
         if self._stops:
             return "the host is being stopped"
@@ -298,14 +298,14 @@ class Keeper:
         return ""
 
     def _start(self, order: protocol.Start, there: Guest | None) -> str:
-        if refused := self._not_now(order.epoch):
+        if refused := self._refusal(order.epoch):
             return refused
         if there is not None and there.state is not GuestState.ENDED:
             return f"generation {there.generation} of {order.vm} is still running"
         if there is not None and there.generation >= order.generation and there.uuid == order.uuid:
             return f"generation {there.generation} of {order.vm} has ended, and only a newer one may start"
         try:
-            guest = Guest.start(order, self._data_dir, self._estate.lock)
+            guest = Guest.start(order, self._data_dir, self._initial.lock)
         except ProcessError as error:
             return str(error)
         if there is not None:
@@ -323,23 +323,23 @@ class Keeper:
     # Handover between versions
 
     def _inherit(self) -> None:
-        for kept in self._estate.guests:
+        for kept in self._initial.guests:
             guest = Guest.inherit(kept, self._data_dir)
             self._follow(guest)
             for _ in range(_FINAL_READS):  # it may have been paused meanwhile
                 self._hear_guest(guest, boottime_s())
-        if self._estate.lease is not None:
+        if self._initial.lease is not None:
             self._guard_guests(boottime_s())
-            is_here(self._estate)
+            complete_handover(self._initial)
             log.info("the new keeper version has taken over", guests=len(self._guests))
 
-    def _leave(self) -> Inheritance | None:
+    def _leave(self) -> HandoverState | None:
         """Return the state to hand over, or None if the host has no lease or a QMP command is still unsent."""
         lease = self._lease.held
         if lease is None or not self._guard.may_run or any(guest.monitor.wants_to_write for guest in self._alive()):
             return None
         return msgspec.structs.replace(
-            self._estate,
+            self._initial,
             lease=lease,
             epoch=self._guard.epoch,
             since_s=self._guard.since_s,
@@ -385,7 +385,7 @@ class Keeper:
 
     def _on_signal(self, number: int, _frame: object) -> None:
         if number == REPLACES:
-            self._succession.ask()
+            self._handover.ask()
         elif number != signal.SIGHUP or not self._stops:  # a closing terminal may send SIGHUP twice
             self._stops += 1
 
@@ -397,7 +397,7 @@ class Keeper:
         log.info("stopping", guests=sum(guest.state is not GuestState.ENDED for guest in self._guests.values()))
         self._end_agent()
         for guest in self._alive():
-            guest.power_down(boottime_s(), self._estate.config.stop_within_s)
+            guest.power_down(boottime_s(), self._initial.config.stop_within_s)
         while self._alive():
             if self._stops > 1:
                 for guest in self._alive():

@@ -42,7 +42,7 @@ class GuardTimes(msgspec.Struct, frozen=True, kw_only=True):
         return cls(pause_before_s=ttl_s / 4, kill_before_s=ttl_s / 15)
 
 
-class Due(msgspec.Struct, frozen=True):
+class FenceActions(msgspec.Struct, frozen=True):
     """The guests to pause and then those to kill, now."""
 
     pause: tuple[str, ...] = ()
@@ -82,7 +82,7 @@ class LeaseGuard:
         """Record that a guest has paused or exited."""
         self._running.pop(vm, None)
 
-    def check(self, now_s: float, lease: HeldLease | None) -> Due:
+    def check(self, now_s: float, lease: HeldLease | None) -> FenceActions:
         """Return the guests to pause or kill now, given the current lease."""
         same = lease is not None and self._lease is not None and self._lease.id in (lease.id, lease.follows)
         fresh = lease is not None and now_s < lease.valid_until_s - self._times.pause_before_s
@@ -100,7 +100,7 @@ class LeaseGuard:
         kill = tuple(vm for vm, at_s in self._running.items() if now_s >= at_s)
         for vm in kill:
             del self._running[vm]
-        return Due(pause, kill)
+        return FenceActions(pause, kill)
 
     def wake_at(self) -> float:
         """Return the latest time for the next `check`, or infinity if nothing can become due."""

@@ -55,10 +55,10 @@ def qemu_command(
     """
     _check(spec, export, arrives=arrives)
     hardware = VERSIONS[spec.hardware]
-    way = (
-        nbd_connection.no_way()
+    node = (
+        nbd_connection.placeholder_node()
         if arrives
-        else nbd_connection.way(export, str(credentials["id"]) if credentials else "")
+        else nbd_connection.nbd_node(export, str(credentials["id"]) if credentials else "")
     )
     run = f"vms/{run_stem(spec.name, spec.uuid, export.generation)}"
     kept = f"vms/{file_stem(spec.name, spec.uuid)}.console"
@@ -75,9 +75,9 @@ def qemu_command(
         *(("-object", msgspec.json.encode(credentials).decode()) if credentials else ()),
         *(
             "-blockdev",
-            msgspec.json.encode(way).decode(),
+            msgspec.json.encode(node).decode(),
             "-blockdev",
-            msgspec.json.encode(nbd_connection.disk(way)).decode(),
+            msgspec.json.encode(nbd_connection.disk(node)).decode(),
         ),
         # With ioeventfd QEMU says STOP only when the disk has answered: the keeper would kill a guest that is paused.
         "-device",
@@ -122,17 +122,17 @@ def _network(spec: VmSpec, run: str) -> tuple[str, ...]:
     The link to the switch uses datagrams, so it survives a restart of the switch.
     """
     if bridge_of(spec.segment):
-        cable = f"tap,id=net0,ifname={tap_name(spec.uuid)},script=no,downscript=no"
+        link = f"tap,id=net0,ifname={tap_name(spec.uuid)},script=no,downscript=no"
     elif is_on_ovn(spec.segment):  # without offloads: a switch in user space needs finished frames
-        cable = f"tap,id=net0,ifname={tap_name(spec.uuid, spec.segment)},script=no,downscript=no,vnet_hdr=off"
+        link = f"tap,id=net0,ifname={tap_name(spec.uuid, spec.segment)},script=no,downscript=no,vnet_hdr=off"
     elif spec.segment:
         ends = f"local.type=unix,local.path={run}.nic,remote.type=unix,remote.path={run}.port"
-        cable = f"dgram,id=net0,{ends}"
+        link = f"dgram,id=net0,{ends}"
     elif spec.network == "user":
-        cable = "user,id=net0"
+        link = "user,id=net0"
     else:
         return ()
-    return ("-netdev", cable, "-device", f"virtio-net-pci,id=nic0,netdev=net0,mac={mac_address(spec.uuid)},romfile=")
+    return ("-netdev", link, "-device", f"virtio-net-pci,id=nic0,netdev=net0,mac={mac_address(spec.uuid)},romfile=")
 
 
 def _screen(spec: VmSpec, run: str) -> tuple[str, ...]:

@@ -24,17 +24,17 @@ The guest then pauses until the I/O is retried, on the same server or on the one
 CONNECT_S: Final = 5
 """How long the initial connection waits for the storage server."""
 
-_WAY: Final = "way-"
+_NODE_PREFIX: Final = "way-"
 
 Node = dict[str, Any]
 
 
-def way_name(export: Export) -> str:
+def node_prefix(export: Export) -> str:
     """Return the name prefix of all block nodes that connect to this export."""
-    return f"{_WAY}{zlib.crc32(f'{export.address}/{export.name}'.encode()):08x}"
+    return f"{_NODE_PREFIX}{zlib.crc32(f'{export.address}/{export.name}'.encode()):08x}"
 
 
-def way(export: Export, credentials: str = "") -> Node:
+def nbd_node(export: Export, credentials: str = "") -> Node:
     """Return the NBD block node for an export. ``credentials`` is the ID of QEMU's TLS object, if any.
 
     The node name depends on both the export and the credentials.
@@ -42,7 +42,7 @@ def way(export: Export, credentials: str = "") -> Node:
     server = parse_address(export.address, what="address of the pool")
     return {
         "driver": "nbd",
-        "node-name": ".".join(filter(None, [way_name(export), credentials.rpartition("-")[2]])),
+        "node-name": ".".join(filter(None, [node_prefix(export), credentials.rpartition("-")[2]])),
         "server": {"type": "inet", "host": server.host, "port": str(server.port), "keep-alive": True},
         "export": export.name,
         "reconnect-delay": RECONNECT_S,
@@ -52,9 +52,9 @@ def way(export: Export, credentials: str = "") -> Node:
     }
 
 
-def no_way() -> Node:
+def placeholder_node() -> Node:
     """Return a placeholder node for a paused guest that must not reach its disk yet."""
-    return {"driver": "null-co", "node-name": f"{_WAY}none", "size": 512}
+    return {"driver": "null-co", "node-name": f"{_NODE_PREFIX}none", "size": 512}
 
 
 def disk(below: Node) -> Node:
@@ -62,20 +62,20 @@ def disk(below: Node) -> Node:
     return {"driver": "raw", "node-name": DISK, "file": below["node-name"], "discard": "unmap"}
 
 
-async def has_others(monitor: "GuestMonitor", wanted: Node) -> bool:
+async def has_other_connections(monitor: "GuestMonitor", wanted: Node) -> bool:
     """Return whether the guest has disk connections other than ``wanted``. Raises `MonitorError`."""
     nodes = await monitor.execute("query-named-block-nodes", {"flat": True})
-    ways = {str(node["node-name"]) for node in nodes if str(node["node-name"]).startswith(_WAY)}
-    return not ways <= {wanted["node-name"]}
+    disk_nodes = {str(node["node-name"]) for node in nodes if str(node["node-name"]).startswith(_NODE_PREFIX)}
+    return not disk_nodes <= {wanted["node-name"]}
 
 
-def broken_off(connections: Iterable[Node], keep: str) -> list[Node]:
+def stale_connections(connections: Iterable[Node], keep: str) -> list[Node]:
     """Select from `query-yank`'s result the disk connections whose node names do not start with ``keep``.
 
     I/O on a yanked connection fails `RECONNECT_S` later, and is retried on the guest's current connection.
     """
-    ways = [each for each in connections if str(each.get("node-name", "")).startswith(_WAY)]
-    return [each for each in ways if not each["node-name"].startswith(keep)]
+    disk_nodes = [each for each in connections if str(each.get("node-name", "")).startswith(_NODE_PREFIX)]
+    return [each for each in disk_nodes if not each["node-name"].startswith(keep)]
 
 
 async def attach(monitor: "GuestMonitor", wanted: Node) -> None:
@@ -94,7 +94,7 @@ async def attach(monitor: "GuestMonitor", wanted: Node) -> None:
     await monitor.execute("blockdev-add", disk(wanted))
     await _use(monitor, DISK)
     for old in nodes - {name}:
-        if old.startswith(_WAY):
+        if old.startswith(_NODE_PREFIX):
             await monitor.execute("blockdev-del", {"node-name": old})
 
 
