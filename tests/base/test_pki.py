@@ -47,7 +47,7 @@ def test_nothing_is_overwritten_by_accident(pki: Path) -> None:
     key = (pki / "n1.key").read_bytes()
     with pytest.raises(ConfigError, match="already has a certificate"):
         issue(pki, "n1", ["127.0.0.1"])
-    with pytest.raises(ConfigError, match="worthless"):
+    with pytest.raises(ConfigError, match="would invalidate every certificate"):
         init_authority(pki)
     assert (pki / "n1.key").read_bytes() == key
     renewed = issue(pki, "n1", ["127.0.0.1"], replace=True)

@@ -66,7 +66,7 @@ def test_a_bucket_is_judged_as_it_is_when_the_write_happens(objects, s3, bucket)
             assert s3.head_object(Bucket=bucket, Key="a")["VersionId"] != "null"
         async with writing(objects, bucket) as (catalog, put):
             await catalog.update_bucket(bucket, lambda found: replace(found, quota_bytes=350))
-            with pytest.raises(S3Error, match="may hold 350 bytes"):
+            with pytest.raises(S3Error, match="has a quota of 350 bytes"):
                 await put("b")
 
     asyncio.run(main())

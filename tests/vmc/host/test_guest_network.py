@@ -46,7 +46,7 @@ class OtherHost(Switch):
         self._ready.set()
         await self._over.wait()
         server.close()
-        self.obey(SwitchSpec())
+        self.apply(SwitchSpec())
 
     def _greeting(self) -> Greeting:
         return Greeting("h0", ("lan",))
@@ -64,7 +64,7 @@ class OtherHost(Switch):
 
     def connect(self, address: str) -> None:
         """To the switch of the host."""
-        self._loop.call_soon_threadsafe(self.obey, SwitchSpec(hosts={"h1": PeerSwitch(address)}))
+        self._loop.call_soon_threadsafe(self.apply, SwitchSpec(hosts={"h1": PeerSwitch(address)}))
 
     def stop(self) -> None:
         self._loop.call_soon_threadsafe(self._over.set)

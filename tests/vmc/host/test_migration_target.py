@@ -69,7 +69,7 @@ def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -
     world.pool.process.kill()
     world.client.put(records.EXPORTS + world.vm, records.encode_record(export))
     world.set_phase(Phase.STARTING)
-    eventually("the host has tried", lambda: "could not let it go on here" in world.host.log.read_text())
+    eventually("the host has tried", lambda: "guest step take_over failed" in world.host.log.read_text())
     world.pool.start()
     world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()

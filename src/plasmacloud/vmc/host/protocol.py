@@ -1,8 +1,8 @@
 """The protocol between agent and keeper, on the Unix socket ``keeper.sock`` in the host's data directory.
 
-Each line is one JSON object. The agent sends an `KeeperRequest`, and the keeper replies to each in turn with an `Answer` of the
-same ``id``. It also sends every client a `View`: on connecting, after each change, and in response to `GetView`. A view
-holds the complete state, so missing one loses nothing::
+Each line is one JSON object. The agent sends an `KeeperRequest`, and the keeper replies to each in turn with an
+`Answer` of the same ``id``. It also sends every client a `View`: on connecting, after each change, and in response to
+`GetView`. A view holds the complete state, so missing one loses nothing::
 
     > {"order":"pause","id":7,"vm":"web","generation":3}
     < {"say":"answer","id":7,"refused":""}

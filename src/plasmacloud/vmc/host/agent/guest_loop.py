@@ -196,7 +196,7 @@ class GuestLoop:
                 await self._report(vm, planned.report, owner)
             if planned.arrival is not None and owner is not None:
                 await self._say(ARRIVALS + vm, planned.arrival, owner)
-            doing = planned.step.value
+            doing = planned.step.name.lower()
             match planned.step:
                 case Step.START if owner is not None:
                     await self._start(vm, wanted, owner)
@@ -228,12 +228,12 @@ class GuestLoop:
             self._problems.pop(vm, None)
         except (ClientError, KeeperRefused, KeeperTimeout, MonitorError, NoCertificate) as error:
             self._wait(vm)
-            self._warn(vm, f"could not {doing}; retrying", error)
+            self._warn(vm, f"guest step {doing} failed; retrying", error)
         except KeeperGone:
             pass  # the agent is about to exit too
         except Exception as error:  # noqa: BLE001  a bug triggered by one VM must not affect the others
             self._wait(vm)
-            self._warn(vm, f"could not {doing}: internal error in the agent", error, exc_info=True)
+            self._warn(vm, f"guest step {doing} failed with an internal error", error, exc_info=True)
 
     def _wait(self, vm: str, delay_s: float = LOOK_EVERY_S) -> None:
         """Delay the VM's next step by ``delay_s``."""

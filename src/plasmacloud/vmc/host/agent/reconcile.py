@@ -31,18 +31,18 @@ from plasmacloud.vmc.model.records import Arrival, Departure, Export, Owner, Pha
 
 
 class Step(Enum):
-    """The next action for a guest. Its value appears in log messages."""
+    """The next action for a guest."""
 
     NOTHING = "nothing"
     START = "start"
     PAUSE = "pause"
     RESUME = "resume"
-    FOLLOW = "reconnect the guest's disk"
-    DISCONNECT_DISK = "close the guest's old disk connection"
-    PREPARE = "prepare the migration target"
-    LISTEN = "listen for the migration"
-    DEPART = "start the migration"
-    TAKE_OVER = "resume the migrated guest"
+    FOLLOW = "follow its disk to another server"
+    DISCONNECT_DISK = "hang up on the server that had its disk"
+    PREPARE = "prepare for its memory"
+    LISTEN = "listen for its memory"
+    DEPART = "copy it to its next host"
+    TAKE_OVER = "let it go on here"
     POWER_DOWN = "power down"
     KILL = "kill"
     FORGET = "forget"
