@@ -150,7 +150,7 @@ def test_a_store_without_leases_is_refused() -> None:
         host, port = await server.start("127.0.0.1", 0)
         try:
             candidate = open_backend(f"etcd://{host}:{port}", node_id="a", election="e")
-            with pytest.raises(NoLeases, match="offers no leases"):
+            with pytest.raises(NoLeases, match="does not support leases"):
                 await candidate.run()
         finally:
             await server.close(0.0)

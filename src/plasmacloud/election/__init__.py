@@ -8,6 +8,6 @@
         ...
         await candidate.stop()
 
-`elector` decides and is pure; `postgres_candidate` and `etcd_candidate` carry out what it decides. `fencing` is the
-part that other programs use: a guarded write is refused when a newer epoch exists, whatever any clock said.
+`elector` is the pure state machine. `candidate` executes its decisions through `postgres_session` or `etcd_session`.
+Applications use `fencing`: a guarded write is rejected once a newer epoch exists, regardless of any clock.
 """

@@ -1,4 +1,4 @@
-"""Where an election is held, as a URL: ``postgres://…`` or ``etcd://host:port[,host:port …]``."""
+"""Election backends, selected by URL: ``postgres://…`` or ``etcd://host:port[,host:port …]``."""
 
 from functools import partial
 
@@ -13,7 +13,7 @@ DEFAULT_ELECTION = "default"
 POSTGRES_SCHEMES = ("postgres://", "postgresql://")
 ETCD_SCHEME = "etcd://"
 ETCD_CAMPAIGN_S = 0.2
-"""How often an election in a key-value store is asked for where nothing else is said: there is no queue to wait in."""
+"""Default polling interval for the lock on etcd or ChainFire, which have no lock queue to wait in."""
 
 
 def open_backend(
@@ -25,12 +25,12 @@ def open_backend(
     on_change: OnChange | None = None,
     on_keepalive: OnKeepalive | None = None,
 ) -> SessionCandidate:
-    """A candidate of that election, not yet running. Nothing is connected before `Candidate.run`.
+    """Create a candidate for an election. It does not connect until `Candidate.run` is called.
 
-    Raises `ConfigError` for a URL that names no known store, and for an empty node or election name.
+    Raises `ConfigError` if the URL scheme is not supported, or if the node ID or election name is empty.
     """
     if not node_id or not election:
-        raise ConfigError("an election needs a name, and so does each of its nodes", hint="give --id and --election")
+        raise ConfigError("the election name and the node ID must not be empty", hint="set --id and --election")
     timers = timers or Timers()
     opening: OpenSession
     if url.startswith(POSTGRES_SCHEMES):
@@ -48,6 +48,6 @@ def open_backend(
         opening = partial(EtcdSession, store)
         return SessionCandidate(opening, node_id=node_id, timers=timers, on_change=on_change, on_keepalive=on_keepalive)
     raise ConfigError(
-        f"{url.partition('://')[0]!r} is no store that elections can be held in",
-        hint="write postgres://user@host:5432/database, or etcd://host:2379,host:2379",
+        f"{url.partition('://')[0]!r} is not a supported election backend",
+        hint="use postgres://user@host:5432/database or etcd://host:2379,host:2379",
     )

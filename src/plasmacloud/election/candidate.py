@@ -1,8 +1,8 @@
-"""The shell around the elector: a session with a store, one timer, and the order in which things are said.
+"""The I/O driver for the elector state machine: it owns the backend session, the timer and the callbacks.
 
-Whatever the elector decides, the role changes first: before anything is awaited, before the session is cut, whoever
-asks gets the new answer, and those who registered are called. Only then the actions are carried out, each as a task of
-its session. When a session is cut, its tasks may end as they like; nobody listens to them any more.
+After every decision of the elector, the role changes first. Readers see the new role and callbacks run before anything
+is awaited and before the session is closed. Only then are the actions executed, each as a task of its session. Results
+from the tasks of a closed session are ignored.
 """
 
 import asyncio
@@ -21,51 +21,51 @@ from plasmacloud.election.timers import Timers
 _log = get_logger("election")
 _TASKS_END_WITHIN_S = 1.0
 _HINTS = {
-    Signal.EPOCH_OVERDUE.value: "another transaction keeps the election's row, or the commit waits for a synchronous "
-    "standby that is not there; pg_stat_activity shows which",
-    Signal.EXPIRED.value: "the store, or the network between, stands still",
+    Signal.EPOCH_OVERDUE.value: "another transaction has locked the election's row, or the commit is waiting for a "
+    "missing synchronous standby; check pg_stat_activity",
+    Signal.EXPIRED.value: "the backend or the network path to it is stalled",
 }
 
 
 class Sighting(NamedTuple):
-    """What the store says about the leadership. ``holder_id``: empty when nobody holds it at the moment."""
+    """The leader as observed in the backend. ``holder_id`` is empty if there is currently no leader."""
 
     holder_id: str
     epoch: Epoch | None
 
 
 class Session(Protocol):
-    """One session with a store. Its calls raise `ElectionError`, and end soon after `cut`."""
+    """A session with an election backend. Its methods raise `ElectionError` and return promptly after `cut`."""
 
     async def connect(self) -> None:
-        """Be ready for everything below."""
+        """Connect and prepare the session for the other methods."""
         ...
 
     async def ask(self) -> bool:
-        """Try to get the lock; whether it was granted."""
+        """Try to acquire the lock and return whether it was granted."""
         ...
 
     async def keepalive(self) -> None:
-        """Show the store that this session lives, and see that it does."""
+        """Refresh the session and verify that it is still alive."""
         ...
 
     async def raise_epoch(self) -> Epoch:
-        """Commit a new epoch, which must not be possible without the lock."""
+        """Commit a new epoch. This must fail unless the session holds the lock."""
         ...
 
     async def release(self, epoch: Epoch) -> None:
-        """Give the lock back, and note the end of the epoch."""
+        """Release the lock and record the end of the epoch."""
         ...
 
     def cut(self) -> None:
-        """Drop every connection now, without a word to the server. May be called repeatedly."""
+        """Drop all connections immediately, without notifying the server. Idempotent."""
         ...
 
 
 class Listener(NamedTuple):
-    """Whom a session tells what it was not asked for."""
+    """Callbacks through which a session reports asynchronous events."""
 
-    lost: Callable[[str], None]  # the session ended; why
+    lost: Callable[[str], None]  # called with the reason when the session ends
     seen: Callable[[Sighting], None]
 
 
@@ -80,7 +80,7 @@ _ROLES = {
 
 
 class SessionCandidate:
-    """A `Candidate` on whatever store its sessions speak with. Use it on one event loop, once."""
+    """A `Candidate` that works with any `Session` implementation. Run it only once, on a single event loop."""
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class SessionCandidate:
         self._last_problem = ""
         self._releasing: Epoch | None = None
 
-    # -- the interface of a candidate ------------------------------------------------------------------------------
+    # -- Candidate interface ---------------------------------------------------------------------------------------
 
     @property
     def leadership(self) -> Leadership:
@@ -126,11 +126,11 @@ class SessionCandidate:
 
     @property
     def problem(self) -> str:
-        """Why the last attempt to use the store failed; empty when all is well."""
+        """The error from the last attempt to use the backend, or an empty string if it succeeded."""
         return self._last_problem
 
     async def run(self) -> None:
-        """See `Candidate.run`. Cancelling it gives leadership up without a word to the store."""
+        """See `Candidate.run`. Cancellation gives up leadership without notifying the backend."""
         if self._is_in(State.STOPPED):
             return
         self._feed(Signal.START)
@@ -160,12 +160,12 @@ class SessionCandidate:
         return True
 
     def _abandon(self) -> None:
-        """End without a word to the store, if `run` did not end by itself."""
+        """Stop without notifying the backend, in case `run` was interrupted."""
         if not self._is_in(State.IDLE, State.PAUSED, State.STOPPED):
             self._feed(Signal.SESSION_LOST, session=self._elector.session, why="the candidate was cancelled")
         self._feed(Signal.STOP)
 
-    # -- the machine -----------------------------------------------------------------------------------------------
+    # -- state machine ---------------------------------------------------------------------------------------------
 
     def _feed(
         self,
@@ -188,7 +188,7 @@ class SessionCandidate:
         self._after(self._elector.tick(time.monotonic()), held)
 
     def _after(self, actions: list[Action], held: Epoch | None) -> None:
-        """The elector has moved on; ``held``: the epoch that it led with before."""
+        """Publish the elector's new state and execute its actions. ``held`` is its epoch before the transition."""
         elector = self._elector
         if held is not None and elector.epoch is None:
             self._releasing = held
@@ -231,8 +231,8 @@ class SessionCandidate:
         if self._on_change is not None:
             try:
                 self._on_change(view)
-            except Exception:  # noqa: BLE001 - whoever listens must not keep a leader in office
-                _log.error("a listener failed", exc_info=True)
+            except Exception:  # noqa: BLE001 - a failing callback must not prevent a step-down
+                _log.error("leadership change callback failed", exc_info=True)
 
     def _view(self, role: Role, leader_id: str, epoch: Epoch | None, valid_until: float) -> Leadership:
         return Leadership(
@@ -258,7 +258,7 @@ class SessionCandidate:
                     seen=lambda sighting: self._seen(number, sighting),
                 )
             )
-        assert self._session is not None, f"{action.value}: there is no session"
+        assert self._session is not None, f"cannot {action.value} without a session"
         task = asyncio.get_running_loop().create_task(self._answer(action, self._session, number))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -269,18 +269,18 @@ class SessionCandidate:
             self._session = None
 
     async def _answer(self, action: Action, session: Session, number: int) -> None:
-        """Carry one action out, and feed what came of it."""
+        """Execute one action and feed its result to the elector."""
         try:
             await self._perform(action, session, number)
         except ElectionRefused as refusal:
             if self._is_current(number):
                 self._refusal = refusal
-                _log.error("the store cannot be used", problem=str(refusal), hint=refusal.hint)
+                _log.error("election backend is misconfigured; stopping", problem=str(refusal), hint=refusal.hint)
                 self._feed(Signal.REFUSED, session=number, why=str(refusal))
         except ElectionUnavailable as problem:
             self._failed(action, number, problem)
         except Exception as defect:  # noqa: BLE001 - run() raises it
-            _log.error("a defect ends this candidate", doing=action.value, exc_info=True)
+            _log.error("unexpected error; stopping the election candidate", doing=action.value, exc_info=True)
             if self._is_current(number):
                 self._refusal = defect
                 self._feed(Signal.REFUSED, session=number, why=repr(defect))
@@ -310,13 +310,15 @@ class SessionCandidate:
             self._feed(Signal.RELEASED, session=number)
 
     def _note_problem(self, problem: str, hint: str | None) -> None:
-        if problem != self._last_problem:  # a store that is down for an hour is one line, not thousands
-            _log.warning("the store cannot be used now", problem=problem, **({"hint": hint} if hint else {}))
+        if problem != self._last_problem:  # log a long outage once, not on every retry
+            _log.warning(
+                "election backend is unavailable; retrying", problem=problem, **({"hint": hint} if hint else {})
+            )
         self._last_problem = problem
 
     def _succeeded(self) -> None:
         if self._last_problem:
-            _log.info("the store can be used again")
+            _log.info("election backend is available again")
         self._last_problem = ""
 
     def _failed(self, action: Action, number: int, problem: PlasmaError) -> None:

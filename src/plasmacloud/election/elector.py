@@ -1,22 +1,21 @@
-"""The elector: what a candidate does next, as a table. Pure: time goes in as an argument, what to do comes out.
+"""The election state machine. It is pure: time is an argument, and actions are return values.
 
-`TABLE` maps (state, signal) to the next state and the actions that go with the step. A signal is something that
-happened, or a time that came; which times count in a state is what `_deadlines` says. What is not in the table is
-illegal: it raises, and nothing has changed.
+`TABLE` maps (state, signal) to the next state and its actions. A signal is an event or an expired deadline;
+`_deadlines` lists the deadlines of each state. A transition that is not in the table raises and changes nothing.
 
-Why two nodes do not lead at once, as long as clocks run at about the same rate:
+Two nodes never lead at the same time, provided that their clocks run at about the same rate:
 
-1. Whoever leads was granted the lock, and the server takes it back only when the session ends, which the leader is
-   told at once, or has been silent for ``session_timeout`` since the last request was *done*.
-2. The leader counts ``demote_after``, which is shorter, from when it *sent* the last request that was answered. That is
-   never later than when the request was done, so its time is over first. The clock is looked at whenever anybody asks
-   who leads; no timer and no answer has to arrive for that.
-3. Times that came are dealt with before the signal at hand. After a standstill the elector therefore learns first that
-   its time is over, however promising the answers are that waited in its sockets; and since the session is given up
-   with that step, the answers belong to the past, and are dropped.
+1. A leader was granted the lock. The server revokes it only when the session ends, which the leader learns
+   immediately, or when the session has been idle for ``session_timeout`` since the last request *completed*.
+2. The leader measures the shorter ``demote_after`` from when it *sent* the last acknowledged request. That is never
+   later than the request's completion, so the leader's deadline expires first. Every leadership query reads the
+   clock, so stepping down does not depend on a timer or a response.
+3. Expired deadlines are handled before the current signal. After a process pause, the elector therefore first sees
+   that its deadline has passed, whatever responses are waiting in its sockets. That transition abandons the session,
+   so those responses are stale and are dropped.
 
-A standstill between looking at the clock and acting on it is beyond this argument, and so is a session that the server
-ends before its time while the leader cannot hear it. These are the fence's part.
+This argument does not cover a pause between reading the clock and acting on it, or a session that the server ends early
+while the leader is partitioned from it. Fencing covers those cases.
 """
 
 import random
@@ -29,22 +28,22 @@ from plasmacloud.election.timers import Timers
 
 
 class State(Enum):
-    """Where a candidate stands."""
+    """The state of a candidate."""
 
     IDLE = "idle"  # not started
     CONNECTING = "connecting"
-    FOLLOWING = "following"  # in the queue for the lock, or between two attempts to take it
+    FOLLOWING = "following"  # waiting in the lock queue, or between two polls
     CONFIRMING = "confirming"  # holds the lock; its epoch is not committed
     LEADING = "leading"
-    RESIGNING = "resigning"  # leads no more; gives the lock back
-    HELD_OFF = "held-off"  # connected, but does not ask for the lock for a while
-    PAUSED = "paused"  # without a session, until the next attempt to connect
-    STOPPING = "stopping"  # gives the lock back for the last time
+    RESIGNING = "resigning"  # no longer leader; releasing the lock
+    HELD_OFF = "held-off"  # connected, but temporarily not contending
+    PAUSED = "paused"  # disconnected; waiting to reconnect
+    STOPPING = "stopping"  # releasing the lock before it stops
     STOPPED = "stopped"
 
 
 class Signal(Enum):
-    """What happens to a candidate: orders, answers of the store, and times that come."""
+    """An input of the state machine: a command, a backend response or an expired deadline."""
 
     START = "start"
     STOP = "stop"
@@ -74,25 +73,25 @@ class Signal(Enum):
 
 
 class Action(Enum):
-    """What the candidate's shell has to do. All but CUT are answered by a signal."""
+    """An action for the driver to execute. Every action except CUT results in a signal."""
 
     CONNECT = "connect"  # CONNECTED, CONNECT_FAILED or REFUSED
     ASK = "ask for the lock"  # GRANTED or DENIED
     KEEPALIVE = "send a keepalive"  # ACKED
     RAISE_EPOCH = "raise the epoch"  # EPOCH_COMMITTED or EPOCH_FAILED
     RELEASE = "give the lock back"  # RELEASED
-    CUT = "cut the session"  # at once, without asking anybody; nothing of it is heard of again
+    CUT = "cut the session"  # immediate; the session produces no further signals
 
 
 class Step(NamedTuple):
-    """One entry of the table."""
+    """A transition in `TABLE`: the next state and the actions to execute."""
 
     to: State
     actions: tuple[Action, ...] = ()
 
 
 class IllegalSignal(AssertionError):
-    """A signal that cannot occur in this state: a defect of the shell. Nothing has changed."""
+    """The driver sent a signal that is illegal in the current state. This is a bug; the state is unchanged."""
 
 
 _DOWN = Step(State.PAUSED, (Action.CUT,))
@@ -160,53 +159,53 @@ TABLE: dict[tuple[State, Signal], Step] = {
 }
 
 _ANSWERS = frozenset({Signal.GRANTED, Signal.DENIED, Signal.ACKED})
-"""Signals that end the request under way, and prove that the session lived when it was sent."""
+"""Signals that complete the in-flight request and prove that the session was alive when it was sent."""
 _WITHOUT_LOCK = frozenset({Signal.CONNECTED, Signal.CONNECTED_EARLY, Signal.RELEASED})
-"""Signals of a session that lives and holds nothing: there is no claim that time could outlast."""
+"""Signals from a live session that holds no lock, so there is no leadership that could expire."""
 _ORDERS = frozenset({Signal.START, Signal.STOP, Signal.RESIGN})
-"""Signals that come from outside, and belong to no session."""
+"""Commands from the caller, which belong to no session."""
 
 
 class Elector:
-    """One candidate's mind. All times are monotonic seconds of one clock, and never go back."""
+    """The state machine of one candidate. All times are seconds of a single monotonic clock."""
 
     def __init__(self, timers: Timers, rng: random.Random) -> None:
         self.timers = timers
         self.state = State.IDLE
-        self.session = 0  # number of the session; answers of an earlier one are dropped
-        self.epoch: Epoch | None = None  # of the leadership, while leading
+        self.session = 0  # current session number; responses from earlier sessions are dropped
+        self.epoch: Epoch | None = None  # set only while leading
         self.why = ""  # the reason for the last step down
         self._rng = rng
         self._now = float("-inf")
         self._entered_at = 0.0
         self._sent_at = 0.0  # when the last request of the session was sent
-        self._proved_at = 0.0  # when the last request that was answered was sent
+        self._proved_at = 0.0  # when the last acknowledged request was sent
         self._in_flight = False
         self._ask_at = 0.0
         self._retry_at = 0.0
         self._hold_off_until = float("-inf")
         self._failures = 0
 
-    # -- what the candidate may rely on ----------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------------
 
     @property
     def valid_until(self) -> float:
-        """Until when the lock is certainly this session's, if it is at all."""
+        """The time until which the session certainly keeps the lock, if it holds it."""
         return self._proved_at + self.timers.demote_after
 
     def leads(self, now: float) -> bool:
-        """Whether this node may act as leader at this moment."""
+        """Return whether this node may act as leader at time ``now``."""
         return self.state is State.LEADING and now < self.valid_until
 
     def next_deadline(self) -> float | None:
-        """When `tick` has to be called at the latest."""
+        """Return the latest time at which `tick` must be called."""
         return min((at for at, _ in self._deadlines()), default=None)
 
-    # -- what happens to it ----------------------------------------------------------------------------------------
+    # -- inputs ----------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> list[Action]:
-        """Deal with the times that came. Returns what to do, in order."""
-        assert now >= self._now, "the clock went back"
+        """Handle expired deadlines and return the actions to execute, in order."""
+        assert now >= self._now, "the monotonic clock went backwards"
         self._now = now
         actions: list[Action] = []
         while True:
@@ -229,20 +228,21 @@ class Elector:
         epoch: Epoch | None = None,
         hold_off_s: float = 0.0,
     ) -> list[Action]:
-        """Deal with the times that came, and then with the signal. Returns what to do, in order.
+        """Handle expired deadlines and then the signal. Return the actions to execute, in order.
 
-        ``session``: the one that an answer belongs to; answers of an earlier one are dropped. ``epoch``: with
-        EPOCH_COMMITTED. ``hold_off_s``: with RESIGN. Raises `IllegalSignal` for what cannot occur, changing nothing.
+        ``session`` is the session that a response belongs to; responses from earlier sessions are dropped. ``epoch``
+        accompanies EPOCH_COMMITTED and ``hold_off_s`` accompanies RESIGN. An illegal signal raises `IllegalSignal` and
+        changes nothing.
         """
         if signal not in _ORDERS and session != self.session:
             return []
         if (self.state, signal) not in TABLE:
-            raise IllegalSignal(f"{signal.value!r} in state {self.state.value!r}")
+            raise IllegalSignal(f"illegal signal {signal.value!r} in state {self.state.value!r}")
         before = self.session
         actions = self.tick(now)
         overtaken = self.session != before and signal not in _ORDERS
         if overtaken or (self.state, signal) not in TABLE:
-            return actions  # a time that came first has made it void
+            return actions  # an expired deadline has made the signal obsolete
         if signal is Signal.CONNECTED and now < self._hold_off_until:
             signal = Signal.CONNECTED_EARLY
         if signal is Signal.GRANTED and now >= self._sent_at + self.timers.demote_after:
@@ -250,7 +250,7 @@ class Elector:
         if signal is Signal.RESIGN:
             self._hold_off_until = now + hold_off_s
         if signal is Signal.EPOCH_COMMITTED:
-            assert epoch is not None, "a committed epoch has a value"
+            assert epoch is not None, "EPOCH_COMMITTED requires an epoch"
             self.epoch = epoch
         return _followed_by(actions, self._take(signal, why or signal.value))
 
@@ -298,7 +298,7 @@ class Elector:
             self._sent_at = self._now
 
     def _deadlines(self) -> Iterator[tuple[float, Signal]]:
-        """The times that count in this state."""
+        """Yield the deadlines of the current state, each with the signal that it triggers."""
         state, timers = self.state, self.timers
         if state is State.PAUSED:
             yield self._retry_at, Signal.RETRY_DUE
@@ -323,5 +323,5 @@ class Elector:
 
 
 def _followed_by(actions: list[Action], more: list[Action]) -> list[Action]:
-    """What is left to do: a session that is cut at once needs nothing sent before."""
+    """Concatenate two action lists, dropping the earlier actions if the session is about to be cut."""
     return more if Action.CUT in more else actions + more

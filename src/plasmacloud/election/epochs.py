@@ -1,13 +1,12 @@
-"""Raising an epoch, and noting its end: the two transactions that make leadership durable.
+"""The two transactions that make leadership durable: raising an epoch and recording its end.
 
-An epoch is raised by whoever holds the lock, in one transaction, on another session than the one that holds it. The
-order within is what makes it safe: the election's row is locked first, and only then the lock's table is asked whether
-that session holds the lock. If it does at that moment, everybody who gets the lock later also comes to the row later,
-and so to a higher number.
+The lock holder raises the epoch in one transaction, on a different session from the one that holds the lock. The order
+makes this safe: the transaction first locks the election's row and only then checks in ``pg_locks`` that the lock is
+still held. If it is, any later lock holder also reaches the row later and gets a higher number.
 
-Numbers come from the row, not from a sequence: what is rolled back leaves no gap. The timeline is the server's own. Two
-sessions, because a commit may hang: it waits for a synchronous standby that is not there, and outlives its client. A
-hanging commit then keeps the row, which nobody can change before the standby is back anyway, but not the lock.
+Numbers come from the row rather than from a sequence, so a rollback leaves no gap. The timeline is the server's. Two
+sessions are used because a commit can hang waiting for a missing synchronous standby and outlive its client. Such a
+commit then holds the row, which cannot be changed until the standby returns anyway, but not the lock.
 """
 
 from typing import Any
@@ -18,9 +17,10 @@ from plasmacloud.election.lock_key import lock_halves, lock_key
 from plasmacloud.election.postgres_errors import pooler_in_the_way
 
 FAIR_AFTER_S = 0.03
-"""So long the row is waited for in the ordinary way, in which any number of guarded writes may go before.
+"""How long to wait for the row lock, which guarded writes can overtake, before falling back to a table lock.
 
-It is the ``lock_timeout`` of the session that raises epochs."""
+This is the ``lock_timeout`` of the session that raises epochs.
+"""
 
 _TAKE_ROW = "SELECT timeline, epoch, holder_id FROM leadership_state WHERE election = $1 FOR UPDATE"
 _HOLDS = """
@@ -65,15 +65,15 @@ _LOOK = """
 
 
 def channel(election: str) -> str:
-    """The channel on which changes of this election are told (``LISTEN``)."""
+    """Return the ``LISTEN`` channel on which changes of this election are announced."""
     return f"election_{lock_key(election) % 2**64:016x}"
 
 
 async def raise_epoch(connection: Any, election: str, holder_id: str, lock_pid: int, *, timeout_s: float) -> Epoch:
-    """Commit the next epoch for the holder of the lock. ``lock_pid``: the server process of the session that holds it.
+    """Commit the next epoch for the lock holder. ``lock_pid`` is the backend PID of the session that holds the lock.
 
-    Raises `EpochUncertain` when a warning came with the commit, `ElectionUnavailable` when the lock is gone, and
-    whatever asyncpg raises. How long the commit itself may take is the caller's business.
+    Raises `EpochUncertain` if the commit produced a warning and `ElectionUnavailable` if the lock was lost. Errors from
+    asyncpg propagate. The caller must limit how long the commit may take.
     """
     from asyncpg.exceptions import LockNotAvailableError
 
@@ -88,7 +88,7 @@ async def raise_epoch(connection: Any, election: str, holder_id: str, lock_pid: 
         try:
             epoch = await _raise_in_a_transaction(connection, election, holder_id, lock_pid)
         except LockNotAvailableError:
-            epoch = await _raise_in_a_transaction(connection, election, holder_id, lock_pid, patience_s=timeout_s)
+            epoch = await _raise_in_a_transaction(connection, election, holder_id, lock_pid, table_lock_s=timeout_s)
     finally:
         connection.remove_log_listener(note)
     if warnings:
@@ -100,16 +100,15 @@ async def raise_epoch(connection: Any, election: str, holder_id: str, lock_pid: 
 
 
 async def close_epoch(connection: Any, election: str, epoch: Epoch, holder_id: str, note: str) -> None:
-    """Note that the holder gave this epoch up. Does nothing to the state when a newer one exists.
+    """Record that the holder gave up this epoch. The election's state is left alone if a newer epoch exists.
 
-    The state's row comes first, as it does in `raise_epoch`: two transactions that lock in one order wait, those that
-    lock in two block each other.
+    The state row is locked first, as in `raise_epoch`, because a different lock order could deadlock.
     """
     await connection.execute(_CLOSE, election, epoch.number, epoch.timeline, holder_id, note, channel(election))
 
 
 async def look(connection: Any, election: str) -> tuple[str, Epoch | None]:
-    """Who leads: the holder, empty when the lock is not held for it, and the newest epoch, if there ever was one."""
+    """Return the current leader (empty unless it holds the lock) and the newest epoch (None if there is none)."""
     halves = lock_halves(lock_key(election))
     row = await connection.fetchrow(_LOOK, election, halves.high, halves.low)
     if row is None or row["epoch"] == 0:
@@ -118,18 +117,18 @@ async def look(connection: Any, election: str) -> tuple[str, Epoch | None]:
 
 
 async def _raise_in_a_transaction(
-    connection: Any, election: str, holder_id: str, lock_pid: int, *, patience_s: float | None = None
+    connection: Any, election: str, holder_id: str, lock_pid: int, *, table_lock_s: float | None = None
 ) -> Epoch:
-    """``patience_s``: wait in order, for so long.
+    """Raise the epoch in one transaction. With ``table_lock_s``, first wait that long for a table lock.
 
-    Guarded writes share the row and do not queue behind whoever wants it alone: a crowd of them that does not know yet
-    that its epoch is over could keep it for ever. Locks of the table are handed out in order, so whoever did not get
-    the row in the first attempt locks the table, behind which new guarded writes have to wait.
+    Guarded writes take shared row locks, which do not queue behind an exclusive waiter, so a stream of writers with an
+    old epoch could starve the new leader. Table locks are granted in order, so the second attempt locks the table and
+    new guarded writes have to wait behind it.
     """
     async with connection.transaction(isolation="read_committed"):
-        if patience_s is not None:
+        if table_lock_s is not None:
             await connection.execute(
-                f"SET LOCAL lock_timeout = {round(patience_s * 1000)}; LOCK TABLE leadership_state IN EXCLUSIVE MODE"
+                f"SET LOCAL lock_timeout = {round(table_lock_s * 1000)}; LOCK TABLE leadership_state IN EXCLUSIVE MODE"
             )
         row = await connection.fetchrow(_TAKE_ROW, election)
         if row is None:
@@ -144,7 +143,7 @@ async def _raise_in_a_transaction(
 
 
 async def warm_up(connection: Any) -> None:
-    """Have the statements of `raise_epoch` parsed ahead, on an election that does not exist."""
+    """Prepare the statements of `raise_epoch` by running them on an election that does not exist."""
     await connection.fetchrow(_TAKE_ROW, "")
     await connection.fetchrow(_HOLDS, 0, 0, 0)
     await connection.execute(_RAISE, "", 0, 0, "", 0, "", channel(""))

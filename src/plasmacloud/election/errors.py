@@ -1,8 +1,8 @@
-"""How an election can fail, and what that means for the candidate.
+"""Election errors.
 
-`ElectionUnavailable` passes: the candidate tries again, with growing pauses. `ElectionRefused` does not pass by
-waiting: somebody has to change a setting, a password or a server, so the candidate ends and says what to change.
-`StaleEpoch` is what a guarded write gets that comes too late.
+`ElectionUnavailable` is transient: the candidate retries with backoff. `ElectionRefused` is permanent: an operator has
+to change a setting, a password or a server, so the candidate stops and reports what to change. `StaleEpoch` is raised
+by a guarded write whose epoch has been superseded.
 """
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
@@ -10,45 +10,45 @@ from plasmacloud.election.leadership import Epoch
 
 
 class ElectionError(PlasmaError):
-    """Base of the errors of an election."""
+    """Base class of election errors."""
 
 
 class ElectionUnavailable(ElectionError):
-    """The store cannot be used at the moment; the candidate tries again."""
+    """The backend is temporarily unavailable; the candidate retries."""
 
     exit_code = ExitCode.UNAVAILABLE
 
 
 class NoAnswer(ElectionUnavailable):
-    """Nobody said anything in time. That proves nothing: the store may be down, slow, or cut off."""
+    """The backend did not respond in time. It may be down, slow or partitioned."""
 
 
 class NotPrimary(ElectionUnavailable):
-    """The server is a standby. Its advisory locks are its own: a lock taken there would exclude nobody."""
+    """The server is a standby. Its advisory locks are local, so they would not exclude other candidates."""
 
 
 class ReadOnly(ElectionUnavailable):
-    """The server is a primary and takes no writes: it, the database or the role is set to be read-only."""
+    """The server is a primary, but the server, the database or the role is configured as read-only."""
 
 
 class StoreFull(ElectionUnavailable):
-    """The store has no space (or no memory, or no connection slots) left."""
+    """The backend has run out of disk space, memory or connection slots."""
 
     exit_code = ExitCode.STORAGE
 
 
 class EpochUncertain(ElectionUnavailable):
-    """The new epoch was not confirmed in time; it may become visible later. Nobody leads with it."""
+    """The new epoch was not confirmed in time. It may become visible later, but no node leads with it."""
 
     exit_code = ExitCode.OUTCOME_UNKNOWN
 
 
 class ElectionRefused(ElectionError, ConfigError):
-    """The store cannot be used as it is configured; waiting does not help."""
+    """The backend cannot be used as configured; retrying does not help."""
 
 
 class AccessDenied(ElectionRefused):
-    """Wrong password, unknown role, or a connection that the server's access rules forbid."""
+    """The password is wrong, the role is unknown, or the server's access rules forbid the connection."""
 
 
 class MissingDatabase(ElectionRefused):
@@ -56,30 +56,30 @@ class MissingDatabase(ElectionRefused):
 
 
 class MissingPrivileges(ElectionRefused):
-    """The role may connect, but not do what an election needs."""
+    """The role can connect but lacks privileges that an election needs."""
 
 
 class ServerTooOld(ElectionRefused):
-    """The server lacks the session limits that a frozen leader is ended by."""
+    """The server is too old to support the session timeouts that evict a frozen leader."""
 
 
 class PoolerInTheWay(ElectionRefused):
-    """Statements of one session reach different server sessions: a lock taken through it protects nothing."""
+    """A connection pooler spreads one client session over several server sessions, so its locks protect nothing."""
 
 
 class DuplicateNode(ElectionRefused):
-    """Another server takes part in the election under the same name, and came first."""
+    """Another server with the same node ID joined the election first."""
 
 
 class NoLeases(ElectionRefused):
-    """The key-value store does not offer leases."""
+    """The key-value store does not support leases."""
 
 
 class StaleEpoch(ElectionError):
-    """A guarded write came too late: another leadership has begun. It changed nothing.
+    """A guarded write was rejected because its epoch is no longer current. The write changed nothing.
 
-    ``held``: the epoch that the write was made with. ``current``: the newest one; ``None`` when the election is unknown
-    to this database.
+    ``held`` is the epoch that the write used. ``current`` is the newest epoch, or ``None`` if the database does not
+    know the election.
     """
 
     exit_code = ExitCode.NOT_EXECUTED
@@ -88,7 +88,7 @@ class StaleEpoch(ElectionError):
         newest = f"the election {election!r} is at {current}" if current else f"there is no election {election!r} here"
         super().__init__(
             f"epoch {held} is not current: {newest}",
-            hint="this process no longer leads; give the work up, the new leader does it",
+            hint="this process is no longer the leader; stop the work and leave it to the new leader",
         )
         self.election = election
         self.held = held

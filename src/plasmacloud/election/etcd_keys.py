@@ -1,16 +1,16 @@
-"""An election's keys in etcd or ChainFire, and the fence on them.
+"""The keys of an election in etcd or ChainFire, and fencing of writes to those stores.
 
 ::
 
-    /plasmacloud/election/NAME/lock    the holder's id, under the holder's lease; gone when the lease is
-    /plasmacloud/election/NAME/epoch   the id of the newest holder, for ever; its *version* is the epoch's number
+    /plasmacloud/election/NAME/lock    the leader's ID, attached to its lease; deleted when the lease ends
+    /plasmacloud/election/NAME/epoch   the most recent leader's ID; never deleted; its *version* is the epoch number
 
-Whoever finds no lock puts both in one transaction, so the epoch rises if and only if the lock is taken, by one each
-time and without gaps. A guarded write is a transaction with one comparison more, `fence`::
+A candidate that finds no lock writes both keys in one transaction, so the epoch increases by exactly one if and only
+if the lock is acquired. A guarded write is a transaction with one additional comparison, `fence`::
 
     await client.txn(Txn().when(fence("scheduler", epoch)).then(put("job/7", "done")))
 
-The store applies transactions one after the other, so nothing can come between the comparison and the write.
+The store applies transactions serially, so nothing can happen between the comparison and the write.
 """
 
 from plasmacloud.client.ops import Compare, version
@@ -18,19 +18,19 @@ from plasmacloud.election.leadership import Epoch
 
 PREFIX = "/plasmacloud/election"
 TIMELINE = 0
-"""A replicated store has one history; epochs that it hands out carry this timeline."""
+"""The timeline of all epochs in etcd or ChainFire, whose history never forks."""
 
 
 def lock_name(election: str) -> str:
-    """The key that exists while somebody leads."""
+    """Return the key that exists while the election has a leader."""
     return f"{PREFIX}/{election}/lock"
 
 
 def epoch_name(election: str) -> str:
-    """The key whose version is the newest epoch's number."""
+    """Return the key whose version is the newest epoch number."""
     return f"{PREFIX}/{election}/epoch"
 
 
 def fence(election: str, epoch: Epoch) -> Compare:
-    """Holds while this epoch is the newest."""
+    """Return a transaction comparison that succeeds only while ``epoch`` is the newest epoch."""
     return version(epoch_name(election)) == epoch.number

@@ -1,11 +1,12 @@
-"""A candidate's session with etcd, or with ChainFire where it offers leases.
+"""A candidate's session with etcd, or with a ChainFire cluster that supports leases.
 
-The lock is a key under a lease that only its holder renews. The lease is asked for when the key is found missing, not
-before: who waits costs the store one read now and then. A lease ends ``ttl`` seconds after the store has *processed*
-the last renewal, which is later than it was sent, so the holder gives up first, as it does with PostgreSQL.
+The lock is a key attached to a lease that only its holder renews. The lease is requested only after the key is found
+missing, so a waiting candidate costs the store just an occasional read. A lease expires ``ttl`` seconds after the store
+has *processed* the last renewal, which is later than it was sent. The holder therefore steps down first, as it does
+with PostgreSQL.
 
-The store's own clock counts the lease, in whole seconds and never less than two; a leader that dies without a word is
-succeeded after that time.
+The store times leases with its own clock, in whole seconds and with a minimum of two. A crashed leader is replaced
+after that time.
 """
 
 import asyncio
@@ -40,29 +41,29 @@ _DENIALS = (StatusCode.PERMISSION_DENIED, StatusCode.UNAUTHENTICATED)
 
 
 class _Seen(NamedTuple):
-    """One look at the two keys."""
+    """A snapshot of the lock key and the epoch key."""
 
     lock: KeyValue | None
     epoch: Epoch | None
 
 
 class EtcdPlace:
-    """Where the election is. Raises `ConfigError` for an unusable URL."""
+    """The endpoints and settings of an election in etcd. An invalid URL raises `ConfigError`."""
 
     def __init__(self, url: str, *, election: str, node_id: str, timers: Timers) -> None:
         self.endpoints = [text for text in url.removeprefix(SCHEME).rstrip("/").split(",") if text]
         if not self.endpoints:
-            raise ConfigError(f"{url!r} names no endpoint", hint="write etcd://host:2379,host:2379")
+            raise ConfigError(f"{url!r} names no endpoint", hint="use etcd://host:2379,host:2379")
         self.name = f"store at {','.join(self.endpoints)}"
         self.election = election
         self.node_id = node_id
         self.timers = timers
         self.ttl_s = math.ceil(timers.session_timeout)
-        Client(self.endpoints)  # reads the endpoints, connects to none
+        Client(self.endpoints)  # validates the endpoints without connecting
 
 
 class EtcdSession:
-    """See `plasmacloud.election.candidate.Session`."""
+    """A `plasmacloud.election.candidate.Session` on etcd or ChainFire."""
 
     def __init__(self, place: EtcdPlace, listener: Listener) -> None:
         self._place = place
@@ -75,14 +76,14 @@ class EtcdSession:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def connect(self) -> None:
-        """See that the store answers, and offers leases."""
+        """Check that the store is reachable and supports leases."""
         async with self._translated():
             await self._check_leases()
             self._report(await self._look())
         self._spawn(self._observe())
 
     async def ask(self) -> bool:
-        """Take lock and epoch together, if there is no lock."""
+        """Acquire the lock and raise the epoch in one transaction, if the lock is free."""
         place = self._place
         async with self._translated():
             seen = await self._look()
@@ -108,7 +109,7 @@ class EtcdSession:
             return True
 
     async def keepalive(self) -> None:
-        """Renew the lease; without one, see that the store answers."""
+        """Renew the lease or, if there is none, check that the store is reachable."""
         async with self._translated():
             if self._lease:
                 await self._client.lease_keep_alive(self._lease)
@@ -116,25 +117,25 @@ class EtcdSession:
                 self._report(await self._look())
 
     async def raise_epoch(self) -> Epoch:
-        """It was raised with the lock, in the same transaction."""
-        assert self._taken is not None, "the epoch is raised by whoever has the lock"
+        """Return the epoch that `ask` raised when it acquired the lock."""
+        assert self._taken is not None, "raise_epoch requires the lock"
         return self._taken
 
     async def release(self, epoch: Epoch) -> None:
-        """End the lease, and the lock with it."""
+        """Revoke the lease, which deletes the lock key."""
         async with self._translated():
             lease, self._lease = self._lease, 0
             await self._client.lease_revoke(lease)
 
     def cut(self) -> None:
-        """Speak no more; the lease runs out by itself."""
+        """Close the client and let the lease expire."""
         if not self._gone:
             self._gone = True
             self._cut.set()
             self._spawn(self._client.close())
 
     async def _check_leases(self) -> None:
-        """Raises `NoLeases` where the store has none."""
+        """Raise `NoLeases` if the store does not support leases."""
         try:
             await self._client.lease_time_to_live(_NOBODYS_LEASE)
         except LeaseNotFound:
@@ -143,13 +144,13 @@ class EtcdSession:
             if refusal.code is not StatusCode.UNIMPLEMENTED:
                 raise
             raise NoLeases(
-                "the store offers no leases, on which an election there rests",
-                hint="hold the election in PostgreSQL (postgres://…), or in a store that has them; ChainFire does when "
+                "the store does not support leases, which an election requires",
+                hint="use PostgreSQL (postgres://…) or a store with leases; ChainFire supports them when "
                 "every member runs plasmacloud 0.2.0 or newer: see `plasma chainfire members`",
             ) from refusal
 
     async def _observe(self) -> None:
-        """Look who leads, at the pace of the keepalives. Problems are others' to report."""
+        """Poll for the current leader at the keepalive interval. Errors are reported by the other methods."""
         while not self._gone:
             waking = asyncio.get_running_loop().create_task(self._cut.wait())
             await asyncio.wait({waking}, timeout=self._place.timers.keepalive)
@@ -189,7 +190,7 @@ class EtcdSession:
 
 
 def _found(done: TxnResult, at: int) -> tuple[KeyValue, ...]:
-    """The keys that the operation at this place of a transaction found."""
+    """Return the keys found by the transaction's operation at index ``at``."""
     answer = done.responses[at]
-    assert isinstance(answer, RangeResult), "a get is answered by a range"
+    assert isinstance(answer, RangeResult), "a get must return a RangeResult"
     return tuple(answer.kvs)

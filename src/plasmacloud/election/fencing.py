@@ -1,20 +1,20 @@
-"""The fence: a write that names its epoch, in the transaction that writes. For any program.
+"""Fencing for PostgreSQL writes: a transaction commits only if its epoch is still current.
 
 ::
 
     async with guarded(connection, epoch, election="scheduler"):
         await connection.execute("UPDATE jobs SET …")
 
-The row of the election is read ``FOR SHARE`` first. That lock lasts to the end of the transaction, and raising the
-epoch needs the row for itself: so either the new epoch is there already, and the write is refused, or it has to wait
-until the write is committed. Comparing first and writing afterwards, or within one ``INSERT … SELECT … WHERE epoch =
-…``, leaves a gap through which a stale write fits, because nothing stops the epoch from being raised in between.
+The transaction first reads the election's row ``FOR SHARE``. That lock lasts until the transaction ends, and raising
+the epoch needs an exclusive lock on the row. So either the new epoch already exists and the write is rejected, or the
+new epoch waits until the write has committed. Comparing first and writing afterwards is not safe, even within one
+``INSERT … SELECT … WHERE epoch = …``, because nothing prevents the epoch from being raised in between.
 
-What holds the row up holds the next leader up. A guarded transaction is therefore short, and the server ends it when
-its process stands still: after ``limit_s`` as a whole (``transaction_timeout``, PostgreSQL 17 and later), and after as
-long without a statement in every version.
+A transaction that holds the row delays the next leader, so keep guarded transactions short. If the client stalls, the
+server ends the transaction after ``limit_s`` in total (``transaction_timeout``, PostgreSQL 17 and later), or after
+``limit_s`` without a statement (all versions).
 
-With any other driver, run `FENCE_SQL` first in the transaction, and roll back unless it returns a row. psycopg::
+With another driver, run `FENCE_SQL` first in the transaction and roll back unless it returns a row. With psycopg::
 
     with connection.transaction():
         if connection.execute(FENCE_SQL, {"election": "scheduler", "timeline": 1, "epoch": 7}).fetchone() is None:
@@ -33,8 +33,10 @@ FENCE_SQL = (
     "SELECT epoch FROM leadership_state "
     "WHERE election = %(election)s AND timeline = %(timeline)s AND epoch = %(epoch)s FOR SHARE"
 )
-"""For drivers with named parameters in the manner of psycopg. One row: the epoch is current, and stays so until the end
-of the transaction. No row: it is stale."""
+"""The fencing query, for drivers with psycopg-style named parameters.
+
+If it returns a row, the epoch is current and stays current until the transaction ends. Otherwise the epoch is stale.
+"""
 
 _LOCK_ROW = "SELECT timeline, epoch FROM leadership_state WHERE election = $1 FOR SHARE"
 DEFAULT_LIMIT_S = 1.0
@@ -42,12 +44,12 @@ TRANSACTION_TIMEOUT_MAJOR = 17
 
 
 async def assert_epoch(connection: Any, epoch: Epoch, *, election: str) -> None:
-    """Make sure that the epoch is current, and keep it so until the transaction ends.
+    """Check that the epoch is current, and keep it current until the transaction ends.
 
-    ``connection``: of asyncpg, inside a transaction whose isolation is READ COMMITTED, the default. Raises
-    `StaleEpoch`, after which the transaction has to be rolled back, and whatever asyncpg raises.
+    ``connection`` is an asyncpg connection inside a READ COMMITTED transaction (the default isolation level). If the
+    epoch is not current, this raises `StaleEpoch` and the caller must roll back. Errors from asyncpg propagate.
     """
-    assert connection.is_in_transaction(), "outside of a transaction the fence is gone before the write"
+    assert connection.is_in_transaction(), "assert_epoch must be called inside a transaction"
     row = await connection.fetchrow(_LOCK_ROW, election)
     current = Epoch(row["timeline"], row["epoch"]) if row is not None else None
     if current != epoch:
@@ -58,10 +60,11 @@ async def assert_epoch(connection: Any, epoch: Epoch, *, election: str) -> None:
 async def guarded(
     connection: Any, epoch: Epoch, *, election: str, limit_s: float = DEFAULT_LIMIT_S
 ) -> AsyncIterator[None]:
-    """A transaction that commits only under this epoch. Roll back by raising; leaving the block commits.
+    """Open a transaction that commits only if ``epoch`` is current. Leaving the block commits; raising rolls back.
 
-    ``limit_s``: seconds after which the server ends the transaction, and with it the session. Raises `StaleEpoch`
-    before the block is entered, and whatever asyncpg raises. An error while committing leaves the outcome unknown.
+    After ``limit_s`` seconds the server aborts the transaction and ends the session. A stale epoch raises `StaleEpoch`
+    before the block is entered. Errors from asyncpg propagate; after an error during the commit, the outcome is
+    unknown.
     """
     limit_ms = max(1, round(limit_s * 1000))
     async with connection.transaction(isolation="read_committed"):
@@ -71,7 +74,11 @@ async def guarded(
 
 
 def _limits(limit_ms: int, major: int) -> str:
-    """Zero first: a ``transaction_timeout`` that the session inherited runs already, and is not set anew by another."""
+    """Return the SQL that sets the transaction's timeouts.
+
+    ``transaction_timeout`` is reset to zero first, because a new value does not restart an inherited timer that is
+    already running.
+    """
     limits = f"SET LOCAL idle_in_transaction_session_timeout = {limit_ms}; SET LOCAL lock_timeout = {limit_ms}"
     if major < TRANSACTION_TIMEOUT_MAJOR:
         return limits

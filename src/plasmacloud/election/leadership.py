@@ -1,8 +1,8 @@
-"""Who leads, since when, and with which epoch: the words that everybody around an election shares.
+"""The public types of an election: epochs, roles and the candidate interface.
 
-An epoch is the fencing token of one leadership: every guarded write names it, and is refused once a newer one exists.
-Two numbers make it up. The *number* rises by one with each leadership. The *timeline* is PostgreSQL's: a standby that
-is promoted before it received the newest number hands that number out again, but on a later timeline.
+An epoch is the fencing token of one term of leadership. Every guarded write carries it and is rejected once a newer
+epoch exists. The epoch's *number* increases by one with each term. Its *timeline* is PostgreSQL's: a standby that is
+promoted before it has received the newest number issues that number again, but on a later timeline.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from plasmacloud.base.errors import ConfigError
 
 
 class Epoch(NamedTuple):
-    """A fencing token, ordered: first by timeline, then by number. Written ``TIMELINE.NUMBER``, such as ``1.7``."""
+    """A fencing token, ordered by timeline and then by number. Its text form is ``TIMELINE.NUMBER``, e.g. ``1.7``."""
 
     timeline: int
     number: int
@@ -25,7 +25,7 @@ class Epoch(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """From its text form. Raises `ConfigError` for anything else."""
+        """Parse an epoch from ``TIMELINE.NUMBER``. Any other text raises `ConfigError`."""
         timeline, dot, number = text.partition(".")
         if not dot or not _is_digits(timeline) or not _is_digits(number):
             raise ConfigError(f"{text!r} is not an epoch", hint="an epoch is written TIMELINE.NUMBER, such as 1.7")
@@ -33,21 +33,21 @@ class Epoch(NamedTuple):
 
 
 class Role(Enum):
-    """What a node is in its election."""
+    """The role of a node in its election."""
 
-    FOLLOWER = "follower"  # does not lead; waits for the lock, or for its turn to ask for it
+    FOLLOWER = "follower"  # waiting for the lock
     CANDIDATE = "candidate"  # holds the lock, and its epoch is not committed yet
     LEADER = "leader"  # holds the lock and the newest epoch
-    STOPPED = "stopped"  # takes no part (any more)
+    STOPPED = "stopped"  # not participating
 
 
 class Leadership(msgspec.Struct, frozen=True, kw_only=True):
     """One node's view of its election.
 
-    ``leader_id``: who leads as far as this node knows; empty when nobody does, or it does not know. ``epoch``: of that
-    leadership. ``since``: wall-clock seconds at which this node took its present role; evidence, nothing decides on it.
-    ``valid_until``: monotonic seconds until which this node may act as leader unless it hears from the store again; 0
-    when it does not lead.
+    ``leader_id`` is the leader known to this node, or empty if there is none or it is unknown. ``epoch`` is that
+    leader's epoch. ``since`` is the wall-clock time in seconds at which this node took its current role; it is
+    informational only. ``valid_until`` is the monotonic time until which this node may act as leader without hearing
+    from the backend, or 0 if it is not the leader.
     """
 
     node_id: str
@@ -64,32 +64,41 @@ class Leadership(msgspec.Struct, frozen=True, kw_only=True):
 
 
 OnChange = Callable[[Leadership], None]
-"""Called on the event loop, at once and before anything else happens, whenever role, leader or epoch change."""
+"""Callback for changes of role, leader or epoch. It runs on the event loop, before the change is acted on."""
 
 OnKeepalive = Callable[[float], None]
-"""Called on the event loop with the seconds that each answered keepalive took; for counters, and must not raise."""
+"""Callback that receives the latency in seconds of each acknowledged keepalive.
+
+It runs on the event loop and must not raise.
+"""
 
 
 class Candidate(Protocol):
-    """One node that contends in one election."""
+    """A node that contends for leadership in one election."""
 
     @property
     def leadership(self) -> Leadership:
-        """The view of this moment: a leader whose time is over is none, even before any timer ran."""
+        """The node's current view.
+
+        A leader whose deadline has passed is reported as follower, even before a timer fires.
+        """
         ...
 
     async def run(self) -> None:
-        """Contend until `stop`. Raises `ElectionRefused` when the store can never be used as it is configured."""
+        """Contend for leadership until `stop` is called. Raises `ElectionRefused` if the backend is misconfigured."""
         ...
 
     async def stop(self) -> None:
-        """Resign if leading, and end `run`. May be called repeatedly; takes seconds at most, whatever hangs."""
+        """Resign if this node is the leader, and make `run` return.
+
+        This method is idempotent and returns within seconds even if the backend hangs.
+        """
         ...
 
     async def resign(self, hold_off_s: float) -> bool:
-        """Give leadership up, and do not contend for ``hold_off_s`` seconds.
+        """Give up leadership and do not contend for ``hold_off_s`` seconds.
 
-        Returns whether there was leadership to give up. Without it, nothing changes.
+        Returns False and changes nothing if the node had no leadership to give up.
         """
         ...
 

@@ -1,13 +1,11 @@
-"""Who takes part in an election: each server writes its own row, again and again, as the probe write of its monitor.
+"""The participants of an election. Each server periodically rewrites its own row as its quorum monitor's probe.
 
-One write does three things. That it is committed proves that the database takes writes. What it says lets any server
-name all the others and where they listen. How old it is shows who is alive, by the database's clock alone, so that no
-two machines' clocks are ever compared.
+This heartbeat has four purposes. Its commit proves that the database accepts writes. Its content tells every server the
+names and URLs of the others. Its age shows which servers are alive, using only the database's clock, so the clocks of
+two machines are never compared. And the row's previous content reveals another server with the same node ID.
 
-A fourth thing: what the row said before. A server whose own row was overwritten by another one shares its name with it.
-
-`election_holds` is here because it belongs to the servers, too, not to the electors. While an election has a row there,
-a trigger refuses every new epoch, whichever server asks for it: so nobody can be elected.
+`election_holds` is defined here because it also belongs to the servers rather than the electors. While an election has
+a row in that table, a trigger rejects every new epoch, so no node can be elected.
 """
 
 import secrets
@@ -21,7 +19,7 @@ HELD_SQLSTATE = "PLH01"
 _PROOF = 2
 STOPPED = "stopped"
 STANDS_BACK = "stands-back"
-"""Said in place of the role by a node that has just handed leadership over, and leaves it to others for a moment."""
+"""The role reported by a node that has just handed over leadership and is briefly not contending."""
 
 DDL = f"""
 CREATE TABLE IF NOT EXISTS election_contenders (
@@ -56,7 +54,7 @@ END $$;
 CREATE OR REPLACE TRIGGER election_held BEFORE INSERT ON leader_epochs
     FOR EACH ROW EXECUTE FUNCTION election_held();
 """
-"""Made after the tables of the election itself."""
+"""SQL that creates the participant tables. It must run after `schema.DDL`."""
 
 _CREATION_KEY = lock_key("contender schema")
 _IS_THERE = """
@@ -78,7 +76,10 @@ WITH before AS (
 )
 SELECT now.joined AS own, before.instance, before.url, before.joined FROM now LEFT JOIN before ON true
 """
-"""Writes the row, and returns what it said before. ``$6``, ``$7``: the run, and when it joined; 0: now."""
+"""SQL that writes a server's row and returns its previous content.
+
+``$6`` is the instance ID and ``$7`` is the time at which it joined, or 0 for now.
+"""
 
 _LIST_SQL = """
 SELECT node_id, url, role, epoch, extract(epoch FROM clock_timestamp() - seen_at)::float8 AS age_s
@@ -87,7 +88,7 @@ FROM election_contenders WHERE election = $1 ORDER BY node_id
 
 
 class Participant(msgspec.Struct, frozen=True):
-    """One server as its last row describes it. ``age_s``: seconds since then, by the database's clock."""
+    """A server as described by its last heartbeat. ``age_s`` is the heartbeat's age by the database's clock."""
 
     node_id: str
     url: str
@@ -96,16 +97,16 @@ class Participant(msgspec.Struct, frozen=True):
     age_s: float
 
     def alive(self, within_s: float) -> bool:
-        """Whether it takes part and has said so lately."""
+        """Return whether the server is participating and has sent a heartbeat in the last ``within_s`` seconds."""
         return self.role != STOPPED and self.age_s <= within_s
 
     def waits(self, within_s: float) -> bool:
-        """Whether it would take leadership now. Another one's row that says ``leader`` is about to be rewritten."""
+        """Return whether the server would take over now. Another server's row that says ``leader`` is out of date."""
         return self.alive(within_s) and self.role not in (STANDS_BACK, "leader")
 
 
 class Run(msgspec.Struct, frozen=True):
-    """One run of one server, as its row names it. ``joined``: grows with the time of the first row; 0: not known."""
+    """One process incarnation of a server. ``joined`` is the time of its first heartbeat, or 0 if unknown."""
 
     instance: str
     url: str
@@ -113,11 +114,11 @@ class Run(msgspec.Struct, frozen=True):
 
 
 class Presence:
-    """Whether a server's row stays its own. Pure.
+    """Detector for duplicate node IDs, based on who overwrites this server's row. It does no I/O.
 
-    What was there before the first row was written belongs to an earlier run. From then on nobody else writes it,
-    unless another server has the same name. The one that came later has to leave: twice overwritten is proof, once may
-    be the last word of an earlier run that arrived late.
+    Whatever the row contained before the first heartbeat belongs to an earlier incarnation. After that, only a server
+    with the same ID writes it, and the server that joined later must leave. Two overwrites are required as proof,
+    because one could be a delayed last write of an earlier incarnation.
     """
 
     def __init__(self) -> None:
@@ -127,7 +128,7 @@ class Presence:
         self._overwritten = 0
 
     def wrote(self, before: Run | None, *, joined: int) -> None:
-        """The row was written: what it said before, and since when this run has one."""
+        """Record a heartbeat, given the row's previous content and the time at which this incarnation joined."""
         first, self.joined = self.joined == 0, joined
         if not first and before is not None and before.instance not in ("", self.instance):
             self._overwritten += 1
@@ -136,13 +137,13 @@ class Presence:
 
     @property
     def must_leave(self) -> bool:
-        """Whether another server had this name before."""
+        """Whether another server with the same node ID joined first."""
         twin = self.twin
         return twin is not None and twin.joined > 0 and (twin.joined, twin.instance) < (self.joined, self.instance)
 
 
 class ElectionPause(msgspec.Struct, frozen=True):
-    """Elections are held off: by whom, and why."""
+    """An operator's hold that suspends an election."""
 
     operator: str
     reason: str
@@ -150,7 +151,7 @@ class ElectionPause(msgspec.Struct, frozen=True):
 
 
 async def ensure_participant_schema(connection: Any) -> None:
-    """Make the tables where they are missing. ``connection``: of asyncpg, not in a transaction."""
+    """Create the participant tables if they are missing. The asyncpg connection must not be in a transaction."""
     if await connection.fetchval(_IS_THERE):
         return
     async with connection.transaction():
@@ -159,11 +160,11 @@ async def ensure_participant_schema(connection: Any) -> None:
 
 
 async def list_contenders(connection: Any, election: str) -> tuple[Participant, ...]:
-    """Everybody who ever took part, by name."""
+    """Return all past and present participants, sorted by node ID."""
     return tuple(Participant(**row) for row in await connection.fetch(_LIST_SQL, election))
 
 
 async def read_pause(connection: Any, election: str) -> ElectionPause | None:
-    """The hold on this election, if there is one."""
+    """Return the hold on this election, if there is one."""
     row = await connection.fetchrow("SELECT operator, reason, since FROM election_holds WHERE election = $1", election)
     return ElectionPause(row["operator"], row["reason"], row["since"].isoformat()) if row else None

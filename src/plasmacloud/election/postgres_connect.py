@@ -1,11 +1,11 @@
-"""Every session that an election has with PostgreSQL is opened here: on the right host, and with settings of its own.
+"""Connection setup for all of an election's PostgreSQL sessions: host selection and session settings.
 
-The server, the database, the role and the URL all have settings, and every session inherits them. Some change what a
-statement means: with ``synchronous_commit = off`` a commit is confirmed that a crash takes back, and an epoch is given
-out twice. So a session sets what it relies on (`RELIED_ON`), and refuses by name what it cannot set. They are set
-after connecting, since poolers refuse parameters of the start that they do not know.
+A session inherits settings from the server, the database, the role and the URL, and some of them break the election.
+With ``synchronous_commit = off``, for example, a crash can undo a confirmed commit, and an epoch is issued twice. Each
+session therefore sets what it relies on (`RELIED_ON`) and reports any setting that it cannot change. The settings are
+applied after connecting, because poolers reject startup parameters that they do not know.
 
-Of several hosts in a URL, the first primary that answers is taken; one that says nothing holds up nobody.
+If the URL lists several hosts, the first primary that responds is used. An unresponsive host does not block the others.
 """
 
 import asyncio
@@ -30,44 +30,45 @@ from plasmacloud.election.postgres_errors import describe_url, diagnose, unreada
 OLDEST_MAJOR = 14
 
 RELIED_ON = {
-    "synchronous_commit": "on",  # what was confirmed survives a crash, and is with the synchronous standbys
-    "default_transaction_isolation": "read committed",  # others fail where two nodes write at the same time
-    "client_min_messages": "warning",  # a commit that no standby has confirmed ends with a warning only
-    "row_security": "off",  # an error, in place of rows that are silently missing
+    "synchronous_commit": "on",  # confirmed commits survive a crash and are on the synchronous standbys
+    "default_transaction_isolation": "read committed",  # stricter levels fail on concurrent writes
+    "client_min_messages": "warning",  # a commit that no standby confirmed only produces a warning
+    "row_security": "off",  # fail instead of silently hiding rows
     "lock_timeout": "0",
     "statement_timeout": "0",
     "idle_session_timeout": "0",
     "idle_in_transaction_session_timeout": "0",
-    "exit_on_error": "off",  # an answer such as "not now" must not end the session
+    "exit_on_error": "off",  # an error such as a lock timeout must not end the session
     "client_encoding": "UTF8",
     "standard_conforming_strings": "on",
-    "default_table_access_method": "heap",  # new tables must know row locks
+    "default_table_access_method": "heap",  # new tables must support row locks
     "client_connection_check_interval": "250ms",  # the server notices that a waiting client is gone
     "tcp_keepalives_idle": "1",
     "tcp_keepalives_interval": "1",
     "tcp_keepalives_count": "2",
 }
-"""What every session sets, unless its opener says otherwise. ``transaction_timeout``, too, where there is one."""
+"""Default settings of every session. ``transaction_timeout`` is also disabled on servers that have it."""
 
 _CHECK = """
 SELECT current_setting('session_replication_role') AS replication_role,
        current_setting('default_transaction_read_only') AS read_only
 """
-_NOT_SETTABLE = ("22023", "42501", "42704", "55P02")  # value, privilege, or name of a setting is refused
+# invalid value, missing privilege, unknown or unchangeable setting
+_NOT_SETTABLE = ("22023", "42501", "42704", "55P02")
 
 
 async def connect(
     url: str, *, name: str, timeout_s: float, settings: Mapping[str, str] | None = None, writes: bool = True
 ) -> Any:
-    """A connection of asyncpg. ``name``: for ``pg_stat_activity``. ``settings``: beside `RELIED_ON`, or in their place.
+    """Open an asyncpg connection that appears as ``name`` in ``pg_stat_activity``.
 
-    ``writes``: to a primary that takes them; else to any host. Raises `ElectionError`: `ElectionRefused` only when
-    every host refuses for good.
+    ``settings`` extend or override `RELIED_ON`. With ``writes``, only a writable primary is accepted. Failures raise
+    `ElectionError`, which is an `ElectionRefused` only if every host refuses permanently.
     """
     try:
         hosts = split_hosts(url)
     except ValueError as error:
-        raise unreadable_url("the URL of the database", error) from error
+        raise unreadable_url("invalid database URL", error) from error
     wanted = {**RELIED_ON, **(settings or {}), "application_name": name}
     deadline_s = asyncio.get_running_loop().time() + timeout_s
     attempts = [partial(_open, alone, wanted, writes, deadline_s) for _, alone in hosts or [("", url)]]
@@ -79,7 +80,7 @@ async def connect(
 
 
 def split_hosts(url: str) -> list[tuple[str, str]]:
-    """(``host:port``, URL of that host alone) for every host that a backend's URL names."""
+    """Return ``(host:port, single-host URL)`` for each host in a backend URL."""
     parts = urlsplit(url)
     user, at, hosts = parts.netloc.rpartition("@")
     kept = urlencode([(k, v) for k, v in parse_qsl(parts.query) if k != "target_session_attrs"])
@@ -91,7 +92,7 @@ def split_hosts(url: str) -> list[tuple[str, str]]:
 
 
 async def _open(url: str, wanted: Mapping[str, str], writes: bool, deadline_s: float) -> Any:
-    """A connection with one host, and its settings. Raises `ElectionError`."""
+    """Connect to one host and apply the settings. Failures raise `ElectionError`."""
     import asyncpg
 
     where, connection = describe_url(url), None
@@ -108,7 +109,7 @@ async def _open(url: str, wanted: Mapping[str, str], writes: bool, deadline_s: f
     except BaseException as error:
         if connection is not None:
             connection.terminate()
-        if isinstance(error, ValueError):  # asyncpg's own complaints about the URL are such errors, too
+        if isinstance(error, ValueError):  # includes asyncpg's errors for an invalid URL
             raise unreadable_url(where, error) from error
         if isinstance(error, Exception):
             raise diagnose(error, where) from error
@@ -116,25 +117,25 @@ async def _open(url: str, wanted: Mapping[str, str], writes: bool, deadline_s: f
 
 
 async def _settle(connection: Any, wanted: Mapping[str, str], where: str, *, writes: bool) -> None:
-    """Set what can be set, and check the rest."""
+    """Check the server version, apply the session settings and, with ``writes``, reject a read-only server."""
     major = connection.get_server_version().major
     if major < OLDEST_MAJOR:
         version = connection.get_settings().server_version
         raise ServerTooOld(
             f"{where} is PostgreSQL {version}; an election needs {OLDEST_MAJOR} or later, "
-            "which ends the session of a frozen leader",
-            hint="upgrade the server, or hold the election in etcd",
+            "which can end the session of a frozen leader",
+            hint="upgrade the server, or use an etcd backend",
         )
     limit = {"transaction_timeout": "0"} if major >= TRANSACTION_TIMEOUT_MAJOR else {}
     await _set(connection, {**limit, **wanted}, where)
     found = await connection.fetchrow(_CHECK)
-    if found["replication_role"] != "origin":  # then triggers do not fire: elections could not be held off
+    if found["replication_role"] != "origin":  # otherwise the trigger that enforces holds would not fire
         await _set(connection, {"session_replication_role": "origin"}, where)
     if writes and found["read_only"] == "on":
         raise ReadOnly(
             f"{where}: the server is read-only: default_transaction_read_only is on",
             hint="it is set for the role, the database or the server, perhaps because a disk is nearly full; the "
-            "election goes on by itself when it is off",
+            "election resumes automatically once it is turned off",
         )
 
 
@@ -149,12 +150,12 @@ async def _set(connection: Any, wanted: Mapping[str, str], where: str) -> None:
             raise
         raise ElectionRefused(
             f"{where}: a setting that elections rely on cannot be set: {error}",
-            hint="reset it for the role and the database (ALTER ROLE … RESET …), or let the role set it",
+            hint="reset it for the role and the database (ALTER ROLE … RESET …), or allow the role to set it",
         ) from error
 
 
 def _together(errors: Sequence[Exception]) -> Exception:
-    """One error for all hosts. What one of them refuses for good, another may still grant when it is back."""
+    """Combine the errors of all hosts. The result is permanent only if every host's error is permanent."""
     if len(errors) == 1:
         return errors[0]
     for error in errors:

@@ -1,13 +1,13 @@
-"""A candidate's two sessions with PostgreSQL: one that holds nothing but the lock, and one for everything else.
+"""A candidate's two PostgreSQL sessions: one that only holds the lock, and one for everything else.
 
-The lock session carries the server's limits: it ends when nothing is heard for ``session_timeout``
-(``idle_session_timeout``, which a frozen or cut-off process cannot answer, though its kernel would), a waiter leaves
-the queue after ``lock_timeout``, and a waiter whose process died is removed (``client_connection_check_interval``).
-The state session raises the epoch, and watches who leads.
+The server enforces timeouts on the lock session. It ends the session after ``session_timeout`` without a request
+(``idle_session_timeout``, which catches a frozen process whose kernel still answers). A waiter leaves the lock queue
+after ``lock_timeout``, and a waiter whose process died is removed (``client_connection_check_interval``). The state
+session raises the epoch and watches who leads.
 
-No query is ever cancelled or given a time limit here. A driver cancels by opening a second connection, and waits for
-it: under a partition that takes long, and a leader that waits does not step down. Who has waited long enough drops the
-connection; the query then fails by itself.
+Queries are never cancelled or given a client-side timeout here. The driver cancels by opening a second connection and
+waiting for it, which is slow during a partition and would delay the leader's step-down. Instead, the caller drops the
+connection when its deadline passes, and the query fails.
 """
 
 import asyncio
@@ -29,21 +29,24 @@ from plasmacloud.election.session_names import session_name
 from plasmacloud.election.timers import Timers
 
 T = TypeVar("T")
-_CONNECTING = 0.9  # the share of its time that connecting may take, so that what is wrong can still be said
+_CONNECTING = 0.9  # fraction of the timeout for connecting; the rest leaves time to report the error
 _WHO = "SELECT pg_backend_pid() AS pid, current_setting('plasmacloud.session', true) AS mark"
 _WAIT = """
 SELECT CASE WHEN leadership_wait($1) THEN true ELSE EXISTS (
     SELECT FROM pg_locks WHERE locktype = 'advisory' AND granted AND pid = pg_backend_pid()
     AND classid::bigint = $2 AND objid::bigint = $3 AND objsubid = 1) END
 """
-"""Whether the lock is held now. ``leadership_wait`` says no, too, when the lock was granted in the moment in which its
-time was over. The function of newer tables knows that by itself; those of 0.1.0 may stay as they are."""
+"""SQL that waits for the lock and returns whether it is held.
+
+In tables created by 0.1.0, ``leadership_wait`` also returns false if the lock was granted just as the wait timed out.
+Checking ``pg_locks`` here means that those tables need no upgrade.
+"""
 
 _log = get_logger("election")
 
 
 class PostgresPlace:
-    """Where the election is, and whether its tables were seen there."""
+    """The URL and settings of an election in PostgreSQL, and whether its tables are known to exist."""
 
     def __init__(self, url: str, *, election: str, node_id: str, timers: Timers) -> None:
         self.url = url
@@ -55,7 +58,7 @@ class PostgresPlace:
         self.schema_ready = False
 
     def lock_settings(self) -> dict[str, str]:
-        """Limits of the session that holds the lock."""
+        """Return the timeouts of the session that holds the lock."""
         timers = self.timers
         return {
             "idle_session_timeout": _ms(timers.session_timeout),
@@ -64,7 +67,7 @@ class PostgresPlace:
         }
 
     def state_settings(self) -> dict[str, str]:
-        """Limits of the session that raises the epoch: a process that stops within must not keep the row."""
+        """Return the timeouts of the session that raises the epoch, so that a stalled client cannot hold the row."""
         timers = self.timers
         return {
             "idle_session_timeout": _ms(10 * timers.session_timeout),
@@ -74,7 +77,7 @@ class PostgresPlace:
 
 
 class PostgresSession:
-    """See `plasmacloud.election.candidate.Session`."""
+    """A `plasmacloud.election.candidate.Session` on PostgreSQL."""
 
     def __init__(self, place: PostgresPlace, listener: Listener) -> None:
         self._place = place
@@ -90,30 +93,30 @@ class PostgresSession:
         self._news = asyncio.Event()
         self._gone = False
 
-    # -- what a session does ---------------------------------------------------------------------------------------
+    # -- Session interface -----------------------------------------------------------------------------------------
 
     async def connect(self) -> None:
-        """Open both, check that they are two, and make the tables where they are missing."""
+        """Open both connections, check that they are separate server sessions, and create any missing tables."""
         lock, state = await self._open(self._open_lock(), self._open_state())
         self._lock, self._state = lock, state
         await self._translated(self._check_that_there_are_two)
         if not self._place.schema_ready:
             await self._translated(lambda: ensure_schema(self._state, self._place.election))
             if await self._translated(lambda: self._state.fetchval("SELECT current_setting('fsync') = 'off'")):
-                _log.warning("fsync is off: after a power cut epochs can come back, and two leaders have the same one")
+                _log.warning("fsync is off in PostgreSQL: after a power loss, two leaders can get the same epoch")
             self._place.schema_ready = True
         await self._translated(lambda: warm_up(self._state))
         self._observer = asyncio.get_running_loop().create_task(self._observe())
 
     async def ask(self) -> bool:
-        """In the queue for at most ``lock_timeout``, or at once when the candidate polls."""
+        """Try to acquire the lock: wait in the queue for up to ``lock_timeout``, or not at all when polling."""
         key = self._place.key
         if self._place.timers.polls:
             return bool(await self._on_lock(lambda lock: lock.fetchval("SELECT pg_try_advisory_lock($1)", key)))
         return bool(await self._on_lock(lambda lock: lock.fetchval(_WAIT, key, *lock_halves(key))))
 
     async def keepalive(self) -> None:
-        """One round trip, which also sees that the session is still the same one."""
+        """Make one round trip, which also verifies that the server session is still the same."""
         self._check_identity(await self._on_lock(lambda lock: lock.fetchrow(_WHO)))
 
     async def raise_epoch(self) -> Epoch:
@@ -126,18 +129,21 @@ class PostgresSession:
         )
 
     async def release(self, epoch: Epoch) -> None:
-        """The lock first: the successor waits for that. The record may fail; the successor completes it."""
+        """Release the lock, which the successor is waiting for, and then record the end of the epoch.
+
+        If the record cannot be written, the successor completes it.
+        """
         place = self._place
         await self._on_lock(
             lambda lock: lock.fetchval("SELECT pg_advisory_unlock_all()")
-        )  # however often it was granted
+        )  # the lock may have been granted more than once
         try:
             await self._on_state(lambda state: close_epoch(state, place.election, epoch, place.node_id, "resigned"))
         except ElectionError as problem:
-            _log.warning("the end of the epoch is not on record", epoch=str(epoch), problem=str(problem))
+            _log.warning("could not record the end of the epoch", epoch=str(epoch), problem=str(problem))
 
     def cut(self) -> None:
-        """Close the sockets. What waits on them fails by itself."""
+        """Close the sockets, which makes pending queries fail."""
         self._gone = True
         for connection in (self._lock, self._state):
             if connection is not None:
@@ -149,7 +155,7 @@ class PostgresSession:
     # -- opening ---------------------------------------------------------------------------------------------------
 
     async def _open(self, *opening: Awaitable[Any]) -> list[Any]:
-        """Open connections at the same time; all of them, or none stays open."""
+        """Open connections concurrently. If one fails, close all of them."""
         tasks = [asyncio.ensure_future(one) for one in opening]
         self._opening.update(tasks)
         try:
@@ -174,12 +180,12 @@ class PostgresSession:
                 error = task.exception()
                 assert error is not None
                 raise diagnose(error, self._place.name) from error
-        raise ElectionUnavailable(f"{self._place.name}: given up while connecting")
+        raise ElectionUnavailable(f"{self._place.name}: connection attempt aborted")
 
     async def _open_lock(self) -> Any:
         connection, self._lock_mark = await self._open_one(self._place.lock_settings(), "lock")
         connection.add_termination_listener(self._ended)
-        # A pooler that does not clean its sessions up hands them over with the locks of whoever had them before.
+        # A pooler that does not reset its sessions passes on the previous client's locks.
         with _closed_on_failure(connection):
             self._lock_pid = await connection.fetchval("SELECT pg_backend_pid(), pg_advisory_unlock_all()")
         return connection
@@ -191,7 +197,7 @@ class PostgresSession:
         return connection
 
     async def _open_one(self, settings: dict[str, str], what: str) -> tuple[Any, str]:
-        """A connection with these limits, and the mark that says whose it is. ``what``: for `pg_stat_activity`."""
+        """Open a connection and return it with its random session marker. ``what`` labels it in `pg_stat_activity`."""
         place, mark = self._place, secrets.token_hex(8)
         connection = await connect(
             place.url,
@@ -202,11 +208,11 @@ class PostgresSession:
         return connection, mark
 
     async def _check_that_there_are_two(self) -> None:
-        """Refuse a pooler that shares server sessions between clients.
+        """Reject a pooler that shares server sessions between clients.
 
-        It hands the same server session to whoever asks next, and mixes up their settings; so either both connections
-        find themselves in one server process, or one does not find itself where it was. Asked in turn, and in another
-        order, since a pooler may hand its sessions out in a circle.
+        Such a pooler gives a server session to whichever client is next and mixes up their settings. Either both
+        connections end up in one server process, or one of them moves to another process. The queries run sequentially
+        and in changing order, because a pooler may assign sessions round-robin.
         """
         seen = [await connection.fetchrow(_WHO) for connection in (self._state, self._lock, self._lock, self._state)]
         self._check_identity(seen[1])
@@ -222,14 +228,15 @@ class PostgresSession:
         if seen["mark"] != self._lock_mark:
             raise pooler_in_the_way("the session lost its settings")
 
-    # -- speaking --------------------------------------------------------------------------------------------------
+    # -- queries ---------------------------------------------------------------------------------------------------
 
     async def _translated(self, call: Callable[[], Awaitable[T]]) -> T:
         try:
             return await call()
         except Exception as error:
             found = diagnose(error, self._place.name)
-            if getattr(error, "sqlstate", None) == "42P01":  # another server than the one where the tables were seen
+            # undefined table: this is not the server that had the tables
+            if getattr(error, "sqlstate", None) == "42P01":
                 self._place.schema_ready = False
             raise found from error
 
@@ -250,7 +257,7 @@ class PostgresSession:
     # -- watching --------------------------------------------------------------------------------------------------
 
     async def _observe(self) -> None:
-        """Look who leads: when told of a change, and at the pace of the keepalives. Problems are others' to report."""
+        """Read the current leader on each notification and keepalive interval. Errors are reported by other methods."""
         timers = self._place.timers
         while not self._gone:
             self._news.clear()
@@ -267,7 +274,7 @@ class PostgresSession:
         try:
             holder, epoch = await self._on_state(lambda state: look(state, self._place.election))
         except ElectionError as problem:
-            _log.debug("cannot see who leads", problem=str(problem))
+            _log.debug("could not read the current leader", problem=str(problem))
             return
         if not self._gone:
             self._listener.seen(Sighting(holder, epoch))
@@ -279,7 +286,7 @@ def _ms(seconds: float) -> str:
 
 @contextmanager
 def _closed_on_failure(connection: Any) -> Iterator[None]:
-    """Nobody else knows of this connection yet."""
+    """Close a connection on failure while no other code has a reference to it."""
     try:
         yield
     except BaseException:

@@ -1,17 +1,16 @@
-"""The tables of an election, in whatever schema the session's ``search_path`` names first.
+"""The election tables, which live in the first schema of the session's ``search_path``.
 
 =====================  ===============================================================================
-leadership_state       one row per election: its newest epoch and who holds it. The row that fences.
-leader_epochs          one row per epoch, in order and without gaps: who, from when to when, how it ended
-ha_audit               what operators did; rows can be added, never changed or removed
+leadership_state       one row per election with its newest epoch and holder; fencing locks this row
+leader_epochs          one row per epoch, without gaps: holder, start, end, and how it ended
+ha_audit               append-only log of operator actions
 quorum_transitions     when the quorum's health changed, and why
-ha_probe               keys and values for end-to-end checks, written under the fence
-election_schema        which version of this file made the tables
+ha_probe               keys and values for end-to-end checks, written with fencing
+election_schema        the schema version
 =====================  ===============================================================================
 
-Several elections share the tables. Creation is one transaction under an advisory lock, so that servers which start
-together make them once; a role that may not create tables can use those that an administrator made with the text that
-`DDL` is.
+Several elections can share the tables. They are created in one transaction under an advisory lock, so servers can start
+concurrently. If the role is not allowed to create tables, an administrator can run `DDL` instead.
 """
 
 from typing import Any
@@ -95,7 +94,7 @@ END $$;
 
 INSERT INTO election_schema (version) VALUES (1) ON CONFLICT DO NOTHING;
 """
-"""Everything, idempotent; several statements, for drivers that send text as it is (``psql -f``, ``execute``)."""
+"""Idempotent SQL that creates the schema. It has several statements, so send it as plain text (``psql -f``)."""
 
 _NEEDS = (
     ("leadership_state", "SELECT, INSERT, UPDATE"),
@@ -119,10 +118,10 @@ _CREATION_KEY = lock_key("election schema")
 
 
 def administrators_sql(role: str) -> str:
-    """What an administrator runs once, so that servers and candidates need no right to make anything.
+    """Return the SQL that an administrator runs once, so that servers and candidates need no CREATE privilege.
 
-    ``role``: theirs; it gets the least that they can do with. ``pg_monitor`` is not among it: only whoever counts
-    replicas (``--min-sync-replicas``) needs that.
+    It grants ``role`` the minimum privileges. ``pg_monitor`` is not included, because only servers that count replicas
+    (``--min-sync-replicas``) need it.
     """
     from plasmacloud.election import participants
 
@@ -132,10 +131,10 @@ def administrators_sql(role: str) -> str:
 
 
 async def ensure_schema(connection: Any, election: str) -> None:
-    """Make the tables where they are missing, and the election's row.
+    """Create the tables and the election's row if they are missing.
 
-    ``connection``: of asyncpg, not in a transaction. Raises `MissingPrivileges` when this role may neither use nor make
-    them, `ElectionRefused` when a newer version made them, and whatever asyncpg raises.
+    The asyncpg connection must not be in a transaction. Raises `MissingPrivileges` if the role can neither use nor
+    create the tables, and `ElectionRefused` if a newer release created them. Errors from asyncpg propagate.
     """
     if await _version(connection) < VERSION:
         await _check_search_path(connection, election)
@@ -143,15 +142,15 @@ async def ensure_schema(connection: Any, election: str) -> None:
     found = await _version(connection)
     if found > VERSION:
         raise ElectionRefused(
-            f"the election's tables are of version {found}, and this program knows version {VERSION}",
-            hint="update this program; newer servers of the same election may already run",
+            f"the election tables have version {found}, but this release supports version {VERSION}",
+            hint="upgrade plasmacloud; newer servers may already be running in this election",
         )
     await _check_privileges(connection)
     await connection.execute("INSERT INTO leadership_state (election) VALUES ($1) ON CONFLICT DO NOTHING", election)
 
 
 async def _version(connection: Any) -> int:
-    """0: not there."""
+    """Return the schema version, or 0 if the tables do not exist."""
     if await connection.fetchval("SELECT to_regclass('election_schema') IS NULL"):
         return 0
     from asyncpg.exceptions import InsufficientPrivilegeError
@@ -163,16 +162,19 @@ async def _version(connection: Any) -> int:
 
 
 async def _check_search_path(connection: Any, election: str) -> None:
-    """Epochs of one election are given out by one row. A session that is led past it by its ``search_path`` would make
-    another one, which begins anew, while the lock is the same for the whole database."""
+    """Refuse a ``search_path`` that misses the election's existing tables.
+
+    A single row issues all epochs of an election. Such a session would create a second row that restarts the numbering,
+    while the lock is shared by the whole database.
+    """
     for row in await connection.fetch(_ELSEWHERE):
         if await connection.fetchval("SELECT to_regclass('leadership_state') = to_regclass($1::text)", row["name"]):
-            continue  # another server has made it just now, where the path leads
+            continue  # another server has just created the table on the search path
         if await connection.fetchval(f"SELECT EXISTS (SELECT FROM {row['name']} WHERE election = $1)", election):
             path = await connection.fetchval("SELECT current_setting('search_path')")
             raise ElectionRefused(
-                f"search_path ({path}) does not lead to {row['name']}, which has the epochs of {election!r}",
-                hint=f"ALTER ROLE … SET search_path = {row['schema']}, for every role that takes part",
+                f"search_path ({path}) does not include {row['name']}, which has the epochs of {election!r}",
+                hint=f"ALTER ROLE … SET search_path = {row['schema']}, for every role in the election",
             )
 
 
@@ -186,7 +188,7 @@ async def _create(connection: Any) -> None:
     except InvalidSchemaNameError as error:
         raise ElectionRefused(
             f"search_path names no schema for the election's tables: {error}",
-            hint="ALTER ROLE … SET search_path = …, for every role that takes part",
+            hint="ALTER ROLE … SET search_path = …, for every role in the election",
         ) from error
     except InsufficientPrivilegeError as error:
         raise _missing(str(error)) from error
@@ -207,7 +209,7 @@ async def _check_privileges(connection: Any) -> None:
 
 def _missing(what: str) -> MissingPrivileges:
     return MissingPrivileges(
-        f"the role may not do what an election needs: {what}",
-        hint="let the role create tables once (GRANT CREATE ON SCHEMA public TO …), or have an administrator run what "
-        "`plasma election schema --role ROLE` prints",
+        f"the database role lacks privileges for the election: {what}",
+        hint="allow the role to create tables (GRANT CREATE ON SCHEMA public TO …), or have an administrator run "
+        "the output of `plasma election schema --role ROLE`",
     )

@@ -1,8 +1,8 @@
-"""What an election's sessions call themselves in ``pg_stat_activity``, and how they are found by it.
+"""The names (``application_name``) by which an election's sessions are found in ``pg_stat_activity``.
 
-PostgreSQL keeps 63 bytes of such a name and replaces what is not ASCII, so a name that is too long for its part of the
-room, or not ASCII, is cut and marked with a digest: two nodes never get the same one, and all sessions of one election
-begin in the same way.
+PostgreSQL truncates these names to 63 bytes and replaces non-ASCII characters. An election name or node ID that is too
+long or not ASCII is therefore shortened and given a hash suffix. Two nodes never get the same name, and the sessions of
+one election share a prefix.
 """
 
 import hashlib
@@ -14,18 +14,18 @@ _DIGEST_CHARS = 8
 
 
 def session_name(what: str, election: str, node_id: str) -> str:
-    """Of one session. ``what``: ``lock`` or ``state``."""
+    """Return the name of one session. ``what`` is ``lock`` or ``state``."""
     assert what in _SESSIONS
     return f"{_FAMILY}{what} {_short(election)} {_short(node_id) if node_id else ''}"
 
 
 def session_names(election: str, node_id: str = "") -> list[str]:
-    """Of both sessions of a candidate; without a node, how such names begin."""
+    """Return the names of a candidate's two sessions or, without ``node_id``, the prefixes of such names."""
     return [session_name(what, election, node_id) for what in _SESSIONS]
 
 
 def is_candidate(name: str) -> bool:
-    """Whether a session with this name belongs to a candidate of any election."""
+    """Return whether a session with this name belongs to a candidate of any election."""
     return name.startswith(_FAMILY)
 
 

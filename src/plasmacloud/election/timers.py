@@ -1,15 +1,15 @@
-"""The times of an election, and the one relation between them that safety rests on.
+"""The timers of an election, and the ordering between them that safety depends on.
 
 ::
 
     keepalive  <  demote_after  <  session_timeout
-    (ask)         (the leader      (the server frees
-                   gives up)        the lock)
+    (the leader   (the leader      (the server releases
+     renews)       steps down)      the lock)
 
-The leader counts from the moment it *sent* the last keepalive that was acknowledged; the server counts from the moment
-that keepalive was done, which is later. So the leader gives up before the server gives away, unless one of the two
-clocks runs faster than the other by more than the ratio of the two times. A process that was stopped between looking
-at its clock and acting is beyond any timer: that is what the epoch is for.
+The leader measures from when it *sent* the last acknowledged keepalive. The server measures from when that keepalive
+completed, which is later. The leader therefore steps down before the server releases the lock, unless the clock rates
+differ by more than the ratio of the two timeouts. No timer protects against a process that is paused between reading
+its clock and acting; the epoch covers that case.
 """
 
 import msgspec
@@ -19,12 +19,12 @@ from plasmacloud.base.units import format_duration
 
 
 class Timers(msgspec.Struct, frozen=True, kw_only=True):
-    """All in seconds. Construction checks their relations and raises `ConfigError`.
+    """The timers of a candidate, in seconds. Inconsistent values raise `ConfigError` on construction.
 
-    ``campaign``: ask for the lock that often; ``None``: wait for it in the server's queue. ``lock_timeout``: leave the
-    queue and enter it again after that long, so that a frozen waiter does not keep its place. ``epoch_timeout``: how
-    long the new epoch may take to be committed. ``connect_timeout``: for one attempt to connect, with both sessions.
-    ``retry_first``, ``retry_max``: the pause after a failed attempt, doubled each time, and shortened at random.
+    ``campaign`` is the interval for polling the lock; ``None`` waits in the server's lock queue instead. After
+    ``lock_timeout`` a waiter leaves and rejoins the queue, so that a frozen waiter loses its place. ``epoch_timeout``
+    limits the commit of a new epoch. ``connect_timeout`` limits one attempt to connect both sessions. The delay after a
+    failed attempt starts at ``retry_first``, doubles up to ``retry_max``, and is shortened by random jitter.
     """
 
     campaign: float | None = None
@@ -42,31 +42,31 @@ class Timers(msgspec.Struct, frozen=True, kw_only=True):
             value = getattr(self, name)
             if value is not None and not value > 0:
                 raise ConfigError(f"{_flag(name)} must be positive, not {value:g} s")
-        self._in_order("keepalive", "demote_after", "a leader that is to hear twice from the store before it gives up")
-        self._in_order("demote_after", "session_timeout", "a leader that gives up before the server frees its lock")
-        self._in_order("lock_timeout", "demote_after", "a lock that is still worth something when it is granted")
+        self._in_order("keepalive", "demote_after", "a leader must renew before it steps down")
+        self._in_order("demote_after", "session_timeout", "a leader must step down before its lock is released")
+        self._in_order("lock_timeout", "demote_after", "a lock must still be valid when it is granted")
         if self.campaign is not None:
-            self._in_order("campaign", "demote_after", "polling that keeps its session alive")
+            self._in_order("campaign", "demote_after", "polling must keep the session alive")
         if self.retry_first > self.retry_max:
-            raise ConfigError("the first pause before a retry must not be longer than the longest one")
+            raise ConfigError("retry_first must not be longer than retry_max")
 
     @property
     def polls(self) -> bool:
-        """Whether the candidate asks now and then, in place of waiting in the queue."""
+        """Whether the candidate polls for the lock instead of waiting in the queue."""
         return self.campaign is not None
 
     @property
     def clock_tolerance(self) -> float:
-        """How much faster, as a share, the server's clock may run than the leader's before timers alone fail."""
+        """The fraction by which the server's clock may run faster than the leader's before the timers become unsafe."""
         return self.session_timeout / self.demote_after - 1.0
 
-    def _in_order(self, shorter: str, longer: str, gives: str) -> None:
+    def _in_order(self, shorter: str, longer: str, reason: str) -> None:
         low, high = getattr(self, shorter), getattr(self, longer)
         if not low < high:
             raise ConfigError(
                 f"{_flag(shorter)} ({format_duration(low)}) must be shorter than "
                 f"{_flag(longer)} ({format_duration(high)})",
-                hint=f"that makes {gives}; the defaults are keepalive 500ms, demote-after 1s, session-timeout 1500ms",
+                hint=f"{reason}; the defaults are keepalive 500ms, demote-after 1s, session-timeout 1500ms",
             )
 
 

@@ -78,7 +78,7 @@ def test_there_and_back_into_an_empty_database(plasma: Plasma, rig: Rig, other: 
     assert server.status()["epoch"] == "1.1003"
     again = plasma("ha", "backup", "restore", str(file), *backend(other), *ORDER)
     assert again.exit_code == 3
-    assert "would be forgotten" in again.stderr
+    assert "newer history would be lost" in again.stderr
     server.process.stop()
     forced = plasma("ha", "backup", "restore", str(file), *backend(other), *ORDER, "--force", "--epoch-margin", "5")
     assert forced.exit_code == 0, forced.stderr

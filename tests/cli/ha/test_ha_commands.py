@@ -94,7 +94,7 @@ def test_split_brain_detect_recover_release(plasma: Plasma, pair: tuple[Election
     assert "no split brain was detected" in refused.stderr
     held = plasma(*strategy, "manual-reconcile", "--force", *every, *ORDER)
     assert held.exit_code == 0
-    assert "nobody leads" in held.stderr
+    assert "there is no leader" in held.stderr
     eventually("it is seen", lambda: all(node.status()["held"] for node in pair))
     status = plasma("ha", "status", *every)
     assert status.exit_code == 1

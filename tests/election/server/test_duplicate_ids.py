@@ -104,7 +104,7 @@ def test_the_second_server_with_an_id_ends_and_the_first_one_goes_on(rig: Rig) -
     eventually("it leads", lambda: first.leads)
     second = rig.server("n1", election=election)
     assert second.process.wait(30) == ExitCode.CONFIG
-    assert f"another server takes part in the election as 'n1': {first.url}" in second.log
+    assert f"another server has already joined the election as 'n1': {first.url}" in second.log
     assert "--id" in second.log
     eventually("the first one has noticed", lambda: "another server has the same id" in first.log)
     assert second.url in first.log

@@ -150,7 +150,7 @@ def test_there_and_back_at_once_makes_no_third_leader_and_no_gap(tmp_path: Path)
         first, second = rig.pair()
         assert first.post("/v1/ha/failover", order).json()["new_leader"] == second.node
         assert second.post("/v1/ha/failover", order).json()["new_leader"] == first.node
-        assert "failover waits" not in first.log
+        assert "failover is waiting" not in first.log
         rows = rig.sql("SELECT epoch, holder_id FROM leader_epochs ORDER BY epoch")
         assert rows == [(1, first.node), (2, second.node), (3, first.node)]
 

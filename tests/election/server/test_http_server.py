@@ -276,7 +276,7 @@ def test_a_server_starts_before_its_database(rig: Rig) -> None:
     assert status["quorum_health"] == "lost"
     assert "connection refused" in eventually(
         "it knows why",
-        lambda: " ".join((server.get("/v1/ha/quorum") or {}).get("reasons", [])).replace("not looked yet", ""),
+        lambda: " ".join((server.get("/v1/ha/quorum") or {}).get("reasons", [])).replace("not probed yet", ""),
     )
     ready = call("GET", server.url + "/readyz")
     assert ready.status == 503

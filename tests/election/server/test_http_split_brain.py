@@ -203,7 +203,7 @@ def test_two_databases_that_take_writes(rig: Rig) -> None:
         assert found == {"two-leaders", "epoch-disagreement", "two-primaries", "timeline-fork"}
         done = observer.post(RECOVER, order("promote-leader")).json()
         assert done["leader_id"] == "n2"
-        assert any(f"127.0.0.1:{rig.postgres.port} still takes writes" in action for action in done["actions"])
+        assert any(f"127.0.0.1:{rig.postgres.port} still accepts writes" in action for action in done["actions"])
         eventually("n1 was deposed", lambda: "lost leadership" in old.log)
         assert new.log.count("acquired leadership") == 1
     finally:

@@ -31,7 +31,7 @@ def test_one_committed_write_is_enough() -> None:
     assert judge.observe(good(0.5), 0.51) is None
 
 
-@pytest.mark.parametrize("why", ["connection refused", "the server is a standby: it takes no writes"])
+@pytest.mark.parametrize("why", ["connection refused", "the server is a standby and does not accept writes"])
 def test_a_refusal_is_lost_at_once(why: str) -> None:
     judge = Judge(Limits())
     judge.observe(good(0.0), 0.01)
@@ -80,7 +80,7 @@ def test_too_few_synchronous_replicas_are_a_lost_quorum() -> None:
     asynchronous = Replica("s1", "streaming", "async", 0, 0.0)
     change = judge.observe(good(0.5, asynchronous), 0.51)
     assert change is not None
-    assert change.reason == "0 synchronous replicas of the 1 that are required"
+    assert change.reason == "0 of 1 required synchronous replicas are streaming"
     assert not judge.verdict.write_ready
     assert judge.verdict.read_ready
 

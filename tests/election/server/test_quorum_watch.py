@@ -156,10 +156,10 @@ def test_a_logical_subscriber_is_no_replica(tmp_path: Path) -> None:
             async with watching(publisher) as watch, watching(publisher, "n2", min_sync_replicas=1) as strict:
                 await until(watch, Health.HEALTHY)
                 assert watch.judge.verdict.replicas == ()
-                while strict.judge.verdict.reasons == ("not looked yet",):
+                while strict.judge.verdict.reasons == ("not probed yet",):
                     await asyncio.sleep(0.01)
                 assert strict.judge.verdict.health is Health.LOST
-                assert strict.judge.verdict.reasons == ("0 synchronous replicas of the 1 that are required",)
+                assert strict.judge.verdict.reasons == ("0 of 1 required synchronous replicas are streaming",)
         finally:
             subscriber.end()
 
@@ -180,12 +180,12 @@ def test_synchronous_replicas_lost_and_failed_over_to(tmp_path: Path) -> None:
                 assert (replica.name, replica.state, replica.sync_state) == (standby_name(standby), "streaming", "sync")
                 async with watching(standby, "n2") as reader:
                     await until(reader, Health.LOST)
-                    while reader.judge.verdict.reasons == ("not looked yet",):
+                    while reader.judge.verdict.reasons == ("not probed yet",):
                         await asyncio.sleep(0.01)
-                    assert reader.judge.verdict.reasons == ("the server is a standby: it takes no writes",)
+                    assert reader.judge.verdict.reasons == ("the server is a standby and does not accept writes",)
                 await standby.kill()
                 await until(watch, Health.LOST)  # by a probe that hangs, or by one that sees no replica any more
-                while watch.judge.verdict.reasons != ("0 synchronous replicas of the 1 that are required",):
+                while watch.judge.verdict.reasons != ("0 of 1 required synchronous replicas are streaming",):
                     await asyncio.sleep(0.01)
                 checked = watch.checked_at
                 for _ in range(3):  # writes hang in the server now; the monitor does not, and leaves one behind at most

@@ -1,1 +1,1 @@
-"""`plasma ha` and `plasma election`."""
+"""The `plasma ha` and `plasma election` commands."""

@@ -1,4 +1,7 @@
-"""`plasma ha backup …`: the election's tables in a file, and back. Talks to the database, since servers may be gone."""
+"""`plasma ha backup`: back up and restore the election tables.
+
+These commands connect to the database directly, because the election servers may be down.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -25,7 +28,7 @@ BACKEND = click.option(
     metavar="URL",
     envvar="PLASMA_HA_BACKEND",
     show_envvar=True,
-    help="The database: postgres://user@host/database.",
+    help="Database URL: postgres://user@host/database.",
 )
 
 
@@ -36,7 +39,7 @@ BACKEND = click.option(
     )
 )
 def backup() -> None:
-    """Save and restore the election's tables: epochs, audit, quorum transitions, holds."""
+    """Back up and restore the election tables: epochs, audit log, quorum transitions and holds."""
 
 
 @backup.command(
@@ -49,9 +52,9 @@ def backup() -> None:
 @BACKEND
 @ha_command
 def create(settings: HaSettings, file: Path, backend: str) -> None:
-    """Write the tables of all elections in the database to FILE, as of one moment, whole or not at all.
+    """Write a consistent snapshot of all elections in the database to FILE, atomically.
 
-    Serving goes on meanwhile. Exit code 5: the database does not answer. 7: FILE cannot be written.
+    The election servers can keep running. Exit codes: 5 the database is unreachable; 7 FILE cannot be written.
     """
     from plasmacloud.election.server.backup import dump, encode
 
@@ -83,17 +86,19 @@ def create(settings: HaSettings, file: Path, backend: str) -> None:
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @BACKEND
-@click.option("--operator", default="", metavar="NAME", help="Whose decision this is; needed without --dry-run.")
-@click.option("--reason", default="", help="Why; needed without --dry-run.")
+@click.option(
+    "--operator", default="", metavar="NAME", help="Operator name for the audit log; required without --dry-run."
+)
+@click.option("--reason", default="", help="Reason for the audit log; required without --dry-run.")
 @click.option(
     "--epoch-margin",
     type=click.IntRange(min=0),
     default=1000,
     show_default=True,
-    help="Leave out so many epochs: those given out after the backup must not come back.",
+    help="Skip this many epochs, so that epochs issued after the backup are not reused.",
 )
-@click.option("--force", is_flag=True, help="Although newer history would be forgotten, or a node leads.")
-@click.option("--dry-run", is_flag=True, help="Check FILE and say what would be done.")
+@click.option("--force", is_flag=True, help="Restore even if newer history would be lost or a leader is active.")
+@click.option("--dry-run", is_flag=True, help="Verify FILE and show the plan without changing anything.")
 @ha_command
 def restore(
     settings: HaSettings,
@@ -105,11 +110,13 @@ def restore(
     force: bool,
     dry_run: bool,
 ) -> None:
-    """Write FILE into the database: replaces epochs and holders, adds audit and transitions, in one transaction.
+    """Restore FILE into the database in one transaction. Stop the election servers first.
 
-    Nobody leads afterwards until the next election, and epochs only ever go up. Stop the election servers first.
+    Epochs and their holders are replaced; audit entries and quorum transitions are merged. Epochs never decrease, and
+    there is no leader until the next election.
 
-    Exit code 0: done, or would be. 3: refused, nothing changed. 5: the database does not answer. 7: FILE is damaged.
+    Exit codes: 0 restored, or the dry run passed; 3 refused, nothing changed; 5 the database is unreachable; 7 FILE is
+    damaged.
     """
     from plasmacloud.election.server import backup as store
 
@@ -118,7 +125,7 @@ def restore(
     except OSError as error:
         raise StorageError(f"cannot read {file}: {error.strerror}") from error
     if not dry_run and not (operator.strip() and reason.strip()):
-        raise click.UsageError("a restore needs --operator and --reason: they are what others read in the audit")
+        raise click.UsageError("a restore needs --operator and --reason for the audit log")
 
     async def look(connection: Any) -> "list[store.ElectionPlan]":
         current, held = await store.look_before(connection, content)
@@ -149,10 +156,10 @@ def _show(settings: HaSettings, created_at: str, plans: list[Any], dry_run: bool
 
 
 def _with_database(url: str, work: Callable[[Any], Awaitable[T]], *, writes: bool = False) -> T:
-    """Do something with one connection. Raises `ElectionError` for what the database refuses."""
+    """Run ``work`` with a new database connection. Database failures are raised as `ElectionError`."""
     if not url.startswith(("postgres://", "postgresql://")):
         scheme = url.partition("://")[0]
-        hint = "for an election in ChainFire or etcd: plasma chainfire snapshot save"
+        hint = "for an election in ChainFire or etcd, use: plasma chainfire snapshot save"
         raise ConfigError(f"--backend {scheme!r} is not PostgreSQL", hint=hint)
 
     async def main() -> T:

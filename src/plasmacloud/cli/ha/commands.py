@@ -1,4 +1,4 @@
-"""`plasma ha`: who leads, whether the database can be trusted, and what an operator can do about it."""
+"""`plasma ha`: show the leader and the quorum health of an election, and run operator actions."""
 
 import sys
 import time
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 @click.group(
     cls=LazyGroup,
     lazy={
-        "failover": Lazy("plasmacloud.cli.ha.failover:failover", "Hand leadership over."),
-        "split-brain": Lazy("plasmacloud.cli.ha.failover:split_brain", "Detect and end contradictions."),
-        "backup": Lazy("plasmacloud.cli.ha.backup:backup", "Save and restore the election's tables."),
+        "failover": Lazy("plasmacloud.cli.ha.failover:failover", "Hand leadership to another node."),
+        "split-brain": Lazy("plasmacloud.cli.ha.failover:split_brain", "Detect and recover from split brain."),
+        "backup": Lazy("plasmacloud.cli.ha.backup:backup", "Back up and restore the election tables."),
     },
     epilog=examples(
         "plasma ha status --server 127.0.0.1:8997 --server 127.0.0.1:8998",
@@ -36,17 +36,17 @@ if TYPE_CHECKING:
 @ha_options(root=True)
 @click.pass_context
 def ha(ctx: click.Context, /, **said: Any) -> None:
-    """Look after leader election.
+    """Monitor and manage leader election.
 
     \b
     Exit codes:
-      0  healthy, or done              4  it may or may not have been executed
-      1  degraded, or detected         5  lost, or no server answers
-      2  wrong flags or arguments      6  configuration refused
-      3  refused, changed nothing      7  a backup is damaged
+      0  healthy, or done              4  outcome unknown
+      1  degraded, or split brain      5  quorum lost, or no server answers
+      2  invalid flags or arguments    6  configuration refused
+      3  refused, nothing changed      7  a backup is damaged
     """
     root = ctx.find_object(Settings)
-    assert root is not None, "the root command makes the settings"
+    assert root is not None, "the root command must have created the settings"
     ctx.obj = make_ha_settings(root, said)
 
 
@@ -61,14 +61,14 @@ _STATUS_HEADER = ["NODE", "ROLE", "LEADER", "EPOCH", "SINCE", "QUORUM", "WRITES"
         "plasma ha status -o json | jq -r '.[] | select(.role == \"leader\") | .node_id'",
     )
 )
-@click.option("--watch", is_flag=True, help="Again and again, until Ctrl-C.")
-@click.option("--interval", type=Duration(), default="1s", show_default=True, help="With --watch: time between looks.")
+@click.option("--watch", is_flag=True, help="Refresh until interrupted with Ctrl-C.")
+@click.option("--interval", type=Duration(), default="1s", show_default=True, help="Refresh interval for --watch.")
 @ha_command
 def status(settings: HaSettings, watch: bool, interval: float) -> None:
-    """Show what each server says of itself.
+    """Show the status that each election server reports.
 
-    Exit code 0: all answer, one leads, the quorum is healthy. 1: one of that does not hold. 5: no server answers, or
-    the quorum is lost.
+    Exit codes: 0 all servers answer, they agree on one leader and the quorum is healthy; 1 one of these conditions
+    fails; 5 no server answers, or the quorum is lost.
     """
     _repeat(lambda: _show_status(settings), watch, interval, settings)
 
@@ -88,7 +88,7 @@ def _show_status(settings: HaSettings) -> int:
 
 
 def _judge(answers: list[Any]) -> int:
-    """The exit code for what all servers said."""
+    """Return the exit code for the status responses of all servers."""
     answered = [said for said in answers if isinstance(said, dict)]
     if not answered or all(said["quorum_health"] == "lost" for said in answered):
         return ExitCode.UNAVAILABLE
@@ -120,7 +120,7 @@ def _cells(url: "Url", said: Any) -> list[object]:
 
 
 def _repeat(show: Callable[[], int], watch: bool, interval_s: float, settings: HaSettings) -> None:
-    """Once, or until interrupted; ends with the exit code of what was seen last."""
+    """Call ``show`` once, or repeatedly with ``watch``, and exit with the code that it returned last."""
     code = show()
     while watch:
         time.sleep(interval_s)
@@ -132,20 +132,20 @@ def _repeat(show: Callable[[], int], watch: bool, interval_s: float, settings: H
 
 @click.group(epilog=examples("plasma ha quorum status"))
 def quorum() -> None:
-    """Whether the database can be trusted with a write."""
+    """Check whether the election database can safely accept writes."""
 
 
 ha.add_command(quorum)
 
 
 @quorum.command("status", epilog=examples("plasma ha quorum status", "plasma ha quorum status -o json | jq .reasons"))
-@click.option("--watch", is_flag=True, help="Again and again, until Ctrl-C.")
-@click.option("--interval", type=Duration(), default="1s", show_default=True, help="With --watch: time between looks.")
+@click.option("--watch", is_flag=True, help="Refresh until interrupted with Ctrl-C.")
+@click.option("--interval", type=Duration(), default="1s", show_default=True, help="Refresh interval for --watch.")
 @ha_command
 def quorum_status(settings: HaSettings, watch: bool, interval: float) -> None:
-    """Show health, replicas and the last changes, as the first server that answers sees them.
+    """Show quorum health, replicas and recent transitions, as reported by the first server that answers.
 
-    Exit code 0: healthy. 1: degraded. 5: lost, or no server answers.
+    Exit codes: 0 healthy; 1 degraded; 5 lost, or no server answers.
     """
     _repeat(lambda: _show_quorum(settings), watch, interval, settings)
 

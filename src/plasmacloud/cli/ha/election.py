@@ -1,4 +1,4 @@
-"""`plasma election`: run an election server (`serve`), or print the SQL that it needs to have been run (`schema`)."""
+"""`plasma election`: run an election server (`serve`) or print the SQL that creates its tables (`schema`)."""
 
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ FILE = click.Path(dir_okay=False, path_type=Path)
     epilog=examples("plasma election serve --id n1 --listen 127.0.0.1:8997 --backend postgres://ha@127.0.0.1/ha"),
 )
 def election() -> None:
-    """Leader election on PostgreSQL, or on leases of ChainFire or etcd. `plasma ha` looks after it."""
+    """Run leader election on PostgreSQL, ChainFire or etcd. Use `plasma ha` to monitor and manage it."""
 
 
 @election.command(
@@ -30,79 +30,81 @@ def election() -> None:
         "plasma election serve --id n1 --backend postgres://ha@127.0.0.1/ha --iam --endpoints 10.0.0.1:2379",
     )
 )
-@click.option("--id", "node_id", required=True, metavar="NAME", help="Name of this node; no other may have it.")
-@click.option("--listen", default="127.0.0.1:8997", show_default=True, metavar="HOST:PORT", help="Address for HTTP.")
+@click.option("--id", "node_id", required=True, metavar="NAME", help="Node name, unique within the election.")
+@click.option("--listen", default="127.0.0.1:8997", show_default=True, metavar="HOST:PORT", help="HTTP listen address.")
 @click.option(
     "--backend",
     required=True,
     metavar="URL",
-    help="Where the election is held: postgres://user@host/database, or etcd://host:2379. A password is better in "
-    "PLASMA_ELECTION_SERVE_BACKEND, PGPASSWORD or ~/.pgpass than in a flag.",
+    help="Backend URL: postgres://user@host/database or etcd://host:2379. Pass a password in "
+    "PLASMA_ELECTION_SERVE_BACKEND, PGPASSWORD or ~/.pgpass rather than on the command line.",
 )
 @click.option("--election", "name", default="default", show_default=True, help="Name of the election.")
 @click.option(
     "--campaign",
     type=Duration(),
     metavar="TIME",
-    help="Ask for the lock this often. Without it: wait in the server's queue, which is faster.",
+    help="Poll for the lock at this interval. By default the node waits in the lock queue, which is faster.",
 )
-@click.option("--keepalive", type=Duration(), default="500ms", show_default=True, help="Time between a leader's asks.")
+@click.option("--keepalive", type=Duration(), default="500ms", show_default=True, help="Leader keepalive interval.")
 @click.option(
     "--demote-after",
     type=Duration(),
     default="1s",
     show_default=True,
-    help="A leader gives up when its last good ask was sent this long ago.",
+    help="A leader steps down when its last acknowledged keepalive was sent this long ago.",
 )
 @click.option(
     "--session-timeout",
     type=Duration(),
     default="1500ms",
     show_default=True,
-    help="The database frees the lock of a silent leader after this long.",
+    help="The database releases the lock of an unresponsive leader after this long.",
 )
 @click.option(
     "--lock-timeout",
     type=Duration(),
     default="500ms",
     show_default=True,
-    help="Queue again after this long, so that a frozen node holds up nobody.",
+    help="Rejoin the lock queue after this long, so that a frozen node cannot block the others.",
 )
 @click.option(
-    "--quorum-monitor-interval", type=Duration(), default="500ms", show_default=True, help="Time between probes."
+    "--quorum-monitor-interval", type=Duration(), default="500ms", show_default=True, help="Quorum probe interval."
 )
 @click.option(
     "--quorum-lost-after",
     type=Duration(),
     default="2s",
     show_default=True,
-    help="Without a good probe for this long the quorum is lost.",
+    help="Report the quorum as lost after this long without a successful probe.",
 )
 @click.option(
     "--min-sync-replicas",
     type=click.IntRange(min=0),
     default=0,
     show_default=True,
-    help="With fewer synchronous replicas of the database the quorum is lost.",
+    help="Report the quorum as lost if the database has fewer synchronous replicas.",
 )
 @click.option(
     "--max-lag",
     type=Size(),
     default="16MiB",
     show_default=True,
-    help="A replica further behind is critical: degraded, and no ordered failover. 0: never.",
+    help="Replica lag above which the quorum is degraded and manual failover is refused. 0 disables the limit.",
 )
-@click.option("--advertise", default="", metavar="URL", help="Where others reach this node, if not at --listen.")
-@click.option("--peer", multiple=True, metavar="URL", help="Another server to ask about split brain. May be repeated.")
-@click.option("--token-file", type=FILE, help="Calls that change something need the bearer token in this file.")
+@click.option(
+    "--advertise", default="", metavar="URL", help="URL at which others reach this node, if it differs from --listen."
+)
+@click.option("--peer", multiple=True, metavar="URL", help="Another server to query for split brain. May be repeated.")
+@click.option("--token-file", type=FILE, help="Require the bearer token in this file for requests that change state.")
 @click.option("--tls-cert", type=FILE, help="Serve TLS with this certificate (PEM).")
-@click.option("--tls-key", type=FILE, help="The key of --tls-cert.")
+@click.option("--tls-key", type=FILE, help="Private key for --tls-cert.")
 @click.option(
     "--client-ca",
     type=FILE,
-    help="Take client certificates of this authority in place of a token; with --iam: see to tokens bound to one.",
+    help="Accept client certificates from this CA instead of a token. With --iam, verify certificate-bound tokens.",
 )
-@click.option("--iam", is_flag=True, help="Ask every caller who he is, and let him do what his role says (plasma iam).")
+@click.option("--iam", is_flag=True, help="Authenticate callers with IAM and authorize them by role (see plasma iam).")
 @click.option(
     "--max-stale",
     "max_stale_s",
@@ -110,17 +112,21 @@ def election() -> None:
     default="24h",
     show_default=True,
     metavar="TIME",
-    help="With --iam: how long to let known callers in while the store, or all identity servers, are away.",
+    help="With --iam: how long to accept known callers while ChainFire or all identity servers are unreachable.",
 )
 @click.option(
     "--endpoints",
     metavar="HOST:PORT,…",
-    help="With --iam: members of the store that has the identities. [default: as of plasma]",
+    help="With --iam: endpoints of the ChainFire cluster that holds IAM data. [default: the global --endpoints]",
 )
-@click.option("--on-elected", default="", metavar="CMD|URL", help="Run or POST to this when this node is elected.")
-@click.option("--on-deposed", default="", metavar="CMD|URL", help="Run or POST to this when it no longer leads.")
-@click.option("--hook-timeout", type=Duration(), default="5s", show_default=True, help="A hook may take this long.")
-@click.option("--insecure", is_flag=True, help="Let other machines in without TLS, or without proof of who calls.")
+@click.option(
+    "--on-elected", default="", metavar="CMD|URL", help="Command to run, or URL to POST to, on becoming leader."
+)
+@click.option(
+    "--on-deposed", default="", metavar="CMD|URL", help="Command to run, or URL to POST to, on losing leadership."
+)
+@click.option("--hook-timeout", type=Duration(), default="5s", show_default=True, help="Time limit for each hook.")
+@click.option("--insecure", is_flag=True, help="Allow remote clients without TLS or without authentication.")
 @log_options
 def serve(
     *,
@@ -144,10 +150,11 @@ def serve(
     log_format: str,
     **rest: Any,
 ) -> None:
-    """Run one election server: it contends for leadership, watches the database, and serves HTTP.
+    """Run an election server, which contends for leadership, monitors the database and serves the HTTP API.
 
-    The log goes to stderr. SIGTERM or SIGHUP resigns first, then finishes the requests under way. Exit codes:
-    0 stopped; 6 the configuration or the database's refusal (password, privileges, version); 130 a second signal.
+    The log goes to stderr. On SIGTERM or SIGHUP the server resigns and then finishes the requests in progress. Exit
+    codes: 0 stopped; 6 invalid configuration, or rejected by the database (password, privileges, version); 130
+    interrupted by a second signal.
     """
     from plasmacloud.base.descriptors import raise_descriptor_limit
     from plasmacloud.base.logging import configure_logging
@@ -184,16 +191,16 @@ def serve(
         **rest,
     )
     root = click.get_current_context().find_object(Settings)
-    assert root is not None, "the root command makes the settings"
+    assert root is not None, "the root command must have created the settings"
     run(config, root.with_endpoints(endpoints).client_maker(service=True) if iam else None, max_stale_s=max_stale_s)
 
 
 @election.command(epilog=examples("plasma election schema --role ha | psql postgres://postgres@db1/ha"))
-@click.option("--role", required=True, metavar="NAME", help="The role that the servers connect with.")
+@click.option("--role", required=True, metavar="NAME", help="Database role that the election servers use.")
 def schema(role: str) -> None:
-    """Print the SQL that makes an election's tables, and grants a role the least that servers need.
+    """Print the SQL that creates the election tables and grants a role the minimum privileges.
 
-    For an administrator, where the servers' role may not create tables.
+    Have a database administrator run it if the servers' role is not allowed to create tables.
     """
     from plasmacloud.election.schema import administrators_sql
 

@@ -1,4 +1,4 @@
-"""`plasma ha failover …` and `plasma ha split-brain …`: what an operator orders, under a name and with a reason."""
+"""`plasma ha failover` and `plasma ha split-brain`: operator actions, audited with a name and a reason."""
 
 import secrets
 from collections.abc import Callable
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 ORDER_S = 15.0
-"""How long an order may take: a failover waits for its new leader."""
+"""Timeout of an operator action. A failover request includes the wait for the new leader."""
 LOOK_S = 10.0
 
 
 def _named(operator: str | None) -> str:
-    """Who is logged in here, if nobody is named."""
+    """Return the operator name, which defaults to the logged-in user."""
     from plasmacloud.cli.common.iam_session import NotLoggedIn, read_credentials
 
     try:
@@ -33,13 +33,13 @@ def _named(operator: str | None) -> str:
 
 
 def operator_options(command: Command) -> Command:
-    """--operator and --reason, which every order needs."""
+    """Add the --operator and --reason options that every operator action needs."""
     for option in (
-        click.option("--reason", required=True, help="Why; others read it in the audit."),
+        click.option("--reason", required=True, help="Reason to record in the audit log."),
         click.option(
             "--operator",
             metavar="NAME",
-            help="Whose decision this is. [default: who is logged in (plasma login)]",
+            help="Operator name to record in the audit log. [default: the user of plasma login]",
         ),
     ):
         command = option(command)
@@ -48,7 +48,7 @@ def operator_options(command: Command) -> Command:
 
 @click.group(epilog=examples("plasma ha failover trigger --operator ann --reason 'kernel update'"))
 def failover() -> None:
-    """Hand leadership over."""
+    """Hand leadership to another node."""
 
 
 @failover.command(
@@ -58,13 +58,13 @@ def failover() -> None:
     )
 )
 @operator_options
-@click.option("--force", is_flag=True, help="Although a replica lags, or nobody is known to take over.")
+@click.option("--force", is_flag=True, help="Fail over even if a replica lags or no other node is known to be alive.")
 @ha_command
 def trigger(settings: HaSettings, operator: str | None, reason: str, force: bool) -> None:
-    """Make the leader resign, and wait for the next one.
+    """Make the leader resign and wait for a new leader.
 
-    The order goes to the leader among the servers given. Exit code 0: another node leads. 3: refused, the old leader
-    stays. 4: it resigned, and nobody is known to lead yet. 5: no server answers.
+    The leader must be among the given servers. Exit codes: 0 another node is leader; 3 refused, the leader is
+    unchanged; 4 the leader resigned, but no new leader is known yet; 5 no server answers.
     """
     body = {"operator": _named(operator), "reason": reason, "force": force}
     said = settings.run(lambda client: _to_leader(client, "/v1/ha/failover", body))
@@ -78,7 +78,7 @@ def trigger(settings: HaSettings, operator: str | None, reason: str, force: bool
 
 
 async def _to_leader(client: HaClient, path: str, body: dict[str, Any]) -> Any:
-    """Send an order to the server that leads; to the one it names if it has lost leadership meanwhile."""
+    """Send a request to the leader. If leadership has just moved, retry once on the new leader."""
     answers = await client.ask_all("/v1/ha/status")
     leaders = [url for url, said in answers if isinstance(said, dict) and said["role"] == "leader"]
     alive = [url for url, said in answers if isinstance(said, dict)]
@@ -93,12 +93,12 @@ async def _to_leader(client: HaClient, path: str, body: dict[str, Any]) -> Any:
             return await client.call(again, "POST", path, body, headers=headers, timeout_s=ORDER_S)
         named = refusal.document.get("leader_url")
         if named and not refusal.hint:
-            refusal.hint = f"give its server too: --server {named}"
+            refusal.hint = f"add the leader's server: --server {named}"
         raise
 
 
 async def _find(client: HaClient, node_id: Any) -> "Url | None":
-    """The server of that node, if it is one of those the operator named: a token goes nowhere else."""
+    """Return the URL of a node if the operator listed it. The token is never sent to other servers."""
     for url, said in await client.ask_all("/v1/ha/status"):
         if node_id and isinstance(said, dict) and said["node_id"] == node_id:
             return url
@@ -107,7 +107,7 @@ async def _find(client: HaClient, node_id: Any) -> "Url | None":
 
 @click.group("split-brain", epilog=examples("plasma ha split-brain detect"))
 def split_brain() -> None:
-    """Detect and end contradictions about who leads."""
+    """Detect and recover from split brain."""
 
 
 @split_brain.command(
@@ -115,9 +115,9 @@ def split_brain() -> None:
 )
 @ha_command
 def detect(settings: HaSettings) -> None:
-    """Look at all servers and database hosts for contradictions that last.
+    """Check all servers and database hosts for persistent disagreement about the leader.
 
-    Exit code 0: none. 1: split brain. 5: no server answers.
+    Exit codes: 0 no split brain; 1 split brain detected; 5 no server answers.
     """
     said = settings.run(lambda client: client.ask_any("/v1/ha/split-brain", timeout_s=LOOK_S))
     if settings.output != "table":
@@ -126,7 +126,7 @@ def detect(settings: HaSettings) -> None:
         click.echo("split brain detected" if said["detected"] else "no split brain")
         _print_findings(said["findings"])
     for text in said["unseen"]:
-        errors.say(f"could not be looked at: {text}", color="yellow")
+        errors.say(f"could not check: {text}", color="yellow")
     if said["held"]:
         errors.say(f"elections are held off {said['held']}", color="yellow")
     if said["detected"]:
@@ -150,19 +150,20 @@ def _print_findings(findings: list[dict[str, Any]]) -> None:
     "--strategy",
     required=True,
     type=click.Choice(["promote-leader", "manual-reconcile"]),
-    help="Keep the rightful leader; or fence everybody until released.",
+    help="promote-leader keeps the legitimate leader; manual-reconcile fences all nodes until released.",
 )
 @operator_options
-@click.option("--force", is_flag=True, help="Although none was detected.")
+@click.option("--force", is_flag=True, help="Recover even if no split brain was detected.")
 @ha_command
 def recover(settings: HaSettings, strategy: str, operator: str | None, reason: str, force: bool) -> None:
-    """End a split brain.
+    """Recover from a split brain.
 
-    promote-leader: the holder of the newest epoch that holds the lock stays, all others are cut off; without such a
-    holder the epoch is raised and a new election follows. manual-reconcile: the epoch is raised on every primary and
-    nobody is elected until `plasma ha split-brain release`.
+    promote-leader keeps the node that holds both the lock and the newest epoch, and disconnects all others. If there is
+    no such node, it raises the epoch and a new election follows.
 
-    Exit code 0: done. 3: refused, nothing changed. 4: it may or may not have been done. 5: no server answers.
+    manual-reconcile raises the epoch on every primary and suspends elections until `plasma ha split-brain release`.
+
+    Exit codes: 0 done; 3 refused, nothing changed; 4 outcome unknown; 5 no server answers.
     """
     _order(settings, {"strategy": strategy, "operator": _named(operator), "reason": reason, "force": force})
 
@@ -173,7 +174,7 @@ def recover(settings: HaSettings, strategy: str, operator: str | None, reason: s
 @operator_options
 @ha_command
 def release(settings: HaSettings, operator: str | None, reason: str) -> None:
-    """End what `recover --strategy manual-reconcile` began: elections go on. Exit codes as for recover."""
+    """Resume elections after `recover --strategy manual-reconcile`. The exit codes are those of recover."""
     _order(settings, {"strategy": "release", "operator": _named(operator), "reason": reason})
 
 
@@ -188,11 +189,11 @@ def _order(settings: HaSettings, body: dict[str, Any]) -> None:
     if said["leader_id"]:
         click.echo(f"{said['leader_id']} leads with epoch {said['epoch']}")
     else:
-        errors.say("nobody leads", color="yellow")
+        errors.say("there is no leader", color="yellow")
 
 
 async def _to_any(client: HaClient, body: dict[str, Any]) -> Any:
-    """Send an order to the first server that takes it; to the next only if the first was never reached."""
+    """Send a recovery request to the first reachable server. A request that may have arrived is not resent."""
     problem: PlasmaError | None = None
     headers = {"idempotency-key": secrets.token_hex(16)}
     for url in client.urls:
@@ -203,5 +204,5 @@ async def _to_any(client: HaClient, body: dict[str, Any]) -> Any:
             problem = error
             if error.exit_code is not ExitCode.UNAVAILABLE:
                 break
-    assert problem is not None, "there is always a server"
+    assert problem is not None, "the client must have at least one server URL"
     raise problem

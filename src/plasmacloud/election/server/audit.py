@@ -1,8 +1,8 @@
-"""What operators did, and what was refused: rows of ``ha_audit``, which the database lets nobody change.
+"""The audit log of operator actions and refused requests, stored in the append-only table ``ha_audit``.
 
-Every entry is a line of the log as well, at once. In the table it may come later: while the database does not answer,
-entries are kept and written in order when it does, and the oldest are given up (and counted) beyond a limit. A call is
-never refused because its audit could not be written: with the database gone, that is when operators have to act.
+Each entry is also logged immediately. While the database is unreachable, entries are buffered and later written in
+order; if the buffer overflows, the oldest are dropped and counted. A request is never refused because its audit entry
+cannot be written, since a database outage is exactly when operators need to act.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ log = get_logger("election")
 
 
 class AuditEntry(msgspec.Struct, frozen=True):
-    """Who did what, and how it ended: ``requested``, ``done``, ``refused`` or ``failed``. ``at``: wall-clock UTC."""
+    """One audit record. ``outcome`` is ``requested``, ``done``, ``refused`` or ``failed``; ``at`` is UTC."""
 
     operator: str
     action: str
@@ -38,7 +38,7 @@ class AuditEntry(msgspec.Struct, frozen=True):
 
 
 class Audit:
-    """Writes the entries of one server. Without a ``database`` the log is all there is."""
+    """The audit writer of one server. Without a ``database``, entries go only to the log."""
 
     def __init__(self, database: Database | None, *, election: str, node_id: str) -> None:
         self._database = database
@@ -50,11 +50,11 @@ class Audit:
 
     @property
     def waiting(self) -> int:
-        """How many entries are not in the database yet."""
+        """The number of entries not yet written to the database."""
         return len(self._waiting)
 
     async def record(self, operator: str, action: str, outcome: str, **details: Any) -> None:
-        """Log it, and write it: now if the database answers, later if not. Raises nothing."""
+        """Log an entry and write it to the database, buffering it if the database is unreachable. Never raises."""
         entry = AuditEntry(operator, action, outcome, details, datetime.now(UTC))
         log.info("audit", operator=operator, action=action, outcome=outcome, **details)
         if self._database is None:
@@ -68,7 +68,7 @@ class Audit:
         await asyncio.wait({self._writer}, timeout=_TIMEOUT_S)
 
     async def close(self) -> None:
-        """Try once more, for a moment; what is left then is in the log only."""
+        """Wait briefly for buffered entries to be written. Any that remain exist only in the log."""
         if self._writer is not None:
             await asyncio.wait({self._writer}, timeout=_RETRY_S)
             self._writer.cancel()
@@ -79,12 +79,12 @@ class Audit:
     async def _write(self) -> None:
         from asyncpg import DataError
 
-        assert self._database is not None, "without a database nothing waits"
+        assert self._database is not None, "audit entries are only buffered when there is a database"
         while self._waiting:
             entry = self._waiting[0]
             try:
                 await self._database.run(partial(self._insert, entry), timeout_s=_TIMEOUT_S)
-            except DataError as error:  # a character that the database's encoding lacks: it never comes to have it
+            except DataError as error:  # the database encoding lacks a character, so a plain retry cannot succeed
                 if entry.details == (plain := _plain(entry.details)):
                     log.error("audit entry cannot be written", why=str(error))
                     self._waiting.popleft()
@@ -93,7 +93,7 @@ class Audit:
                     self._waiting[0] = msgspec.structs.replace(entry, operator=_plain(entry.operator), details=plain)
                 continue
             except Exception as error:  # noqa: BLE001 - an entry that cannot be written now is written later
-                log.debug("audit waits for the database", why=str(error), waiting=len(self._waiting))
+                log.debug("could not write audit entry; retrying", why=str(error), waiting=len(self._waiting))
                 await asyncio.sleep(_RETRY_S)
                 continue
             if self._waiting and self._waiting[0] is entry:
@@ -107,7 +107,7 @@ class Audit:
 
 
 def _plain(value: Any) -> Any:
-    """The same with nothing but printable ASCII in its texts; all else is written out."""
+    """Return the value with all characters in its strings escaped, except printable ASCII."""
     if isinstance(value, dict):
         return {key: _plain(each) for key, each in value.items()}
     if isinstance(value, list):

@@ -1,11 +1,11 @@
-"""An election's memory as one file: epochs, audit, transitions, holds. Small, readable, checked by a SHA-256 of itself.
+"""Backup and restore of the election tables as one readable file with a SHA-256 checksum.
 
-Why not ``pg_dump``: it must be as new as the server, and what makes a restore safe is not known to it. Fencing rests on
-epochs that never come back, and after a disaster nobody knows which epochs were given out after the backup. So a
-restore never lowers an epoch: it takes the higher of what the file says and what the database has, leaves a margin for
-those that were lost, and lets nobody lead until a new election.
+``pg_dump`` is not used because it must be as new as the server and cannot make a restore safe. Fencing relies on epochs
+never being reused, and after a disaster it is unknown which epochs were issued after the backup. A restore therefore
+never lowers an epoch: it takes the higher of the file's and the database's, adds a margin for lost epochs, and leaves
+the election without a leader.
 
-The audit is merged, not replaced, since the database lets nobody take a row of it away.
+The audit log is merged rather than replaced, because its table is append-only.
 """
 
 import hashlib
@@ -34,7 +34,7 @@ SELECT current_setting('server_version') AS server_version,
 
 
 class Backup(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of a file. ``tables``: rows as the database's JSON. ``created_at``: wall-clock UTC."""
+    """The content of a backup file. ``tables`` holds rows in the database's JSON form; ``created_at`` is UTC."""
 
     format: str
     version: int
@@ -43,7 +43,7 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     tables: dict[str, list[dict[str, Any]]]
 
     def elections(self) -> dict[str, int]:
-        """The newest epoch number of each election in it."""
+        """Return the newest epoch number of each election in the backup."""
         return {row["election"]: int(row["epoch"]) for row in self.tables["leadership_state"]}
 
 
@@ -53,17 +53,17 @@ class _File(msgspec.Struct, frozen=True):
 
 
 class DamagedBackup(StorageError):
-    """The file is not what `dump` wrote."""
+    """The file is corrupt or is not a supported election backup."""
 
 
 class RestoreRefused(PlasmaError):
-    """The restore would take something away; nothing was changed."""
+    """The restore was refused because it would lose data or depose a leader. Nothing was changed."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
 
 class ElectionPlan(msgspec.Struct, frozen=True):
-    """What a restore does to one election. ``problem``: why it is refused unless forced; empty: it is not."""
+    """The restore plan for one election. A non-empty ``problem`` says why the restore is refused unless forced."""
 
     election: str
     backup_epoch: int
@@ -73,7 +73,7 @@ class ElectionPlan(msgspec.Struct, frozen=True):
 
 
 def encode(backup: Backup) -> bytes:
-    """The bytes of the file."""
+    """Serialize a backup with its checksum."""
     body = msgspec.json.encode(backup)
     return msgspec.json.format(
         msgspec.json.encode(_File(hashlib.sha256(_canonical(body)).hexdigest(), msgspec.Raw(body))), indent=1
@@ -81,7 +81,7 @@ def encode(backup: Backup) -> bytes:
 
 
 def decode(data: bytes) -> Backup:
-    """Read and check a file. Raises `DamagedBackup`."""
+    """Parse and verify a backup file. Invalid content raises `DamagedBackup`."""
     try:
         file = msgspec.json.decode(data, type=_File)
         body = bytes(file.backup)
@@ -89,32 +89,32 @@ def decode(data: bytes) -> Backup:
             raise DamagedBackup("the backup is damaged: its checksum is wrong", hint="use another copy")
         backup = msgspec.json.decode(body, type=Backup)
     except (msgspec.DecodeError, msgspec.ValidationError, UnicodeDecodeError) as error:
-        raise DamagedBackup(f"this is no backup of an election: {error}") from None
+        raise DamagedBackup(f"the file is not an election backup: {error}") from None
     if backup.format != FORMAT or backup.version != VERSION or set(backup.tables) != set(TABLES):
         newer = backup.format == FORMAT and backup.version > VERSION
         raise DamagedBackup(
-            f"this is no backup that version {VERSION} can read: {backup.format} {backup.version}",
+            f"unsupported backup format {backup.format} {backup.version}; this release reads version {VERSION}",
             hint="upgrade: use the version of plasmacloud that made it, or a newer one" if newer else None,
         )
     return backup
 
 
 def _canonical(body: bytes) -> bytes:
-    """The same bytes however the text is spaced: what the checksum is of."""
+    """Return the whitespace-independent encoding that the checksum covers."""
     return msgspec.json.encode(msgspec.json.decode(body), order="deterministic")
 
 
 def plan_restore(
     backup: Backup, current: dict[str, int], held: set[str], *, margin: int = DEFAULT_MARGIN
 ) -> list[ElectionPlan]:
-    """What a restore would do. ``current``: newest epochs in the database; ``held``: elections whose lock is held."""
+    """Plan a restore, given the database's newest epochs (``current``) and the locked elections (``held``)."""
     assert margin >= 0, margin
     plans = []
     for election, number in sorted(backup.elections().items()):
         now = current.get(election, 0)
         problem = ""
         if now > number:
-            problem = f"the database is at epoch {now}, the backup at {number}: what happened since would be forgotten"
+            problem = f"the database is at epoch {now}, the backup at {number}: newer history would be lost"
         elif election in held:
             problem = "a node holds the lock of this election: stop its servers first"
         plans.append(ElectionPlan(election, number, now, max(now, number) + margin, problem))
@@ -122,7 +122,7 @@ def plan_restore(
 
 
 async def dump(connection: Any) -> Backup:
-    """All tables as of one moment. Works on a standby too. Raises what asyncpg raises."""
+    """Read a consistent snapshot of all tables. This also works on a standby. Errors from asyncpg propagate."""
     async with connection.transaction(isolation="repeatable_read", readonly=True):
         source = dict(await connection.fetchrow(_SOURCE_SQL))
         if await connection.fetchval("SELECT to_regclass('leadership_state') IS NULL"):
@@ -138,7 +138,7 @@ async def dump(connection: Any) -> Backup:
 
 
 async def look_before(connection: Any, backup: Backup) -> tuple[dict[str, int], set[str]]:
-    """(newest epochs, elections whose lock is held) of the database to restore into."""
+    """Return the target database's newest epochs and the elections whose lock is held."""
     current: dict[str, int] = {}
     if await connection.fetchval("SELECT to_regclass('leadership_state') IS NOT NULL"):
         rows = await connection.fetch("SELECT election, epoch FROM leadership_state")
@@ -160,7 +160,7 @@ async def look_before(connection: Any, backup: Backup) -> tuple[dict[str, int], 
 async def restore(
     connection: Any, backup: Backup, *, operator: str, reason: str, force: bool, margin: int = DEFAULT_MARGIN
 ) -> list[ElectionPlan]:
-    """Write the backup into the database, in one transaction. Raises `RestoreRefused`, and what asyncpg raises."""
+    """Restore a backup in one transaction. Raises `RestoreRefused` if the plan has problems and is not forced."""
     for election in backup.elections() or {"default": 0}:
         await ensure_schema(connection, election)
     await ensure_participant_schema(connection)
@@ -191,14 +191,14 @@ async def restore(
 
 
 def refuse(plans: list[ElectionPlan], *, force: bool) -> None:
-    """Raises `RestoreRefused` when something would be taken away."""
+    """Raise `RestoreRefused` if any plan has a problem, unless ``force`` is set."""
     problems = [f"{plan.election}: {plan.problem}" for plan in plans if plan.problem]
     if problems and not force:
-        raise RestoreRefused("; ".join(problems), hint="--force does it all the same; epochs only go up in any case")
+        raise RestoreRefused("; ".join(problems), hint="use --force to restore anyway; epochs never decrease")
 
 
 async def _restore_one(connection: Any, backup: Backup, plan: ElectionPlan, operator: str) -> None:
-    """Replace one election's history, and end it with an epoch that nobody holds, above all that may be out there."""
+    """Replace one election's history and append an unowned epoch above any that may have been issued."""
     name = plan.election
     for table in ("election_holds", *REPLACED):
         await connection.execute(f"DELETE FROM {table} WHERE election = $1", name)
@@ -216,7 +216,7 @@ async def _restore_one(connection: Any, backup: Backup, plan: ElectionPlan, oper
     if plan.restored_epoch > plan.backup_epoch:
         note = (
             f"restored by {operator} from the backup of {backup.created_at}, which ended with {plan.backup_epoch}; "
-            "numbers between may have been given out"
+            "the skipped epochs may have been issued"
         )
         await connection.execute(
             f"INSERT INTO leader_epochs (election, epoch, timeline, holder_id, resigned_at, notes) "
@@ -234,7 +234,7 @@ async def _restore_one(connection: Any, backup: Backup, plan: ElectionPlan, oper
 
 
 async def _merge(connection: Any, table: str, rows: list[dict[str, Any]]) -> None:
-    """Add the rows that are not there, under new numbers and in their order."""
+    """Insert the missing rows in their original order, with new IDs."""
     columns = {
         "ha_audit": ("at", "election", "node_id", "operator", "action", "outcome", "details"),
         "quorum_transitions": ("at", "election", "node_id", "from_health", "to_health", "reason"),

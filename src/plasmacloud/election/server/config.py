@@ -1,4 +1,4 @@
-"""What one election server is told: checked once, before anything is opened."""
+"""The configuration of an election server, validated before any connection is opened."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ MAX_NAME_CHARS = 63
 
 
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Made by `make_config`. Times in seconds, sizes in bytes; ``token`` empty: none is asked for."""
+    """Server settings, built by `make_config`. An empty ``token`` means that no token is required."""
 
     node_id: str
     listen: Address
@@ -34,7 +34,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     tls_key: Path | None = None
     client_ca: Path | None = None
     identified: bool = False
-    """Callers have identities with roles (`plasmacloud.common.authorization`)."""
+    """Whether callers are authenticated by IAM and authorized by role (`plasmacloud.common.authorization`)."""
     hooks: dict[HookEvent, Hook]
     hook_timeout_s: float = DEFAULT_TIMEOUT_S
 
@@ -43,17 +43,17 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def on_postgres(self) -> bool:
-        """Whether the election is held in PostgreSQL."""
+        """Whether the backend is PostgreSQL."""
         return self.backend.startswith(POSTGRES_SCHEMES)
 
     @property
     def secure(self) -> bool:
-        """Whether it serves TLS."""
+        """Whether the server uses TLS."""
         return self.tls_cert is not None
 
     @property
     def tls_files(self) -> TlsFiles | None:
-        """For serving with TLS; None: in plaintext."""
+        """The server's TLS files, or None for plaintext."""
         return None if self.tls_cert is None else TlsFiles(self.tls_cert, self.tls_key, self.client_ca)
 
 
@@ -78,18 +78,18 @@ def make_config(
     insecure: bool = False,
     identified: bool = False,
 ) -> ServerConfig:
-    """Check everything that can be checked without opening a connection. Raises `ConfigError`."""
+    """Validate the options without opening a connection and return the configuration, or raise `ConfigError`."""
     for what, name in (("--id", node_id), ("--election", election)):
         if not name or len(name) > MAX_NAME_CHARS or not name.isprintable() or " " in name:
             raise ConfigError(f"{what} {name!r} is not a name of 1 to {MAX_NAME_CHARS} characters without spaces")
     if not backend.startswith((*POSTGRES_SCHEMES, ETCD_SCHEME)):
         scheme = backend.partition("://")[0]
         raise ConfigError(
-            f"--backend {scheme!r} is no store that elections can be held in",
-            hint="postgres://user@host:5432/database, or etcd://host:2379,host:2379",
+            f"--backend {scheme!r} is not a supported election backend",
+            hint="use postgres://user@host:5432/database or etcd://host:2379,host:2379",
         )
     if identified and token_file:
-        raise ConfigError("--iam and --token-file exclude each other: the token would let callers in without a role")
+        raise ConfigError("--iam and --token-file are mutually exclusive: the token would bypass role checks")
     access = make_access(
         listen=listen,
         token_file=token_file,

@@ -1,7 +1,7 @@
-"""A few database sessions for what the server does on request: audit, probe writes, looking for split brain.
+"""A small connection pool for audit entries, probe writes and split-brain detection.
 
-`Database.run` gives each piece of work a session and a deadline. Work that is late, or whose session broke, loses the
-session: the socket is closed, and nothing waits for a rollback that a cut-off server would never confirm.
+`Database.run` gives each operation a session and a deadline. If the operation times out or its session breaks, the
+socket is closed without waiting for a rollback, which a partitioned server would never confirm.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ _LAST_S = 1.0
 
 
 class Database:
-    """At most a handful of sessions; made when needed, kept while good."""
+    """A pool of a few sessions, which are opened on demand and reused while healthy."""
 
     def __init__(self, url: str, *, name: str, connect_timeout_s: float = 2.0) -> None:
         self._url = url
@@ -31,10 +31,10 @@ class Database:
         self._closed = False
 
     async def run(self, work: Callable[[Any], Awaitable[T]], *, timeout_s: float) -> T:
-        """Do ``work`` with an asyncpg connection, within ``timeout_s`` seconds in all.
+        """Run ``work`` with an asyncpg connection, within ``timeout_s`` seconds in total.
 
-        Raises `ElectionUnavailable` when no session could be had (so nothing was done), `TimeoutError` when the work
-        was late, and whatever the work raises.
+        Raises `ElectionUnavailable` if no session was available, in which case nothing was executed, and `TimeoutError`
+        if the work timed out. Errors from ``work`` propagate.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -89,11 +89,11 @@ class Database:
         task.cancel()
         await asyncio.wait({task}, timeout=_LAST_S)
         if task.done() and not task.cancelled():
-            task.exception()  # looked at: the caller has been told something else
+            task.exception()  # mark it as retrieved; the caller has already been given an error
 
 
 def _harmless(error: BaseException | None) -> bool:
-    """Whether the session is as good as before: the server answered with an error, or we gave up by ourselves."""
+    """Return whether the session is reusable after the error: it came from the server or from our own code."""
     from asyncpg import PostgresError
 
     return isinstance(error, PostgresError | PlasmaError)

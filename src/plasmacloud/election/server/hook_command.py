@@ -1,8 +1,8 @@
-"""A hook's command: run, timed, and its first words kept.
+"""Execution of a hook command with a timeout, capturing the start of its output.
 
-What it leaves in the background (``app &``) goes on, and goes on writing to the output that it has inherited. That
-output is a pipe: unread it fills up and holds the writer, closed it ends him. So when the command has ended and its
-output has not, the pipe is handed to a process that reads it for as long as anybody writes, whatever becomes of us.
+A process that the command leaves in the background (``app &``) keeps writing to the inherited output pipe. It would
+block if the pipe were not read, and be killed if the pipe were closed. So if the pipe is still open when the command
+exits, it is handed to a separate process that drains it and can outlive this server.
 """
 
 import asyncio
@@ -14,13 +14,16 @@ from collections.abc import Mapping, Sequence
 _KEPT_BYTES = 4096
 _READ_BYTES = 65536
 _LAST_WORDS_S = 0.5
-"""So long the output may last beyond the command before it counts as the background's."""
+"""How long the pipe may stay open after the command exits before a background process is assumed to hold it."""
 
 _DRAIN = "exec 3<&0; cat <&3 3<&- >/dev/null 2>&1 &"
 
 
 async def run_command(argv: Sequence[str], facts: Mapping[str, str], *, timeout_s: float) -> tuple[str, str]:
-    """(why it failed, what it said). No failure: empty. ``facts``: variables beside those of this process."""
+    """Run a command and return ``(failure, output)``, where ``failure`` is empty on success.
+
+    ``facts`` are additional environment variables.
+    """
     reading, writing = os.pipe()
     output = _Output(reading)
     try:
@@ -47,12 +50,12 @@ async def run_command(argv: Sequence[str], facts: Mapping[str, str], *, timeout_
         _end(child)
         await output.finish()
     if status is None:
-        return f"still ran after {timeout_s:g} s and was killed: {output.words}", output.words
-    return (f"ended with status {status}: {output.words}" if status else ""), output.words
+        return f"timed out after {timeout_s:g} s and was killed: {output.words}", output.words
+    return (f"exited with status {status}: {output.words}" if status else ""), output.words
 
 
 class _Output:
-    """The reading end of a pipe: emptied all the time, so that nobody waits for us; the beginning is kept."""
+    """The read end of a pipe. It is drained continuously so that writers never block, and the first bytes are kept."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -67,20 +70,19 @@ class _Output:
         return bytes(self._kept).decode(errors="replace").strip()
 
     def close(self) -> None:
-        """Read no more."""
         if not self._ended.is_set():
             self._ended.set()
             self._loop.remove_reader(self._descriptor)
             os.close(self._descriptor)
 
     async def finish(self) -> None:
-        """The command has ended: its output ends soon, or is somebody else's to read."""
+        """Wait briefly for end of file after the command has exited; otherwise hand the pipe to a drain process."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_LAST_WORDS_S):
                 await self._ended.wait()
         if self._ended.is_set():
             return
-        with contextlib.suppress(OSError):  # without a shell it is read here, for as long as we live
+        with contextlib.suppress(OSError):  # without a shell, this process keeps draining the pipe
             os.set_blocking(self._descriptor, True)
             self._loop.remove_reader(self._descriptor)
             drain = await asyncio.create_subprocess_exec(
@@ -103,7 +105,7 @@ class _Output:
 
 
 def _end(child: asyncio.subprocess.Process) -> None:
-    """End the command and what it started: it has a session, and so a process group, of its own."""
+    """Kill the command and its children, which share a process group of their own."""
     if child.returncode is None:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(child.pid, signal.SIGKILL)

@@ -1,12 +1,12 @@
-"""What else happens when leadership is won or lost: a command is run, or a URL is called.
+"""Hooks that run a command or call a URL when leadership is won or lost.
 
-A hook tells somebody; it decides nothing. It runs beside the election and never holds it up: hooks of one server run
-one after the other in the order of the events, each within its timeout, and what fails is logged and counted. When
-hooks are slower than events, the oldest waiting one is dropped: the newest state is the one to tell.
+Hooks are notifications: they never influence or delay the election. A server runs its hooks sequentially in event
+order, each with a timeout, and logs and counts failures. If the queue overflows, the oldest event is dropped, because
+the newest state matters most.
 
-A command gets its facts in the environment (``PLASMA_ELECTION_EVENT``, ``…_ELECTION``, ``…_NODE``, ``…_LEADER``,
-``…_EPOCH``, ``…_EPOCH_NUMBER``, ``…_AT``) and no shell; a URL gets them as the JSON body of a POST, and must answer
-with a status below 300.
+A command runs without a shell and receives the event in its environment (``PLASMA_ELECTION_EVENT``, ``…_ELECTION``,
+``…_NODE``, ``…_LEADER``, ``…_EPOCH``, ``…_EPOCH_NUMBER``, ``…_AT``). A URL receives it as the JSON body of a POST and
+must respond with a status below 300.
 """
 
 import asyncio
@@ -30,14 +30,14 @@ log = get_logger("election")
 
 
 class HookEvent(StrEnum):
-    """When a hook is called."""
+    """The event that triggers a hook."""
 
     ELECTED = "elected"
     DEPOSED = "deposed"
 
 
 class HookFacts(msgspec.Struct, frozen=True):
-    """What a hook is told. ``epoch`` is the one won or lost; ``at`` is wall-clock UTC, evidence only."""
+    """The payload of a hook. ``epoch`` is the epoch won or lost; ``at`` is an informational UTC timestamp."""
 
     event: HookEvent
     election: str
@@ -48,12 +48,12 @@ class HookFacts(msgspec.Struct, frozen=True):
     at: str
 
     def environment(self) -> dict[str, str]:
-        """As variables."""
+        """Return the payload as environment variables."""
         return {f"PLASMA_ELECTION_{name.upper()}": str(value) for name, value in msgspec.structs.asdict(self).items()}
 
 
 class Hook(msgspec.Struct, frozen=True):
-    """A command line, taken apart, or a URL."""
+    """A hook's target: either a parsed command line or a URL."""
 
     argv: tuple[str, ...] = ()
     url: Url | None = None
@@ -63,7 +63,7 @@ class Hook(msgspec.Struct, frozen=True):
 
 
 def parse_hook(text: str, *, what: str) -> Hook | None:
-    """Read the text of a flag; empty: no hook. Raises `ConfigError` naming ``what``."""
+    """Parse the value of a hook flag, returning None if it is empty. Errors name the flag ``what``."""
     if not text.strip():
         return None
     if text.startswith(("http://", "https://")):
@@ -71,12 +71,12 @@ def parse_hook(text: str, *, what: str) -> Hook | None:
     try:
         argv = shlex.split(text)
     except ValueError as error:
-        raise ConfigError(f"{what}: {text!r} cannot be taken apart: {error}", hint="quote it as in a shell") from None
+        raise ConfigError(f"{what}: cannot parse {text!r}: {error}", hint="quote it as in a shell") from None
     return Hook(argv=tuple(argv))
 
 
 class Hooks:
-    """Calls the hooks of one server. ``on_result`` counts: it is told the event and whether the call went well."""
+    """The hook runner of one server. ``on_result`` is called with each event and whether its hook succeeded."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class Hooks:
         self._worker: asyncio.Task[None] | None = None
 
     def fire(self, facts: HookFacts) -> None:
-        """Call the hook of this event soon. Returns at once; call it in the event loop."""
+        """Queue the event's hook and return immediately. Must be called on the event loop."""
         hook = self._hooks.get(facts.event)
         if hook is None:
             return
@@ -107,7 +107,7 @@ class Hooks:
             self._worker = asyncio.get_running_loop().create_task(self._work())
 
     async def close(self) -> None:
-        """Let the hooks that wait finish, for a moment; then end them."""
+        """Wait briefly for queued hooks to finish, then cancel them."""
         if self._worker is None:
             return
         await asyncio.wait({self._worker}, timeout=self._timeout_s + _CLOSE_S)
@@ -119,7 +119,7 @@ class Hooks:
             hook, facts = self._waiting.popleft()
             try:
                 failure = await (self._run(hook, facts) if hook.argv else self._call(hook, facts))
-            except Exception as error:  # noqa: BLE001 - whatever a hook does, the election goes on
+            except Exception as error:  # noqa: BLE001 - a failing hook must not affect the election
                 failure = f"{type(error).__name__}: {error}"
             self._on_result(facts.event, not failure)
             if failure:

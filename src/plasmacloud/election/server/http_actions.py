@@ -1,6 +1,6 @@
-"""What changes something, over HTTP: hand leadership over, end a split brain, and write under the fence.
+"""The HTTP routes that change state: failover, split-brain recovery and fenced probe writes.
 
-Each call is admitted, named and audited here, whether it was done, refused or failed; what it does is elsewhere.
+This module authenticates and audits each request, whatever its outcome. Other modules implement the operations.
 """
 
 import asyncio
@@ -64,13 +64,18 @@ _WRITES = (UNAUTHENTICATED, FORBIDDEN, NOT_LEADER, STALE_EPOCH, BACKEND, OUTCOME
 
 T = TypeVar("T")
 IdempotencyKey = Annotated[
-    str, HeaderParameter(name="Idempotency-Key", required=False, description="The same call twice is done once.")
+    str,
+    HeaderParameter(
+        name="Idempotency-Key",
+        required=False,
+        description="A request repeated with the same key is executed only once.",
+    ),
 ]
 AnyRequest = Request[Any, Any, Any]
 
 
 class Actions(Controller):
-    """Orders of an operator."""
+    """Routes for operator actions."""
 
     path = "/v1/ha"
     tags = ["operator"]  # noqa: RUF012
@@ -78,7 +83,7 @@ class Actions(Controller):
     @post(
         "/failover",
         status_code=200,
-        summary="Hand leadership over",
+        summary="Hand leadership to another node",
         responses=refusals(*_ORDERS, *_FAILOVER),
         opt=needs("election.fail-over"),
     )
@@ -91,7 +96,7 @@ class Actions(Controller):
         replies: Replies,
         idempotency_key: IdempotencyKey = "",
     ) -> FailoverAnswer:
-        """On the leader only: a follower refuses and names it."""
+        """Make the leader resign. A follower refuses the request and names the leader."""
 
         async def work(operator: str) -> FailoverAnswer:
             try:
@@ -109,19 +114,19 @@ class Actions(Controller):
 
     @get(
         "/split-brain",
-        summary="Look for contradictions about who leads",
+        summary="Detect split brain",
         responses=refusals(NOT_SUPPORTED, BACKEND),
         opt=needs("election.read"),
     )
     async def split_brain(self, service: ElectionService) -> SplitBrainAnswer:
-        """Asks every server and every database host that is known. Takes a second or two."""
+        """Query all known servers and database hosts for disagreement about the leader. Takes a second or two."""
         sight, findings = await look_around(service)
         return answer_findings(sight, findings, service)
 
     @post(
         "/split-brain/recover",
         status_code=200,
-        summary="End a split brain",
+        summary="Recover from a split brain",
         responses=refusals(*_ORDERS, *_RECOVERY),
         opt=needs("election.recover"),
     )
@@ -134,7 +139,7 @@ class Actions(Controller):
         replies: Replies,
         idempotency_key: IdempotencyKey = "",
     ) -> RecoverAnswer:
-        """`promote-leader`, `manual-reconcile`, or `release` after the latter."""
+        """Apply the strategy `promote-leader` or `manual-reconcile`, or `release` the hold that the latter sets."""
 
         async def work(operator: str) -> RecoverAnswer:
             return await recover(service, data.strategy, operator=operator, reason=data.reason, force=data.force)
@@ -153,10 +158,10 @@ async def _audited(
     data: FailoverRequest | RecoverRequest,
     work: Callable[[str], Awaitable[T]],
 ) -> T:
-    """Admit, name, write down what is asked, do it, write down how it ended."""
+    """Authenticate the caller and run ``work``, recording the request and its outcome in the audit log."""
     caller = caller_of(request.scope)
     subject = _subject(request) if caller is None else caller.name
-    named = data.operator if caller is None else ""  # a token says whose decision it is, whatever the call names
+    named = data.operator if caller is None else ""  # an IAM identity overrides the name in the request
     facts = {
         "reason": data.reason[:1024],
         "force": data.force,
@@ -185,7 +190,7 @@ async def _audited(
         await audit.record(operator, action, "failed", **facts, detail=why)
         raise Problem(BACKEND, why, outcome=ProblemOutcome.UNKNOWN) from error
     except asyncio.CancelledError:
-        await audit.record(operator, action, "failed", **facts, detail="the server stopped meanwhile")
+        await audit.record(operator, action, "failed", **facts, detail="the server stopped during the request")
         raise
     await audit.record(operator, action, "done", **facts, answer=msgspec.to_builtins(answer))
     return answer
@@ -207,16 +212,16 @@ def _admit(request: AnyRequest, authenticator: Authenticator, subject: str) -> N
 
 
 class ProbeRoutes(Controller):
-    """Keys and values for end-to-end checks, fenced by the epoch of the node that writes."""
+    """Routes for end-to-end checks: keys and values, fenced by the epoch of the writing node."""
 
     path = "/v1/probe"
     tags = ["probe"]  # noqa: RUF012
 
-    @put("/{key:str}", summary="Write under the fence", responses=refusals(*_WRITES), opt=needs("election.probe"))
+    @put("/{key:str}", summary="Write a key with fencing", responses=refusals(*_WRITES), opt=needs("election.probe"))
     async def write(
         self, request: AnyRequest, key: str, data: ProbeRequest, service: ElectionService, authenticator: Authenticator
     ) -> ProbeAnswer:
-        """On the leader only. A problem says whether the write was certainly not executed."""
+        """Write a key on the leader. An error response says whether the write was certainly not executed."""
         _admit(request, authenticator, _subject(request))
         _check_key(key)
         leadership = service.leadership
@@ -238,19 +243,19 @@ class ProbeRoutes(Controller):
 
     @get(
         "/{key:str}",
-        summary="What is committed under a key",
+        summary="Read the committed value of a key",
         responses=refusals(NOT_FOUND, BACKEND),
         opt=needs("election.read"),
     )
     async def read(self, key: str, service: ElectionService) -> ProbeAnswer:
-        """On any node whose database is the primary."""
+        """Read a key. This works on any node that is connected to the primary database."""
         _check_key(key)
         try:
             found = await service.probe.get(key)
         except WriteNotExecuted as error:
             raise Problem(BACKEND, str(error)) from error
         if found is None:
-            raise Problem(NOT_FOUND, f"there is no key {key!r}")
+            raise Problem(NOT_FOUND, f"key {key!r} does not exist")
         return ProbeAnswer(found.key, found.value, found.epoch, found.version)
 
 
@@ -261,4 +266,4 @@ def _count(service: ElectionService, problem: Problem) -> Problem:
 
 def _check_key(key: str) -> None:
     if len(key) > MAX_KEY_CHARS or not key.isprintable():
-        raise Problem(INVALID, f"a key has 1 to {MAX_KEY_CHARS} printable characters")
+        raise Problem(INVALID, f"a key must have 1 to {MAX_KEY_CHARS} printable characters")

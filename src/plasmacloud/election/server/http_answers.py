@@ -1,4 +1,4 @@
-"""What an election server knows, as the bodies of its HTTP API."""
+"""Builders for the response bodies of the election server's HTTP API."""
 
 import time
 from datetime import UTC, datetime
@@ -16,7 +16,6 @@ from plasmacloud.election.server.service import ElectionService, public_url
 
 
 def status_answer(service: ElectionService) -> StatusAnswer:
-    """What this node knows."""
     leadership, verdict = service.leadership, service.watch.judge.verdict
     epoch, pause = leadership.epoch, service.watch.pause
     return StatusAnswer(
@@ -39,7 +38,6 @@ def status_answer(service: ElectionService) -> StatusAnswer:
 
 
 def quorum_answer(service: ElectionService) -> QuorumAnswer:
-    """What the monitor knows."""
     verdict, watch = service.watch.judge.verdict, service.watch
     return QuorumAnswer(
         quorum_health=verdict.health.value,
@@ -56,7 +54,7 @@ def quorum_answer(service: ElectionService) -> QuorumAnswer:
 
 
 def node_answers(service: ElectionService) -> list[NodeAnswer]:
-    """Everybody who ever took part, as of the monitor's last probe."""
+    """Return all past and present participants, as of the monitor's last probe."""
     return [
         NodeAnswer(c.node_id, c.url, c.role, c.epoch, service.is_alive(c), round(c.age_s, 3))
         for c in service.watch.participants
@@ -64,21 +62,21 @@ def node_answers(service: ElectionService) -> list[NodeAnswer]:
 
 
 def leader_ready(service: ElectionService) -> ReadyAnswer:
-    """Whether this node leads."""
+    """Report whether this node is the leader."""
     leadership = service.leadership
-    known = f"{leadership.leader_id} leads" if leadership.leader_id else "nobody is known to lead"
+    known = f"{leadership.leader_id} leads" if leadership.leader_id else "no leader is known"
     reasons = [] if leadership.leads else [f"this node is a {leadership.role.value}: {known}"]
     return ReadyAnswer(leadership.leads, service.config.node_id, reasons)
 
 
 def read_ready(service: ElectionService) -> ReadyAnswer:
-    """Whether the database answers."""
+    """Report whether the database is readable."""
     verdict = service.watch.judge.verdict
     return ReadyAnswer(verdict.read_ready, service.config.node_id, [] if verdict.read_ready else list(verdict.reasons))
 
 
 def write_ready(service: ElectionService) -> ReadyAnswer:
-    """Whether a guarded write through this node would be accepted: it leads, and the database takes writes."""
+    """Report whether a guarded write would be accepted: this node is the leader and the database accepts writes."""
     verdict, leader = service.watch.judge.verdict, leader_ready(service)
     reasons = leader.reasons + ([] if verdict.write_ready else list(verdict.reasons))
     return ReadyAnswer(not reasons, service.config.node_id, reasons)

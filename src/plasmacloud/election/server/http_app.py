@@ -1,7 +1,7 @@
-"""The HTTP API as one ASGI application: what can be read, in one place, and how errors, IDs and metrics are put around.
+"""The election server's ASGI application: read-only routes, error handling, request IDs and metrics.
 
-What changes something is in `http_actions`. The OpenAPI document is at ``/schema/openapi.json``; no page of it loads
-anything from elsewhere.
+Routes that change state are in `http_actions`. The OpenAPI document is at ``/schema/openapi.json``; no page loads
+external resources.
 """
 
 from collections.abc import Callable
@@ -43,10 +43,10 @@ from plasmacloud.election.server.service import ElectionService
 
 MAX_BODY_BYTES = 128 * 1024
 _READ = needs("election.read")
-_NOT_READY = {503: ResponseSpec(ReadyAnswer, generate_examples=False, description="It is not; the body says why.")}
+_NOT_READY = {503: ResponseSpec(ReadyAnswer, generate_examples=False, description="Not ready; the body says why.")}
 _NOT_READY_TEXT = {
     503: ResponseSpec(
-        str, generate_examples=False, description="It cannot; the body says why.", media_type="text/plain"
+        str, generate_examples=False, description="Not ready; the body says why.", media_type="text/plain"
     )
 }
 
@@ -54,52 +54,52 @@ log = get_logger("election")
 
 
 class StatusRoutes(Controller):
-    """Who leads, how the database is, who else takes part."""
+    """Routes that report the leader, the quorum health and the participants."""
 
     path = "/v1/ha"
-    tags = ["status"]  # noqa: RUF012 - the framework's way
+    tags = ["status"]  # noqa: RUF012 - Litestar convention
 
-    @get("/status", summary="What this node knows", sync_to_thread=False, opt=OPEN)
+    @get("/status", summary="Get this node's status", sync_to_thread=False, opt=OPEN)
     def status(self, service: ElectionService) -> StatusAnswer:
-        """Role, leader, epoch, health."""
+        """Return the node's role, the leader, the epoch and the quorum health."""
         return status_answer(service)
 
-    @get("/quorum", summary="Whether the database can be trusted with a write", sync_to_thread=False, opt=_READ)
+    @get("/quorum", summary="Get the quorum health of the database", sync_to_thread=False, opt=_READ)
     def quorum(self, service: ElectionService) -> QuorumAnswer:
-        """Health with its reasons, replicas, and the last changes."""
+        """Return the quorum health with its reasons, the replicas and the recent transitions."""
         return quorum_answer(service)
 
-    @get("/nodes", summary="Everybody who takes part", sync_to_thread=False, opt=_READ)
+    @get("/nodes", summary="List the election's participants", sync_to_thread=False, opt=_READ)
     def nodes(self, service: ElectionService) -> list[NodeAnswer]:
-        """From the database, as of the last probe."""
+        """Return the participants recorded in the database, as of the last probe."""
         return node_answers(service)
 
 
 class HealthRoutes(Controller):
-    """For load balancers: 200 or 503, and why."""
+    """Health checks for load balancers, which return 200, or 503 with the reasons."""
 
     path = "/v1/health"
     tags = ["health"]  # noqa: RUF012
     opt = OPEN
 
-    @get("/leader", responses=_NOT_READY, summary="Whether this node leads", sync_to_thread=False)
+    @get("/leader", responses=_NOT_READY, summary="Check that this node is the leader", sync_to_thread=False)
     def leader(self, service: ElectionService) -> Response[ReadyAnswer]:
-        """200 on the leader only."""
+        """Return 200 only on the leader."""
         return _ready(leader_ready(service))
 
-    @get("/read-ready", responses=_NOT_READY, summary="Whether the database answers", sync_to_thread=False)
+    @get("/read-ready", responses=_NOT_READY, summary="Check that the database is readable", sync_to_thread=False)
     def read_ready(self, service: ElectionService) -> Response[ReadyAnswer]:
-        """200 on every node whose database can be read."""
+        """Return 200 on every node that can read the database."""
         return _ready(read_ready(service))
 
     @get(
         "/write-ready",
         responses=_NOT_READY,
-        summary="Whether a guarded write would be accepted here",
+        summary="Check that this node would accept a guarded write",
         sync_to_thread=False,
     )
     def write_ready(self, service: ElectionService) -> Response[ReadyAnswer]:
-        """200 on the leader, while the database takes writes."""
+        """Return 200 on the leader while the database accepts writes."""
         return _ready(write_ready(service))
 
 
@@ -112,28 +112,28 @@ Verbose = Annotated[str | None, QueryParameter(name="verbose", description="List
 
 @get(
     "/livez",
-    summary="Whether the process works",
+    summary="Liveness check",
     media_type="text/plain",
     sync_to_thread=False,
     opt=OPEN,
     tags=["process"],
 )
 def livez() -> str:
-    """200 as long as requests are answered."""
+    """Return 200 as long as the process serves requests."""
     return "ok\n"
 
 
 @get(
     "/readyz",
     responses=_NOT_READY_TEXT,
-    summary="Whether it can do its work",
+    summary="Readiness check",
     media_type="text/plain",
     sync_to_thread=False,
     opt=OPEN,
     tags=["process"],
 )
 def readyz(service: ElectionService, verbose: Verbose = None) -> Response[str]:
-    """200 when this node takes part in the election and its database answers."""
+    """Return 200 if this node participates in the election and its quorum is not lost."""
     verdict = service.watch.judge.verdict
     checks = [
         ("election", service.leadership.role.value != "stopped", service.leadership.role.value),
@@ -147,18 +147,20 @@ def readyz(service: ElectionService, verbose: Verbose = None) -> Response[str]:
     return Response(text, status_code=200 if good else 503, media_type="text/plain")
 
 
-@get("/metrics", summary="For Prometheus", media_type="text/plain", sync_to_thread=False, opt=_READ, tags=["process"])
+@get(
+    "/metrics", summary="Prometheus metrics", media_type="text/plain", sync_to_thread=False, opt=_READ, tags=["process"]
+)
 def metrics(service: ElectionService, staleness: Callable[[], bytes]) -> Response[bytes]:
-    """In the text format 0.0.4."""
+    """Return the metrics in the Prometheus text format 0.0.4."""
     return Response(service.metrics_text() + staleness(), media_type=CONTENT_TYPE)
 
 
 def make_app(service: ElectionService, verifier: Verifier | None = None, audit: Audit | None = None) -> "Observed":
-    """The application of one server. ``verifier``: callers need identities; ``audit``: what they do is recorded."""
+    """Build the ASGI application. ``verifier`` enables IAM authentication, and ``audit`` records the requests."""
     config = service.config
     app = make_application(
         title="PlasmaCloud election",
-        description="Who leads, whether the database can be trusted with a write, and what an operator can do.",
+        description="Leader status, database quorum health and operator actions.",
         routes=[StatusRoutes, HealthRoutes, Actions, ProbeRoutes, livez, readyz, metrics],
         values={
             "service": service,
@@ -175,12 +177,12 @@ def make_app(service: ElectionService, verifier: Verifier | None = None, audit: 
 
 
 def _guard(verifier: Verifier, config: ServerConfig) -> Guard:
-    """Elections belong to no project."""
+    """Return an IAM guard that checks global permissions, since elections belong to no project."""
     return IdentityGuard(verifier, lambda *_: EVERYWHERE, only_here=is_loopback(config.listen.host)).admit
 
 
 class Observed(IdentifiedRequests):
-    """Every request is counted when it is answered."""
+    """ASGI middleware that records metrics for every completed request."""
 
     def __init__(self, app: ASGIApp, metrics: Metrics, audit: Audit | None = None) -> None:
         super().__init__(app if audit is None else AuditedRequests(app, audit), self._count)
@@ -188,10 +190,10 @@ class Observed(IdentifiedRequests):
         self._metrics = metrics
 
     async def warm_up(self) -> None:
-        """Go a write's way through the framework once, without a value: it is refused, and counted nowhere.
+        """Send one empty probe write through the framework. It is rejected and not counted.
 
-        Whatever the framework builds with the first request of a kind takes it tens of milliseconds, which would
-        otherwise pass when the first client comes to a new leader.
+        The framework spends tens of milliseconds initializing on the first request of each kind, which would otherwise
+        delay the first client of a new leader.
         """
         body = b"{}"
         headers = ((b"host", b"-"), (b"content-type", b"application/json"), (b"content-length", b"2"))

@@ -1,4 +1,4 @@
-"""The bodies of the HTTP API, as the OpenAPI document describes them."""
+"""Request and response bodies of the election server's HTTP API."""
 
 from datetime import datetime
 from enum import StrEnum
@@ -7,14 +7,14 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-OperatorName = Annotated[str, Meta(description="Whose decision this is; a client certificate's name if left out.")]
-Reason = Annotated[str, Meta(description="Why; others read it in the audit.")]
+OperatorName = Annotated[str, Meta(description="Operator name; defaults to the client certificate's name.")]
+Reason = Annotated[str, Meta(description="Reason to record in the audit log.")]
 
 
 class StatusAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node says of itself. ``epoch`` is that of the leader it knows; ``backend`` has no password in it.
+    """The status of one node. ``epoch`` is the known leader's epoch; ``backend`` omits the password.
 
-    ``instance`` is new with each start of the process: two of them under one ``node_id`` are two servers.
+    ``instance`` changes with every process start, so two instances with one ``node_id`` are two servers.
     """
 
     node_id: str
@@ -35,7 +35,7 @@ class StatusAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReplicaAnswer(msgspec.Struct, frozen=True):
-    """A standby of the database."""
+    """A standby server of the database."""
 
     name: str
     state: str
@@ -45,7 +45,7 @@ class ReplicaAnswer(msgspec.Struct, frozen=True):
 
 
 class TransitionAnswer(msgspec.Struct, frozen=True):
-    """A change of health, as this node saw it."""
+    """A change of quorum health observed by this node."""
 
     at: datetime
     before: str = msgspec.field(name="from")
@@ -54,7 +54,7 @@ class TransitionAnswer(msgspec.Struct, frozen=True):
 
 
 class QuorumAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether the database can be trusted with a write."""
+    """The quorum health of the database: whether it can safely accept writes."""
 
     quorum_health: str
     write_ready: bool
@@ -69,7 +69,7 @@ class QuorumAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeAnswer(msgspec.Struct, frozen=True):
-    """A contender as the database knows it. ``alive``: it has said so lately."""
+    """A participant as recorded in the database. ``alive`` means that it has sent a recent heartbeat."""
 
     node_id: str
     url: str
@@ -80,7 +80,7 @@ class NodeAnswer(msgspec.Struct, frozen=True):
 
 
 class ReadyAnswer(msgspec.Struct, frozen=True):
-    """Yes or no, and why not."""
+    """The result of a readiness check, with the reasons if it failed."""
 
     ready: bool
     node_id: str
@@ -88,7 +88,7 @@ class ReadyAnswer(msgspec.Struct, frozen=True):
 
 
 class FailoverRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Hand leadership over. ``force``: although a replica lags, or nobody is known to take over."""
+    """A manual failover request. ``force`` proceeds even if a replica lags or no other node is alive."""
 
     operator: OperatorName = ""
     reason: Reason = ""
@@ -96,7 +96,7 @@ class FailoverRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FailoverAnswer(msgspec.Struct, frozen=True):
-    """Who led, who leads, and how long it took from asking to the new epoch."""
+    """The result of a failover: the old and new leader, and the time from the request to the new epoch."""
 
     old_leader: str
     new_leader: str
@@ -106,7 +106,7 @@ class FailoverAnswer(msgspec.Struct, frozen=True):
 
 
 class Strategy(StrEnum):
-    """How to recover from a split brain; `release` ends what `manual-reconcile` began."""
+    """A split-brain recovery strategy. `release` lifts the hold that `manual-reconcile` sets."""
 
     PROMOTE_LEADER = "promote-leader"
     MANUAL_RECONCILE = "manual-reconcile"
@@ -114,7 +114,7 @@ class Strategy(StrEnum):
 
 
 class RecoverRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """End a split brain. ``force``: although none was detected."""
+    """A split-brain recovery request. ``force`` proceeds even if no split brain was detected."""
 
     strategy: Strategy
     operator: OperatorName = ""
@@ -123,7 +123,7 @@ class RecoverRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FindingAnswer(msgspec.Struct, frozen=True):
-    """One contradiction, and what shows it."""
+    """One inconsistency about the leader, with its evidence."""
 
     kind: str
     summary: str
@@ -131,7 +131,7 @@ class FindingAnswer(msgspec.Struct, frozen=True):
 
 
 class SplitBrainAnswer(msgspec.Struct, frozen=True):
-    """``unseen``: what could not be looked at; no findings there proves nothing."""
+    """The result of split-brain detection. ``unseen`` lists what could not be checked and may hide a problem."""
 
     detected: bool
     findings: list[FindingAnswer]
@@ -140,7 +140,7 @@ class SplitBrainAnswer(msgspec.Struct, frozen=True):
 
 
 class RecoverAnswer(msgspec.Struct, frozen=True):
-    """What was done, in order, and how it looked before."""
+    """The result of a recovery: the actions taken, in order, and the findings that preceded them."""
 
     strategy: str
     leader_id: str
@@ -150,13 +150,13 @@ class RecoverAnswer(msgspec.Struct, frozen=True):
 
 
 class ProbeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A value to write under the fence."""
+    """A value to write with fencing."""
 
     value: Annotated[str, Meta(max_length=65_536)]
 
 
 class ProbeAnswer(msgspec.Struct, frozen=True):
-    """What stands under a key."""
+    """The committed value of a probe key."""
 
     key: str
     value: str

@@ -1,4 +1,4 @@
-"""An ordered failover: whether it may be done, and doing it: resign, stand back, and see who takes over."""
+"""Manual failover: check the preconditions, resign, and wait for another node to take over."""
 
 import asyncio
 import contextlib
@@ -22,7 +22,10 @@ from plasmacloud.election.server.quorum import Health, Verdict
 from plasmacloud.election.server.service import ElectionService
 
 STAND_BACK_S = 2.0
-"""How long the old leader stands back, and the caller waits. After that it contends again: better it than nobody."""
+"""How long the old leader refrains from contending, and the caller waits for a successor.
+
+The old leader then contends again, so that the election is not left without a leader.
+"""
 
 _POLL_S = 0.005
 _QUERY_S = 1.0
@@ -32,30 +35,32 @@ log = get_logger("election")
 
 
 def refuse(verdict: Verdict, *, others: int, force: bool) -> Problem | None:
-    """Why leadership is better not handed over now; None: it may be. ``others``: participants that are alive.
+    """Return the reason to refuse a failover, or None. ``others`` is the number of other live participants.
 
-    Without a database nobody can take over, so no force helps against that.
+    ``force`` does not override a lost quorum, because no node can take over without the database.
     """
     if verdict.health is Health.LOST:
         return Problem(
-            QUORUM_LOST, "; ".join(verdict.reasons), hint="nobody could take over: repair the database first"
+            QUORUM_LOST, "; ".join(verdict.reasons), hint="no node could take over; repair the database first"
         )
     if force:
         return None
     if verdict.lag_critical:
-        return Problem(LAG_CRITICAL, "; ".join(verdict.reasons), hint="wait until it has caught up, or use force")
+        return Problem(LAG_CRITICAL, "; ".join(verdict.reasons), hint="wait for the replica to catch up, or use force")
     if others == 0:
-        return Problem(NO_CONTENDER, "no other node of this election is alive", hint="start one, or use force")
+        return Problem(NO_CONTENDER, "no other node of this election is alive", hint="start another node, or use force")
     return None
 
 
 async def fail_over(service: ElectionService, *, force: bool) -> FailoverAnswer:
-    """Hand leadership over and wait for the new epoch. Raises `Problem`."""
+    """Resign leadership and wait for another node's epoch. A refusal or timeout raises `Problem`."""
     before = service.leadership
     if not before.leads or before.epoch is None:
         raise not_leader(service)
     if service.watch.pause is not None:
-        raise Problem(ELECTIONS_HELD, f"held off by {service.watch.pause.operator}: nobody could take over")
+        raise Problem(
+            ELECTIONS_HELD, f"elections are held off by {service.watch.pause.operator}: no node could take over"
+        )
     if not force:
         await _until_somebody_waits(service)
     refusal = refuse(service.watch.judge.verdict, others=service.others_alive(), force=force)
@@ -64,7 +69,7 @@ async def fail_over(service: ElectionService, *, force: bool) -> FailoverAnswer:
     began_s = time.monotonic()
     service.watch.stands_back_until_s = began_s + STAND_BACK_S
     if not await service.candidate.resign(STAND_BACK_S):
-        raise Problem(NOT_LEADER, "leadership was lost before it could be given up", leader="", leader_url="")
+        raise Problem(NOT_LEADER, "leadership was lost before this node could resign", leader="", leader_url="")
     while time.monotonic() - began_s < STAND_BACK_S:
         found = await _newest(service)
         if found is not None and found[0] > before.epoch and found[1]:
@@ -73,17 +78,20 @@ async def fail_over(service: ElectionService, *, force: bool) -> FailoverAnswer:
         await asyncio.sleep(_POLL_S)
     raise Problem(
         UNFINISHED,
-        f"{before.node_id} gave leadership up, and nobody took it within {STAND_BACK_S:g} s",
-        hint=f"{before.node_id} contends again; see plasma ha status",
+        f"{before.node_id} resigned, but no node took over within {STAND_BACK_S:g} s",
+        hint=f"{before.node_id} is contending again; see plasma ha status",
         outcome=ProblemOutcome.UNKNOWN,
     )
 
 
 async def _until_somebody_waits(service: ElectionService) -> None:
-    """Who has just handed leadership over stands back. With nobody else there, leading on until then costs nothing."""
+    """Wait briefly until another live node is contending.
+
+    A node that has just handed over leadership does not contend for a moment, and resigning then would leave no leader.
+    """
     if service.others_waiting() or not service.others_alive():
         return
-    log.info("failover waits until another node contends")
+    log.info("failover is waiting for another node to contend")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(STAND_BACK_S + 4 * service.config.monitor_interval_s):
             while service.others_alive() and not service.others_waiting():
@@ -91,7 +99,7 @@ async def _until_somebody_waits(service: ElectionService) -> None:
 
 
 def not_leader(service: ElectionService) -> Problem:
-    """The refusal that names the leader and says where to find it."""
+    """Return the not-leader error, with the leader's ID and URL if they are known."""
     leadership = service.leadership
     url = service.leader_url()
     if leadership.leader_id:
@@ -102,11 +110,11 @@ def not_leader(service: ElectionService) -> Problem:
             leader=leadership.leader_id,
             leader_url=url,
         )
-    return Problem(NOT_LEADER, "nobody is known to lead", leader="", leader_url="", hint="try again in a moment")
+    return Problem(NOT_LEADER, "no leader is known", leader="", leader_url="", hint="try again in a moment")
 
 
 async def _newest(service: ElectionService) -> tuple[Epoch, str] | None:
-    """The newest epoch and its holder; None: the database did not say."""
+    """Return the newest epoch and its holder, or None if the backend did not provide them."""
     election = service.config.election
     if not service.config.on_postgres:
         known = service.leadership

@@ -1,7 +1,7 @@
-"""Keys and values for end-to-end checks: what a client of the leader would live through, as an HTTP endpoint.
+"""A key-value endpoint for end-to-end checks, which shows what a client of the leader would experience.
 
-A write carries this server's epoch and is fenced by it in the same transaction. It ends in one of three ways:
-committed; certainly not executed; or unknown, when the server was asked to commit and did not say whether it did.
+A write is fenced by this server's epoch in the same transaction. It is either committed, certainly not executed, or has
+an unknown outcome because the commit was sent but not acknowledged.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ _NOBODYS_EPOCH = Epoch(0, 0)
 
 
 class ProbeValue(msgspec.Struct, frozen=True):
-    """What stands under a key. ``version`` counts its writes; ``epoch`` is that of the last one."""
+    """The value of a probe key. ``version`` counts its writes, and ``epoch`` is the epoch of the last write."""
 
     key: str
     value: str
@@ -43,27 +43,27 @@ class WriteNotExecuted(ElectionUnavailable):
 
 
 class WriteOutcomeUnknown(ElectionUnavailable):
-    """The commit was sent, and its answer never came."""
+    """The commit was sent but not acknowledged, so the write may or may not have happened."""
 
 
 class Probe(Protocol):
-    """The endpoint's work, in whatever store the election is held."""
+    """The backend-independent interface of the probe endpoint."""
 
     async def put(self, key: str, value: str, epoch: Epoch) -> ProbeValue:
-        """Write under the fence. Raises `StaleEpoch`, `WriteNotExecuted` or `WriteOutcomeUnknown`."""
+        """Write a key with fencing. Raises `StaleEpoch`, `WriteNotExecuted` or `WriteOutcomeUnknown` on failure."""
         ...
 
     async def get(self, key: str) -> ProbeValue | None:
-        """What is committed under the key. Raises `WriteNotExecuted` when the store cannot say."""
+        """Return the key's committed value. Raises `WriteNotExecuted` if the backend is unavailable."""
         ...
 
     async def warm_up(self) -> None:
-        """Be ready for the first write of a leadership. To be called now and then; raises what the store raises."""
+        """Prepare for a new leader's first write. Call this periodically; backend errors propagate."""
         ...
 
 
 class PostgresProbe:
-    """A row of ``ha_probe`` for each key."""
+    """A `Probe` that stores each key as a row of ``ha_probe``."""
 
     def __init__(self, database: Database, election: str) -> None:
         self._database = database
@@ -71,7 +71,6 @@ class PostgresProbe:
         self._warm_pid = 0
 
     async def put(self, key: str, value: str, epoch: Epoch) -> ProbeValue:
-        """See `Probe.put`."""
         committing = False
 
         async def work(connection: Any) -> int:
@@ -93,7 +92,6 @@ class PostgresProbe:
         return ProbeValue(key, value, str(epoch), version)
 
     async def get(self, key: str) -> ProbeValue | None:
-        """See `Probe.get`."""
 
         async def work(connection: Any) -> Any:
             row = await connection.fetchrow(_GET, key)
@@ -105,14 +103,13 @@ class PostgresProbe:
         except Exception as error:
             raise WriteNotExecuted(str(error) or type(error).__name__) from error
         if stale:
-            raise WriteNotExecuted("the server is a standby: what it says may be old")
+            raise WriteNotExecuted("the server is a standby: its data may be stale")
         if row is None:
             return None
         return ProbeValue(row["key"], row["value"], str(Epoch(row["timeline"], row["epoch"])), row["version"])
 
     async def warm_up(self) -> None:
-        """Keep one session open, with the statements of `put` parsed: a new leader's first write then waits for neither
-        a handshake nor a parser."""
+        """Keep one session open with the statements of `put` prepared, so that a new leader's first write is fast."""
 
         async def work(connection: Any) -> None:
             if connection.get_server_pid() == self._warm_pid:
@@ -133,6 +130,6 @@ class PostgresProbe:
 
 
 def _refused_to_commit(error: BaseException) -> bool:
-    """Whether the server said, in answer to the commit, that it rolled back: constraints, conflicts, limits."""
+    """Return whether the server answered the commit with a definite rollback (constraint, conflict or limit)."""
     state = getattr(error, "sqlstate", None)
     return state is not None and state[:2] in ("23", "25", "40", "44")

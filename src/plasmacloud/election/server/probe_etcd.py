@@ -1,4 +1,4 @@
-"""The probe's keys and values in etcd or ChainFire: the fence is one comparison more in the transaction that writes."""
+"""The probe endpoint on etcd or ChainFire, where fencing is one more comparison in the write transaction."""
 
 import msgspec
 
@@ -16,14 +16,13 @@ class _Stored(msgspec.Struct, frozen=True):
 
 
 class EtcdProbe:
-    """A key of the store for each key. See `plasmacloud.election.server.probe.Probe`."""
+    """A `plasmacloud.election.server.probe.Probe` that stores each probe key as a key in etcd or ChainFire."""
 
     def __init__(self, backend: str, election: str) -> None:
         self._client = Client(backend.removeprefix("etcd://").rstrip("/").split(","), timeout=WRITE_TIMEOUT_S)
         self._election = election
 
     async def put(self, key: str, value: str, epoch: Epoch) -> ProbeValue:
-        """See `Probe.put`."""
         name = self._name(key)
         data = msgspec.json.encode(_Stored(value, str(epoch)))
         newest = epoch_name(self._election)
@@ -42,7 +41,6 @@ class EtcdProbe:
         return ProbeValue(key, value, str(epoch), found.kvs[0].version)
 
     async def get(self, key: str) -> ProbeValue | None:
-        """See `Probe.get`."""
         try:
             found = await self._client.get(self._name(key))
         except ClientError as error:
@@ -53,7 +51,7 @@ class EtcdProbe:
         return ProbeValue(key, stored.value, stored.epoch, found.kvs[0].version)
 
     async def warm_up(self) -> None:
-        """See `Probe.warm_up`: a read opens the connection."""
+        """Open the connection by reading a key."""
         await self.get("")
 
     def _name(self, key: str) -> str:

@@ -1,8 +1,8 @@
-"""One election server as a process: contend, serve, and leave in good order.
+"""The election server process: startup, serving and graceful shutdown.
 
-Leaving in good order (SIGTERM, SIGINT, and SIGHUP when the terminal goes) means: resign first, so that another node
-leads within milliseconds; then finish the requests under way, the hooks and the audit; exit with 0. Each step is
-bounded. A second signal exits at once (`base.signals`): the database frees the lock of a session whose client is gone.
+On SIGTERM, SIGINT or SIGHUP the server first resigns, so that another node takes over within milliseconds. It then
+finishes pending requests, hooks and audit entries, each with a time limit, and exits with 0. A second signal exits
+immediately (`base.signals`); the database releases the lock when the connection closes.
 """
 
 import asyncio
@@ -28,10 +28,10 @@ log = get_logger("election")
 def run(
     config: ServerConfig, identities: Callable[[], Client] | None = None, *, max_stale_s: float = MAX_STALE_S
 ) -> None:
-    """Serve until a signal says stop. Blocks. Raises `ConfigError`, and `ElectionRefused` when the store says no.
+    """Run the server until a signal stops it. Raises `ConfigError`, or `ElectionRefused` for a permanent backend error.
 
-    ``identities``: makes a client of the store where they are, which the election never waits for. They are good for
-    ``max_stale_s`` without it.
+    ``identities`` creates a client of the store that holds the IAM data. The election never waits for that store, and
+    cached identities stay valid for ``max_stale_s`` while it is unreachable.
     """
     assert config.identified == (identities is not None)
     sock = bind(config.listen)
@@ -76,7 +76,7 @@ async def _serve(config: ServerConfig, sock: socket.socket, verifier: Verifier |
         await service.close()
         await serving
         if contending.done():
-            contending.result()  # raises what ended the election
+            contending.result()  # re-raise the error that ended the election
     finally:
         for task in (serving, contending, stopping):
             task.cancel()
@@ -88,4 +88,4 @@ async def _resign(service: ElectionService) -> None:
     try:
         await service.resign()
     except TimeoutError:
-        log.warning("resigning took too long; the server frees the lock with the session", limit_s=RESIGN_S)
+        log.warning("resignation timed out; the backend releases the lock when the session ends", limit_s=RESIGN_S)

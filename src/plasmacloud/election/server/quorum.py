@@ -1,22 +1,21 @@
-"""Whether the database can be trusted with a write: a pure judge of what probes saw.
+"""Quorum health: a pure evaluation of probe results that says whether the database can safely accept writes.
 
-A leader is worth what its database is worth. `Judge` is told what each probe saw and what time it is, and says one of
+`Judge` receives each probe result and the current time, and reports one of three states:
 
-* **healthy**: a real write was just committed, and every promise about replicas is kept;
-* **degraded**: writes are committed, but something is weaker than it should be: a replica lags, one is not streaming, a
-  probe did not answer in time;
-* **lost**: a write would not be committed, or not with as many synchronous replicas as were asked for.
+- **healthy**: a real write was just committed, and all replica requirements are met.
+- **degraded**: writes are committed, but a replica lags or is not streaming, or a probe timed out.
+- **lost**: a write would not be committed, or not with the required number of synchronous replicas.
 
-The rules, and why they cannot say ``healthy`` by mistake:
+These rules prevent a false ``healthy``:
 
-1. ``healthy`` needs a probe that was *sent* less than ``lost_after_s`` ago and came back with a committed write.
-   Counting from when it was sent, as the leader does with its keepalives, the judge never believes in something older.
-2. An answer that proves that writing is impossible (nobody listens, the server recovers or is read-only) is ``lost`` at
-   once. Silence proves nothing: it is ``degraded`` first, and ``lost`` when the last good probe is too old. `tick` says
-   so without any answer, so that a probe that hangs for ever cannot hold up the verdict.
-3. One good probe is enough to come back: it is a fact, not a guess.
+1. ``healthy`` requires a probe that was *sent* less than ``lost_after_s`` ago and committed its write. Measuring from
+   the send time, as the leader does for keepalives, means that older information is never trusted.
+2. A response that proves writes impossible (connection refused, server in recovery or read-only) means ``lost``
+   immediately. A timeout proves nothing: it means ``degraded`` first, and ``lost`` once the last successful probe is
+   too old. `tick` reports this without any response, so a hung probe cannot delay the verdict.
+3. One successful probe is enough to recover, because it proves that writes work.
 
-Time is seconds of a monotonic clock, given as an argument; nothing here reads a clock.
+All times are seconds of a monotonic clock and are passed as arguments; this module never reads a clock.
 """
 
 from enum import StrEnum
@@ -25,7 +24,7 @@ import msgspec
 
 
 class Health(StrEnum):
-    """The verdict."""
+    """The health of the quorum."""
 
     HEALTHY = "healthy"
     DEGRADED = "degraded"
@@ -33,7 +32,7 @@ class Health(StrEnum):
 
 
 class Replica(msgspec.Struct, frozen=True):
-    """One row of ``pg_stat_replication``. Lags are of replay; None: the database does not say."""
+    """One row of ``pg_stat_replication``. The lags are replay lags, or None if the database does not report them."""
 
     name: str
     state: str
@@ -43,17 +42,17 @@ class Replica(msgspec.Struct, frozen=True):
 
     @property
     def synchronous(self) -> bool:
-        """Whether commits wait, or may wait, for this one, and it is there to answer."""
+        """Whether this replica is streaming and commits wait, or may wait, for it."""
         return self.state == "streaming" and self.sync_state in ("sync", "quorum")
 
 
 class Observation(msgspec.Struct, frozen=True):
-    """What one probe saw. ``sent_s``: when it was sent, on the judge's clock.
+    """The result of one probe, sent at time ``sent_s``.
 
-    ``refusal``: why no write is possible, in words, when the answer proves it. ``silence``: why there is no answer. At
-    most one of them is set; with neither, a write was committed in ``write_ms``. ``read``: the replicas were read, even
-    if the write then got no answer. ``certain_replicas``: how many have every commit, where that is known: of
-    two that may confirm it (``ANY 1 (a, b)``) only one does.
+    ``refusal`` is set if the response proves that writes are impossible, and ``silence`` if there was no response. At
+    most one of them is set; if neither is, a write was committed in ``write_ms``. ``read`` means that the replicas were
+    read, even if the write then timed out. ``certain_replicas`` is the number of replicas guaranteed to have every
+    commit, if known: with ``ANY 1 (a, b)`` it is one, not two.
     """
 
     sent_s: float
@@ -69,7 +68,7 @@ class Observation(msgspec.Struct, frozen=True):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """What was asked for. ``max_lag_bytes`` 0: any lag will do."""
+    """The requirements for a healthy quorum. A ``max_lag_bytes`` of 0 allows any lag."""
 
     min_sync_replicas: int = 0
     max_lag_bytes: int = 0
@@ -82,7 +81,7 @@ class Limits(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """What is known now, and why. ``reasons`` is empty exactly when the quorum is healthy."""
+    """The current quorum health and its reasons. ``reasons`` is empty if and only if the quorum is healthy."""
 
     health: Health
     write_ready: bool
@@ -99,18 +98,18 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 class Change(msgspec.Struct, frozen=True):
-    """The health became another."""
+    """A transition from one quorum health to another."""
 
     before: Health
     after: Health
     reason: str
 
 
-_NEVER_SEEN = Verdict(Health.LOST, write_ready=False, read_ready=False, reasons=("not looked yet",))
+_NEVER_SEEN = Verdict(Health.LOST, write_ready=False, read_ready=False, reasons=("not probed yet",))
 
 
 class Judge:
-    """Holds the last verdict. Feed it every probe with `observe`, and the time with `tick`."""
+    """The quorum health evaluator. Pass it every probe result with `observe`, and the time with `tick`."""
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
@@ -119,7 +118,7 @@ class Judge:
         self._good: Observation | None = None
 
     def observe(self, seen: Observation, now_s: float) -> Change | None:
-        """Take in what a probe saw. Returns the change of health, if there is one."""
+        """Process a probe result and return the resulting health transition, if any."""
         assert seen.sent_s <= now_s, (seen.sent_s, now_s)
         assert not (seen.refusal and seen.silence), seen
         if seen.refusal:
@@ -133,13 +132,13 @@ class Judge:
         return self._become(self._judged(now_s))
 
     def tick(self, now_s: float) -> Change | None:
-        """Time has passed and no probe came back: too long since the last good one is a verdict, too."""
+        """Advance time without a probe result. The quorum is lost once the last successful probe is too old."""
         if self._good_sent_s is None or now_s < self._good_sent_s + self.limits.lost_after_s:
             return None
         return self._become(self._in_silence("no answer", now_s))
 
     def expires_s(self) -> float | None:
-        """When `tick` has something to say, if no good probe comes before; None: it has nothing to take back."""
+        """Return the time at which the last successful probe expires, or None if there is none."""
         return None if self._good_sent_s is None else self._good_sent_s + self.limits.lost_after_s
 
     def _become(self, verdict: Verdict) -> Change | None:
@@ -154,23 +153,27 @@ class Judge:
         age_s = now_s - self._good_sent_s
         if now_s >= self._good_sent_s + self.limits.lost_after_s:
             self._good_sent_s = self._good = None
-            return _lost(f"{why}; the last good probe was sent {age_s:.1f} s ago", readable=False)
+            return _lost(f"{why}; the last successful probe was sent {age_s:.1f} s ago", readable=False)
         last = self._judged(now_s)
         if last.health is Health.LOST:
             return last
         return msgspec.structs.replace(last, health=Health.DEGRADED, reasons=(why, *last.reasons))
 
     def _missing_replicas(self, seen: Observation) -> Verdict | None:
-        """Too few synchronous replicas: what is committed now may be lost with this one server."""
+        """Return a ``lost`` verdict if there are too few synchronous replicas, as commits could vanish with the
+        primary.
+        """
         wanted, sync = self.limits.min_sync_replicas, _count_sync(seen)
         if wanted and seen.replicas_hidden:
-            return _lost("this user may not see replication: GRANT pg_monitor to it", readable=True, seen=seen)
+            return _lost(
+                "the database role cannot read replication status: GRANT pg_monitor to it", readable=True, seen=seen
+            )
         if sync < wanted:
-            return _lost(f"{sync} synchronous replicas of the {wanted} that are required", readable=True, seen=seen)
+            return _lost(f"{sync} of {wanted} required synchronous replicas are streaming", readable=True, seen=seen)
         return None
 
     def _judged(self, now_s: float) -> Verdict:
-        """The verdict on the last good probe."""
+        """Return the verdict for the last successful probe."""
         seen, limits = self._good, self.limits
         assert seen is not None
         assert self._good_sent_s is not None
@@ -186,9 +189,7 @@ class Judge:
             weak = []
         certain, wanted = seen.certain_replicas, limits.min_sync_replicas
         if certain is not None and certain < wanted:
-            weak.append(
-                f"commits wait for {certain} of the {wanted} replicas that are required: see synchronous_standby_names"
-            )
+            weak.append(f"commits wait for only {certain} of {wanted} required replicas: see synchronous_standby_names")
         late = [
             f"replica {r.name} is {r.lag_bytes} bytes behind, more than {limits.max_lag_bytes}"
             for r in seen.replicas

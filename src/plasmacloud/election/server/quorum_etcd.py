@@ -1,8 +1,8 @@
-"""Probes of etcd or ChainFire: a linearizable write and read of this server's own key, which only a quorum can do.
+"""Quorum probes for etcd or ChainFire: a linearizable write and read, which succeed only with a quorum.
 
-The replicas are the store's own affair: it acknowledges nothing that a majority has not on disk. So there are no
-synchronous replicas to count, and a store that answers is healthy. The row of a contender is a key with a JSON value
-and no lease: its age is judged by what changed between two looks, by this server's monotonic clock.
+The store acknowledges a write only when a majority has it on disk, so there are no synchronous replicas to count, and a
+store that responds is healthy. Each participant is a key with a JSON value and no lease. Its age is the time since this
+server last saw the key change, measured on this server's monotonic clock.
 """
 
 import asyncio
@@ -29,20 +29,20 @@ class _Row(msgspec.Struct, frozen=True):
 
 
 def contenders_prefix(election: str) -> str:
-    """Below this, each server has a key."""
+    """Return the prefix under which each server has its heartbeat key."""
     return f"{PREFIX}/{election}/contenders/"
 
 
 class EtcdWatch(QuorumWatch):
-    """See `QuorumWatch`."""
+    """A `QuorumWatch` for etcd or ChainFire."""
 
     def __init__(self, config: WatchConfig, **listeners: Any) -> None:
         super().__init__(config, **listeners)
         self._client: Client | None = None
-        self._changed: dict[str, tuple[int, float]] = {}  # node: revision of its row, and when that was first seen
+        self._changed: dict[str, tuple[int, float]] = {}  # node ID -> revision of its key, and when it was first seen
 
     async def observe(self, sent_s: float) -> Observation:
-        """One linearizable write."""
+        """Probe the store with one linearizable write."""
         try:
             async with asyncio.timeout(self.config.timeout_s):
                 client = self._open()
@@ -56,7 +56,7 @@ class EtcdWatch(QuorumWatch):
         return Observation(sent_s, readable=True, write_ms=write_ms, read=True)
 
     async def note_down(self) -> None:
-        """Hear of the others. Transitions have no place in the store; the log has them."""
+        """Read the other participants. Transitions are only logged, because this backend does not store them."""
         self._unwritten.clear()
         try:
             async with asyncio.timeout(self.config.timeout_s):
@@ -75,10 +75,10 @@ class EtcdWatch(QuorumWatch):
         self.participants = tuple(rows)
 
     async def deregister(self) -> None:
-        """Write into this server's key that it has left, if that can be done quickly."""
+        """Mark this server as stopped in its key, on a best-effort basis."""
         with contextlib.suppress(Exception):
             async with asyncio.timeout(self.config.timeout_s):
-                if self.presence.twin is None:  # else the key is the other one's, too, which stays
+                if self.presence.twin is None:  # otherwise a running server with the same ID shares the key
                     await self._beat(self._open(), STOPPED)
                 await self._open().close()
 

@@ -1,9 +1,9 @@
-"""Probes of PostgreSQL: one session of their own, one probe at a time, a deadline on each.
+"""Quorum probes for PostgreSQL, run one at a time on a dedicated session, each with a deadline.
 
-A probe reads what the server says of itself and its replicas, and then commits a real write, this server's own row
-among the participants. A write that needs a synchronous replica that is gone waits for ever, beyond the death of its
-client. So a probe that is late is abandoned together with its session: the socket is closed without waiting for
-anything, and the next session ends the backend that was left behind, so that there is never more than one.
+A probe reads the state of the server and its replicas, and then commits a real write: this server's heartbeat row. A
+write that needs a missing synchronous replica waits forever, even after its client has died. A late probe is therefore
+abandoned with its session. The socket is closed without waiting, and the next session terminates the orphaned backend
+process, so there is never more than one.
 """
 
 import asyncio
@@ -49,8 +49,11 @@ FROM pg_stat_replication
 WHERE state IS DISTINCT FROM 'backup' AND application_name IS DISTINCT FROM 'pg_basebackup'
 ORDER BY 1
 """
-"""All that the server sends its log to. No ``replica``, and not to be promoted: a logical subscriber, and an archive
-such as ``pg_receivewal``, which replays nothing. Either may be what a commit waits for."""
+"""SQL that lists all receivers of the server's WAL.
+
+``replica`` is false for receivers that cannot be promoted: logical subscribers, and archivers such as ``pg_receivewal``
+that replay nothing. A commit may nevertheless wait for them.
+"""
 _HOW_MANY = re.compile(r"\s*(?:FIRST\s+|ANY\s+)?(\d+)\s*\(", re.IGNORECASE)
 _END_SQL = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = $1 AND backend_start = $2"
 _RECORD_SQL = """
@@ -62,16 +65,16 @@ log = get_logger("election")
 
 
 class PostgresWatch(QuorumWatch):
-    """See `QuorumWatch`."""
+    """A `QuorumWatch` for PostgreSQL."""
 
     def __init__(self, config: WatchConfig, **listeners: Any) -> None:
         super().__init__(config, **listeners)
         self._connection: Any = None
-        self._backend: tuple[int, datetime] | None = None  # PID and start of the connection's server process
-        self._abandoned: tuple[int, datetime] | None = None  # the same, of a session that we left behind
+        self._backend: tuple[int, datetime] | None = None  # PID and start time of the session's server process
+        self._abandoned: tuple[int, datetime] | None = None  # the same for an abandoned session
 
     async def observe(self, sent_s: float) -> Observation:
-        """What the server says now. A session that broke since the last probe proves nothing: the next one counts."""
+        """Probe the server. If the session broke since the last probe, retry once on a new one."""
         if self._connection is not None:
             seen = await self._look(sent_s)
             if seen is not None:
@@ -80,7 +83,7 @@ class PostgresWatch(QuorumWatch):
         return seen or self._refused(sent_s, "the session was ended by the server")
 
     async def _look(self, sent_s: float) -> Observation | None:
-        """One attempt; None: the session broke."""
+        """Make one probe attempt. Return None if the session broke."""
         import asyncpg
 
         replicas: tuple[Replica, ...] | None = None
@@ -92,7 +95,7 @@ class PostgresWatch(QuorumWatch):
             async with asyncio.timeout(config.timeout_s):
                 row = await self._connection.fetchrow(_READ_SQL)
                 if row["in_recovery"]:
-                    return self._refused(sent_s, "the server is a standby: it takes no writes", readable=True)
+                    return self._refused(sent_s, "the server is a standby and does not accept writes", readable=True)
                 if row["read_only"]:
                     return self._refused(
                         sent_s, "the server is read-only: default_transaction_read_only is on", readable=True
@@ -113,7 +116,7 @@ class PostgresWatch(QuorumWatch):
                 read=replicas is not None,
             )
         except NotPrimary:
-            return self._refused(sent_s, "the server is a standby: it takes no writes", readable=True)
+            return self._refused(sent_s, "the server is a standby and does not accept writes", readable=True)
         except NoAnswer as error:
             return Observation(sent_s, silence=str(error))
         except ElectionError as error:
@@ -144,7 +147,7 @@ class PostgresWatch(QuorumWatch):
         )
 
     async def _read_replicas(self) -> tuple[tuple[Replica, ...], bool, int]:
-        """The replicas, whether this user may not see what they are, and how many of them have every commit."""
+        """Return the replicas, whether their status is hidden from this role, and how many have every commit."""
         rows = await self._connection.fetch(_REPLICAS_SQL)
         replicas = tuple(Replica(*list(row.values())[:5]) for row in rows if row["replica"])
         others = tuple(Replica(*list(row.values())[:5]) for row in rows if not row["replica"])
@@ -152,9 +155,9 @@ class PostgresWatch(QuorumWatch):
         return replicas, any(row["hidden"] for row in rows), certain
 
     async def deregister(self) -> None:
-        """Write into this server's row that it has left, if that can be done quickly."""
+        """Mark this server as stopped in its row, on a best-effort basis."""
         if self.presence.twin is not None:
-            return  # the row is the other one's, too, which stays
+            return  # a running server with the same ID shares the row
         with contextlib.suppress(Exception):
             async with asyncio.timeout(self.config.timeout_s):
                 await self._connect()
@@ -162,7 +165,6 @@ class PostgresWatch(QuorumWatch):
                 await self._connection.close()
 
     def close(self) -> None:
-        """Close the session without waiting for anything."""
         self._abandon()
 
     def _refused(self, sent_s: float, why: str, *, readable: bool = False) -> Observation:
@@ -195,7 +197,7 @@ class PostgresWatch(QuorumWatch):
             await ensure_participant_schema(connection)
 
     def _abandon(self) -> None:
-        """Close the session without waiting for anything, and remember the backend that may stay behind."""
+        """Close the session without waiting, and remember its backend process, which may be left running."""
         if self._connection is None:
             return
         self._connection.terminate()
@@ -213,7 +215,7 @@ class PostgresWatch(QuorumWatch):
         own.wrote(before, joined=row["own"])
 
     async def note_down(self) -> None:
-        """What is only worth doing while writes are taken: hear of the others, and write down what happened."""
+        """Read the participants and the hold, and write the pending transitions."""
         if self._connection is None:
             return
         try:
@@ -233,15 +235,16 @@ class PostgresWatch(QuorumWatch):
                     )
                     if self._unwritten and self._unwritten[0] is each:
                         self._unwritten.popleft()
-        except Exception as error:  # noqa: BLE001 - the next probe judges what this was
+        except Exception as error:  # noqa: BLE001 - the next probe classifies the failure
             log.debug("quorum bookkeeping failed", why=_words(error))
             self._abandon()
 
 
 def count_certain(names: str, replicas: Sequence[Replica], others: Sequence[Replica]) -> int:
-    """How many replicas have what was committed, whichever of those that may confirm it have done so.
+    """Return how many replicas are guaranteed to have each commit, whichever standbys confirmed it.
 
-    ``names``: ``synchronous_standby_names``. ``others``: who may confirm a commit and is no replica.
+    ``names`` is ``synchronous_standby_names``. ``others`` are WAL receivers that can confirm a commit but are not
+    replicas.
     """
     ordered = sum(replica.synchronous and replica.sync_state == "sync" for replica in replicas)
     any_of = sum(replica.synchronous and replica.sync_state == "quorum" for replica in replicas)

@@ -1,7 +1,7 @@
-"""The loop around the quorum's `Judge`: probe, judge, tell; and tell the judge the time while a probe hangs.
+"""The quorum monitor loop: it runs probes, evaluates them and reports changes, even while a probe hangs.
 
-What a probe is depends on the store: `quorum_postgres`, `quorum_etcd`. Changes of health are logged at once and kept
-until the store takes them, if it has a place for them; the newest few hundred, while it does not.
+The probes are backend-specific (`quorum_postgres`, `quorum_etcd`). Health transitions are logged immediately. If the
+backend stores them, the newest few hundred are buffered until it accepts writes.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ log = get_logger("election")
 
 
 class QuorumTransition(msgspec.Struct, frozen=True):
-    """A change of health. ``at``: wall-clock UTC, evidence only."""
+    """A change of quorum health. ``at`` is an informational UTC timestamp."""
 
     at: datetime
     before: Health
@@ -34,7 +34,7 @@ class QuorumTransition(msgspec.Struct, frozen=True):
 
 
 class WatchConfig(msgspec.Struct, frozen=True):
-    """``advertise``: the URL that others find this server at. Times in seconds."""
+    """The settings of a quorum monitor. ``advertise`` is the URL at which others reach this server."""
 
     backend: str
     election: str
@@ -47,7 +47,10 @@ class WatchConfig(msgspec.Struct, frozen=True):
 
 
 class QuorumWatch:
-    """Probes a store until cancelled. ``leadership``: what this server's row is to say. ``on_probe``: for counters."""
+    """Base class of the quorum monitors, which probe a backend until cancelled.
+
+    ``leadership`` supplies the content of this server's heartbeat. ``on_probe`` and ``on_change`` are for metrics.
+    """
 
     def __init__(
         self,
@@ -75,17 +78,17 @@ class QuorumWatch:
 
     @property
     def unwritten(self) -> int:
-        """How many transitions wait for the database."""
+        """The number of transitions not yet written to the database."""
         return len(self._unwritten)
 
     def role(self) -> str:
-        """What this server's row says of it."""
+        """Return the role to report in this server's heartbeat."""
         role = self._leadership().role
         standing_back = role is Role.FOLLOWER and time.monotonic() < self.stands_back_until_s
         return STANDS_BACK if standing_back else role.value
 
     async def run(self) -> None:
-        """Probe every interval, until cancelled. Raises `DuplicateNode` when another server had this name before."""
+        """Probe at every interval until cancelled. Raises `DuplicateNode` if an older server has the same ID."""
         try:
             async with asyncio.TaskGroup() as group:
                 expiring = group.create_task(self._expire())
@@ -98,12 +101,12 @@ class QuorumWatch:
             self.close()
         assert self.presence.twin is not None
         raise DuplicateNode(
-            f"another server takes part in the election as {self.config.node_id!r}: {self.presence.twin.url}",
-            hint="every server needs an --id of its own",
+            f"another server has already joined the election as {self.config.node_id!r}: {self.presence.twin.url}",
+            hint="give each server a unique --id",
         )
 
     async def probe(self) -> None:
-        """One probe, judged. Raises nothing that the database does to it; takes its deadline at most."""
+        """Run and evaluate one probe. It ends within its deadline and does not raise on database errors."""
         sent_s = time.monotonic()
         seen = await self.observe(sent_s)
         now_s = time.monotonic()
@@ -122,17 +125,17 @@ class QuorumWatch:
         await self._looked.wait()
 
     async def observe(self, sent_s: float) -> Observation:
-        """One look at the store, and one write. Raises nothing, and ends within its deadlines."""
+        """Read the backend's state and make one write. Must not raise, and must end within its deadlines."""
         raise NotImplementedError
 
     async def note_down(self) -> None:
-        """What is only worth doing while writes are taken: hear of the others, and write down what happened."""
+        """Read the other participants and store pending transitions. Called only while the backend accepts writes."""
 
     async def deregister(self) -> None:
-        """Tell the others that this node has left, if that can be done quickly."""
+        """Tell the other participants that this node has left, on a best-effort basis."""
 
     def close(self) -> None:
-        """Drop what is open, without waiting for anything."""
+        """Close any open connections without waiting."""
 
     def _warn_of_twin(self) -> None:
         twin = self.presence.twin
@@ -141,7 +144,7 @@ class QuorumWatch:
             log.warning("another server has the same id", node=self.config.node_id, url=twin.url)
 
     async def _expire(self) -> None:
-        """Tell the judge the time, whatever the probe under way is doing."""
+        """Expire the last successful probe on time, independently of the probe in progress."""
         while True:
             due_s = self.judge.expires_s()
             now_s = time.monotonic()

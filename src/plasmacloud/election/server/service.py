@@ -1,6 +1,6 @@
-"""What an election server does, without HTTP: candidate, monitor, audit, hooks and probe, put together.
+"""The core of an election server without HTTP: candidate, quorum monitor, audit log, hooks and probe.
 
-The elector decides who leads. Everything here watches it, tells others, or asks it to step back.
+Only the elector decides who leads. The other parts observe it, publish its state, or ask it to resign.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ _ALIVE_INTERVALS = 5
 
 
 class ElectionService:
-    """One node. `run` until cancelled, or until the election refuses to go on; then `close`."""
+    """One election node. Call `run`, which continues until cancelled or a permanent error, and then `close`."""
 
     def __init__(self, config: ServerConfig) -> None:
         self.config = config
@@ -67,13 +67,13 @@ class ElectionService:
 
     @property
     def leadership(self) -> Leadership:
-        """As of now."""
+        """The node's current view of the election."""
         return self.candidate.leadership
 
     async def run(self) -> None:
-        """Contend and watch.
+        """Run the candidate and the quorum monitor.
 
-        Raises `ElectionRefused` when the store can never be used as it is configured, or another server has this name.
+        Raises `ElectionRefused` if the backend is misconfigured or another server has the same node ID.
         """
         contending = asyncio.create_task(self.candidate.run())  # first, so that the first row does not say ``stopped``
         watching = asyncio.create_task(self.watch.run())
@@ -90,35 +90,35 @@ class ElectionService:
             await asyncio.gather(watching, contending, warming, return_exceptions=True)
 
     async def _stay_warm(self) -> None:
-        """What the first write of a leadership would have to wait for is done ahead."""
+        """Keep the probe warmed up, so that a new leader's first write is fast."""
         while True:
-            with contextlib.suppress(Exception):  # who cannot be ready now, is told so by the write itself
+            with contextlib.suppress(Exception):  # a real write reports the failure itself
                 await self.probe.warm_up()
             await asyncio.sleep(_WARM_S)
 
     async def resign(self) -> None:
-        """Leave the election: give leadership up if we have it. Bounded."""
+        """Leave the election, resigning if this node is the leader. Times out after `RESIGN_S`."""
         async with asyncio.timeout(RESIGN_S):
             await self.candidate.stop()
 
     async def close(self) -> None:
-        """Finish what goes on beside: hooks, audit, sessions. Bounded."""
+        """Deregister, finish hooks and audit entries, and close the sessions. Each step has a time limit."""
         await self.watch.deregister()
         await self.hooks.close()
         await self.audit.close()
         await self.database.close()
 
     def is_alive(self, contender: Participant) -> bool:
-        """Whether it has written its row lately."""
+        """Return whether a participant has sent a recent heartbeat."""
         return contender.alive(self._lately_s)
 
     def others_waiting(self) -> int:
-        """How many other nodes would take leadership now."""
+        """Return the number of other nodes that would take over now."""
         own = self.config.node_id
         return sum(c.waits(self._lately_s) for c in self.watch.participants if c.node_id != own)
 
     def others_alive(self) -> int:
-        """How many other nodes take part."""
+        """Return the number of other live nodes."""
         return sum(self.is_alive(c) for c in self.watch.participants if c.node_id != self.config.node_id)
 
     @property
@@ -126,12 +126,12 @@ class ElectionService:
         return max(2.0, _ALIVE_INTERVALS * self.config.monitor_interval_s)
 
     def leader_url(self) -> str:
-        """Where the leader listens, if that is known; else empty."""
+        """Return the leader's URL, or an empty string if it is unknown."""
         wanted = self.leadership.leader_id
         return next((c.url for c in self.watch.participants if wanted and c.node_id == wanted), "")
 
     def metrics_text(self) -> bytes:
-        """For Prometheus."""
+        """Return the metrics in the Prometheus text format."""
         leadership = self.leadership
         left_s = max(0.0, leadership.valid_until - time.monotonic()) if leadership.leads else 0.0
         return self.metrics.render(
@@ -174,14 +174,14 @@ class ElectionService:
 
 
 def make_probe(config: ServerConfig, database: Database) -> Probe:
-    """The probe for the backend."""
+    """Create the probe for the configured backend."""
     if config.on_postgres:
         return PostgresProbe(database, config.election)
     return EtcdProbe(config.backend, config.election)
 
 
 def public_url(url: str) -> str:
-    """A backend's URL as anybody may see it: without password and without parameters."""
+    """Return a backend URL without its password and parameters, which makes it safe to display."""
     parts = urlsplit(url)
     user, at, hosts = parts.netloc.rpartition("@")
     return urlunsplit((parts.scheme, f"{user.partition(':')[0]}{at}{hosts}", parts.path, "", ""))

@@ -1,11 +1,11 @@
-"""Contradictions about who leads: a pure judge of what was seen everywhere, and the looking.
+"""Split-brain detection as a pure function of what the servers and database hosts report.
 
-Who leads is written in three places: the servers say it of themselves, the election's row says it, and the lock's
-table shows whose session holds the lock. Behind them is the database itself, of which there may be two. Where all
-agree, there is one leader. `judge` names every pair that does not agree, with the evidence.
+Three sources name the leader: each server's own claim, the election's row, and the session that holds the lock in
+``pg_locks``. There may also be two primary databases. If all sources agree, there is one leader. `judge` reports each
+pair that disagrees, with evidence.
 
-A takeover makes them disagree for some milliseconds. So what is found is looked at again a moment later, and only what
-is still there counts.
+The sources disagree for a few milliseconds during a normal takeover, so a finding counts only if a second check a
+moment later still shows it.
 """
 
 import msgspec
@@ -17,7 +17,7 @@ Evidence = dict[str, str | int | bool | None]
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """What one server says of itself. ``instance``: which run of it; empty when it does not say."""
+    """The status that one server reports. ``instance`` identifies its process, or is empty if not reported."""
 
     node_id: str
     url: str
@@ -27,10 +27,10 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class HostView(msgspec.Struct, frozen=True, kw_only=True):
-    """What one database host says. ``problem``: why it says nothing.
+    """The election state on one database host. ``problem`` is set if the host could not be read.
 
-    ``lock_pid`` is the session that the election's row names, ``locked_by`` the one that holds the lock, and
-    ``locked_as`` what that session calls itself.
+    ``lock_pid`` is the session named in the election's row, ``locked_by`` is the session that holds the lock, and
+    ``locked_as`` is that session's ``application_name``.
     """
 
     host: str
@@ -47,7 +47,7 @@ class HostView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Sight(msgspec.Struct, frozen=True):
-    """Everything that was seen at about the same time. ``unseen``: what could not be looked at, and why."""
+    """A snapshot of all servers and database hosts. ``unseen`` lists what could not be checked, with the reasons."""
 
     election: str
     claims: tuple[Claim, ...]
@@ -56,12 +56,12 @@ class Sight(msgspec.Struct, frozen=True):
 
     @property
     def primaries(self) -> list[HostView]:
-        """Hosts that take writes, the one with the latest timeline first."""
+        """The writable hosts, latest timeline first."""
         return sorted((h for h in self.hosts if h.writable), key=lambda h: (-h.timeline, h.host))
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One contradiction. ``about``: what it is between; the same in two looks, it is the same finding."""
+    """One inconsistency. ``kind`` and ``about`` (the parties involved) identify it across snapshots."""
 
     kind: str
     about: str
@@ -70,7 +70,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 def judge(sight: Sight) -> list[Finding]:
-    """All contradictions in what was seen; none: there is one leader at most."""
+    """Return all inconsistencies in a snapshot. An empty list means that there is at most one leader."""
     return [
         *_duplicate_ids(sight),
         *_two_leaders(sight),
@@ -82,18 +82,18 @@ def judge(sight: Sight) -> list[Finding]:
 
 
 def lasting(first: list[Finding], second: list[Finding]) -> list[Finding]:
-    """What was found both times, as it looked the second time."""
+    """Return the findings of the second snapshot that were also in the first."""
     before = {(finding.kind, finding.about) for finding in first}
     return [finding for finding in second if (finding.kind, finding.about) in before]
 
 
 def _duplicate_ids(sight: Sight) -> list[Finding]:
-    """Two runs under one name. They exclude each other as any two nodes do; but nobody can tell them apart."""
+    """Find servers that share a node ID. They still exclude each other, but cannot be told apart."""
     found = []
     for node_id in sorted({claim.node_id for claim in sight.claims}):
         runs = {claim.instance: claim.url for claim in sight.claims if claim.node_id == node_id and claim.instance}
         if len(runs) > 1:
-            text = f"{len(runs)} servers take part as {node_id}: give each an --id of its own"
+            text = f"{len(runs)} servers use the node ID {node_id}: give each a unique --id"
             evidence: Evidence = {url: f"instance {instance}" for instance, url in runs.items()}
             found.append(Finding("duplicate-id", node_id, text, evidence))
     return found
@@ -105,7 +105,7 @@ def _two_leaders(sight: Sight) -> list[Finding]:
         return []
     names = ", ".join(claim.node_id for claim in leaders)
     evidence: Evidence = {f"{claim.node_id} at {claim.url}": f"leads, epoch {claim.epoch}" for claim in leaders}
-    return [Finding("two-leaders", names, f"{names} say at the same time that they lead", evidence)]
+    return [Finding("two-leaders", names, f"{names} each claim to be the leader", evidence)]
 
 
 def _epochs_disagree(sight: Sight) -> list[Finding]:
@@ -114,7 +114,7 @@ def _epochs_disagree(sight: Sight) -> list[Finding]:
         for host in sight.primaries[:1] if claim.leads else []:
             if host.epoch is not None and claim.epoch != host.epoch:
                 evidence: Evidence = {claim.node_id: str(claim.epoch), host.host: str(host.epoch)}
-                text = f"{claim.node_id} leads with epoch {claim.epoch}, and the database is at {host.epoch}"
+                text = f"{claim.node_id} leads with epoch {claim.epoch}, but the database is at {host.epoch}"
                 found.append(Finding("epoch-disagreement", f"{claim.node_id}/{host.host}", text, evidence))
     for host in sight.primaries:
         if host.epoch is not None and host.newest_row != host.epoch.number:
@@ -125,7 +125,7 @@ def _epochs_disagree(sight: Sight) -> list[Finding]:
 
 
 def _lock_and_row(sight: Sight, host: HostView) -> list[Finding]:
-    """The election's row names a holder; the lock must be its. A holder that is just gone contradicts nothing."""
+    """Check that the holder in the election's row also holds the lock. A holder that has just died is no finding."""
     evidence: Evidence = {
         "host": host.host,
         "holder_id": host.holder_id,
@@ -134,15 +134,13 @@ def _lock_and_row(sight: Sight, host: HostView) -> list[Finding]:
         "locked_as": host.locked_as or None,
     }
     if host.locked_by and not is_candidate(host.locked_as):
-        text = (
-            f"on {host.host} the lock is held by {host.locked_as or 'a session without a name'}, which is no candidate"
-        )
+        text = f"on {host.host} the lock is held by {host.locked_as or 'an unnamed session'}, which is not a candidate"
         return [Finding("lock-held-by-stranger", host.host, text, evidence)]
     if not host.holder_id or (host.locked_by and host.locked_by == host.lock_pid):
         return []
     still_claims = any(claim.leads and claim.node_id == host.holder_id for claim in sight.claims)
     if host.locked_by or still_claims:
-        holds = f"{host.locked_as} does" if host.locked_by else "nobody does"
+        holds = f"{host.locked_as} does" if host.locked_by else "no session does"
         text = f"on {host.host} leadership_state names {host.holder_id}, which does not hold the lock: {holds}"
         return [Finding("holder-without-lock", f"{host.host}/{host.holder_id}", text, evidence)]
     return []
@@ -154,18 +152,18 @@ def _two_primaries(sight: Sight) -> list[Finding]:
         return []
     names = ", ".join(host.host for host in primaries)
     evidence: Evidence = {
-        host.host: f"takes writes, timeline {host.timeline}, system {host.system_id}" for host in primaries
+        host.host: f"accepts writes, timeline {host.timeline}, system {host.system_id}" for host in primaries
     }
-    return [Finding("two-primaries", names, f"{names} take writes, each for itself", evidence)]
+    return [Finding("two-primaries", names, f"{names} accept writes independently of each other", evidence)]
 
 
 def _fork(sight: Sight) -> list[Finding]:
-    """One cluster, and a primary that is not on its latest timeline: another host was promoted away from it."""
+    """Find primaries that are not on their cluster's latest timeline, which means that another host was promoted."""
     found = []
     for host in sight.primaries:
         for other in sight.hosts:
             if other.system_id == host.system_id and other.timeline > host.timeline and not other.problem:
                 evidence: Evidence = {host.host: host.timeline, other.host: other.timeline, "system": host.system_id}
-                text = f"{host.host} takes writes on timeline {host.timeline}, and {other.host} is on {other.timeline}"
+                text = f"{host.host} is writable on timeline {host.timeline}, but {other.host} is on {other.timeline}"
                 found.append(Finding("timeline-fork", f"{host.host}/{other.host}", text, evidence))
     return found

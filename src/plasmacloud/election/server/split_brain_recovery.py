@@ -1,13 +1,11 @@
-"""Ending a split brain: one stays, all others are fenced first and then cut off.
+"""Split-brain recovery: at most one node stays leader, and all others are fenced and then disconnected.
 
-``promote-leader`` keeps whom the latest database says leads: the holder of the newest epoch, if its session holds the
-lock. All other sessions of the election are ended. When there is no such holder, or another one claims the same epoch
-or a later one, the epoch is raised, so that every write guarded by an older one is refused from then on, and a new
-election follows.
+``promote-leader`` keeps the holder of the newest epoch on the primary with the latest timeline, if its session holds
+the lock, and terminates all other sessions of the election. If there is no such holder, or another node claims the same
+or a later epoch, the epoch is raised. That rejects all writes guarded by older epochs, and a new election follows.
 
-``manual-reconcile`` trusts nobody: on every database that takes writes the epoch is raised and elections are held off,
-in one transaction, until ``release``. Meanwhile no guarded write is accepted anywhere, and an operator can look at what
-differs.
+``manual-reconcile`` trusts no node. On every writable database it raises the epoch and suspends elections in one
+transaction, until ``release``. Meanwhile no guarded write is accepted anywhere, and an operator can compare the data.
 """
 
 import asyncio
@@ -47,7 +45,7 @@ log = get_logger("election")
 
 
 class PromotionPlan(msgspec.Struct, frozen=True):
-    """What `promote-leader` does. ``stays``: the node that keeps leading, or nobody; ``above``: raise beyond this."""
+    """The plan for `promote-leader`. ``stays`` remains leader; if it is empty, the epoch is raised past ``above``."""
 
     host: HostView
     stays: str
@@ -56,7 +54,7 @@ class PromotionPlan(msgspec.Struct, frozen=True):
 
 
 def plan_promotion(sight: Sight) -> PromotionPlan | None:
-    """Who stays; None: no database takes writes, so there is nothing to keep."""
+    """Decide which node remains leader. Return None if no database is writable."""
     if not sight.primaries:
         return None
     host = sight.primaries[0]
@@ -73,16 +71,16 @@ def plan_promotion(sight: Sight) -> PromotionPlan | None:
 async def recover(
     service: ElectionService, strategy: Strategy, *, operator: str, reason: str, force: bool
 ) -> RecoverAnswer:
-    """Carry a strategy out. Raises `Problem`."""
+    """Apply a recovery strategy. A refusal or failure raises `Problem`."""
     if strategy is Strategy.RELEASE:
         return await _release(service, operator)
     sight, findings = await look_around(service)
     if not findings and not force:
-        raise Problem(NOTHING_TO_RECOVER, "no split brain was detected", hint="use force to do it all the same")
+        raise Problem(NOTHING_TO_RECOVER, "no split brain was detected", hint="use force to recover anyway")
     if not sight.primaries:
-        raise Problem(BACKEND, "no database of this election takes writes", hint="; ".join(sight.unseen) or None)
+        raise Problem(BACKEND, "no database of this election accepts writes", hint="; ".join(sight.unseen) or None)
     if service.watch.pause is not None and strategy is Strategy.PROMOTE_LEADER:
-        raise Problem(ELECTIONS_HELD, f"held off by {service.watch.pause.operator}: nobody can lead before the release")
+        raise Problem(ELECTIONS_HELD, f"elections are held off by {service.watch.pause.operator}: release them first")
     log.warning("split brain recovery", strategy=strategy.value, operator=operator, findings=len(findings))
     if strategy is Strategy.MANUAL_RECONCILE:
         return await _pause_all(service, sight, findings, ElectionPause(operator, reason, ""))
@@ -91,8 +89,11 @@ async def recover(
 
 async def _promote(service: ElectionService, sight: Sight, findings: list[Finding], operator: str) -> RecoverAnswer:
     plan = plan_promotion(sight)
-    assert plan is not None, "there is a database that takes writes"
-    election, actions = service.config.election, [f"kept on {plan.host.host}: {plan.stays or 'nobody'}; {plan.why}"]
+    assert plan is not None, "recovery requires a writable database"
+    election, actions = (
+        service.config.election,
+        [f"leader kept on {plan.host.host}: {plan.stays or 'none'}; {plan.why}"],
+    )
 
     async def settle(connection: Any) -> None:
         spared = [plan.host.lock_pid] if plan.stays else []
@@ -113,7 +114,7 @@ async def _promote(service: ElectionService, sight: Sight, findings: list[Findin
 
 
 async def _fence_host(service: ElectionService, other: HostView, operator: str) -> list[str]:
-    """A second database that takes writes: fence what is guarded there; stopping it is the operator's."""
+    """Fence the guarded writes on a second writable database. The operator still has to stop it."""
     actions: list[str] = []
     election = service.config.election
 
@@ -124,7 +125,7 @@ async def _fence_host(service: ElectionService, other: HostView, operator: str) 
             actions.extend(await _end_sessions(connection, election, other.host, [], []))
 
     await _on_host(service, other.host, fence)
-    return [*actions, f"to do: {other.host} still takes writes: stop it, rewind it, and start it as a standby"]
+    return [*actions, f"to do: {other.host} still accepts writes: stop it, rewind it, and start it as a standby"]
 
 
 async def _pause_all(
@@ -150,7 +151,7 @@ async def _pause_all(
             newest = newest or str(epoch)
 
         await _on_host(service, host.host, fence)
-    actions.append("to do: compare what differs, then: plasma ha split-brain release")
+    actions.append("to do: compare the data, then run: plasma ha split-brain release")
     return RecoverAnswer(Strategy.MANUAL_RECONCILE.value, "", newest, actions, [to_answer(each) for each in findings])
 
 
@@ -177,7 +178,7 @@ async def _release(service: ElectionService, operator: str) -> RecoverAnswer:
 
 
 async def raise_by_operator(connection: Any, election: str, operator: str, why: str, *, above: int) -> Epoch:
-    """Commit an epoch that nobody holds, above ``above`` and all there were: every write guarded by one is refused."""
+    """Commit an unowned epoch above ``above`` and all earlier epochs, so that every guarded write is rejected."""
     async with connection.transaction(isolation="read_committed"):
         await connection.execute("LOCK TABLE leadership_state IN EXCLUSIVE MODE")
         row = await connection.fetchrow("SELECT epoch FROM leadership_state WHERE election = $1", election)
@@ -211,18 +212,17 @@ async def raise_by_operator(connection: Any, election: str, operator: str, why: 
 async def _end_sessions(
     connection: Any, election: str, host: str, spared_pids: list[int], spared_names: list[str]
 ) -> list[str]:
-    """End the candidates' sessions with this database, but for those that are spared.
+    """Terminate the candidates' sessions on this database, except the spared ones.
 
-    In the transaction that raises the epoch: whoever lost its session is back within milliseconds, and one that had
-    already been elected anew under the next epoch would be ended for nothing. What is guarded waits for that
-    transaction in any case.
+    Call this in the transaction that raises the epoch. Candidates reconnect within milliseconds, so a later call could
+    terminate a leader that was just elected under the next epoch. Guarded writes wait for that transaction anyway.
     """
     rows = await connection.fetch(_END_OTHERS, session_names(election), spared_pids, spared_names)
     return [f"ended session {row['pid']} of {row['application_name']} on {host}" for row in rows if row["ended"]]
 
 
 async def _on_host(service: ElectionService, host: str, work: Callable[[Any], Awaitable[None]]) -> None:
-    """Do something on one host, with a deadline. Raises `Problem`."""
+    """Run ``work`` on one database host with a deadline. Failures raise `Problem`."""
     from plasmacloud.postgres.sessions import SESSION_FAILURES
 
     url = dict(split_hosts(service.config.backend))[host]
@@ -244,7 +244,7 @@ async def _on_host(service: ElectionService, host: str, work: Callable[[Any], Aw
 
 
 async def _wait_for_leader(service: ElectionService) -> tuple[str, Epoch | None]:
-    """Who leads next; nobody, if that takes too long."""
+    """Wait for a leader and return its ID and epoch, or ``("", None)`` after a timeout."""
     deadline_s = time.monotonic() + NEW_LEADER_S
     while time.monotonic() < deadline_s:
         known = service.leadership

@@ -1,4 +1,4 @@
-"""The looking behind `split_brain`: every server that is known, and every database host, at the same time."""
+"""Data collection for `split_brain`: concurrent queries of all known servers and database hosts."""
 
 import asyncio
 from typing import Any
@@ -35,7 +35,7 @@ FROM leadership_state WHERE election = $1
 
 
 async def look_around(service: ElectionService) -> tuple[Sight, list[Finding]]:
-    """What is seen, and the contradictions that last. Raises `Problem` where the backend has no such thing."""
+    """Return a snapshot and its persistent findings. Raises `Problem` unless the backend is PostgreSQL."""
     sight = await look(service)
     first = judge(sight)
     if not first:
@@ -46,22 +46,24 @@ async def look_around(service: ElectionService) -> tuple[Sight, list[Finding]]:
 
 
 def answer_findings(sight: Sight, findings: list[Finding], service: ElectionService) -> SplitBrainAnswer:
-    """For the API."""
+    """Build the API response for a split-brain check."""
     pause = service.watch.pause
     held = f"by {pause.operator}: {pause.reason}" if pause else None
     return SplitBrainAnswer(bool(findings), [to_answer(each) for each in findings], list(sight.unseen), held)
 
 
 def to_answer(finding: Finding) -> FindingAnswer:
-    """For the API."""
+    """Convert a finding to its API form."""
     return FindingAnswer(finding.kind, finding.summary, finding.evidence)
 
 
 async def look(service: ElectionService) -> Sight:
-    """One look at everything; takes the longest of its deadlines at most."""
+    """Take one snapshot of all servers and hosts. The queries run concurrently, each with a deadline."""
     config = service.config
     if not config.on_postgres:
-        raise Problem(NOT_SUPPORTED, "the election is held in a replicated store, which has one leader by construction")
+        raise Problem(
+            NOT_SUPPORTED, "split-brain detection needs PostgreSQL; a replicated store has one leader by construction"
+        )
     urls = {c.url for c in service.watch.participants if c.node_id != config.node_id and service.is_alive(c)}
     urls |= set(config.peers)
     if service.watch.presence.twin is not None:
@@ -81,19 +83,19 @@ async def look(service: ElectionService) -> Sight:
 
 
 async def _ask(url: str, service: ElectionService) -> Claim | str:
-    """What a server says of itself, or why it says nothing."""
+    """Return a server's claim, or an error message if it cannot be queried."""
     try:
         target = parse_url(f"{url.rstrip('/')}/v1/ha/status")
         tls = client_tls(ca=service.config.client_ca) if target.secure else None
         said = (await fetch("GET", target, timeout_s=ASK_S, tls=tls)).json()
         if said["election"] != service.config.election:
-            return f"{url}: takes part in the election {said['election']!r}"
+            return f"{url}: belongs to the election {said['election']!r}"
         epoch = Epoch.parse(said["epoch"]) if said["epoch"] else None
         return Claim(str(said["node_id"]), url, said["role"] == "leader", epoch, str(said.get("instance", "")))
     except PlasmaError as error:
         return str(error)
     except (KeyError, TypeError) as error:
-        return f"{url}: is no election server ({error!r})"
+        return f"{url}: not an election server ({error!r})"
 
 
 async def _look_at(host: str, url: str, election: str) -> HostView:
