@@ -107,10 +107,10 @@ def test_what_is_wrong_is_named_and_the_rest_is_written(flare):
     flare.get("labels", tenant=tenant)
     good = {"__name__": "good"}
     for bad, said, count in (
-        ([(good, 4_102_444_800_000, 1)], b"ahead of this clock", "1"),
-        ([({"a": "b"}, 1, 1)], b"has no name", "1"),
+        ([(good, 4_102_444_800_000, 1)], b"in the future", "1"),
+        ([({"a": "b"}, 1, 1)], b"has no metric name", "1"),
         ([(good | {f"l{n}": "x" for n in range(99)}, 1, 1)], b"more than 64 labels", "1"),
-        ([({"__name__": "flood", "n": str(n)}, 1, 1) for n in range(9)], b"8 new ones of flood", "2"),
+        ([({"__name__": "flood", "n": str(n)}, 1, 1) for n in range(9)], b"8 new series of flood", "2"),
     ):
         status, body, headers = flare.write([(good, 1, 1), *bad], tenant=tenant)
         assert (status, said in body, headers["X-Prometheus-Remote-Write-Samples-Written"]) == (400, True, count)

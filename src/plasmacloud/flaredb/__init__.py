@@ -1,8 +1,8 @@
-"""FlareDB: time series in regions, each a Raft group.
+"""FlareDB: a time series database whose data is split into regions, each replicated by a Raft group.
 
-Samples are a set: of two with one series and time the larger stays, in whichever order they come. So any write may be
-repeated, and a query is the union of a tenant's regions. That is why retries, splits, merges, restores and a second
-cluster need no protocol of their own.
+Samples form a set: if two have the same series and timestamp, the larger value wins, whatever their order of arrival.
+Every write is therefore idempotent, and a query is the union of a tenant's regions. This is why retries, splits,
+merges, restores and a second cluster need no protocol of their own.
 
-The modules beside this file and `groups` work without the extra ``flaredb``.
+The top-level modules and `groups` work without the ``flaredb`` extra.
 """

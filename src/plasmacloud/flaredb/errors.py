@@ -1,38 +1,41 @@
-"""What a caller is told, as Prometheus' API has it."""
+"""FlareDB errors, with the status codes and error types of the Prometheus API."""
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 
 
 class MetricsError(PlasmaError):
-    """``status``: of HTTP; senders repeat what gets one of 500 or more. ``kind``: the ``errorType``."""
+    """Base class of FlareDB errors.
+
+    ``status`` is the HTTP status; senders retry if it is 500 or above. ``kind`` is the Prometheus ``errorType``.
+    """
 
     status, kind = 422, "execution"
 
 
 class BadData(MetricsError):
-    """The request is wrong."""
+    """The request is invalid."""
 
     status, kind = 400, "bad_data"
 
 
 class NoSuchTenant(MetricsError):
-    """Tenants are made by the operator."""
+    """The tenant does not exist. Only an operator can create tenants."""
 
     status, kind = 404, "not_found"
 
     def __init__(self, name: str) -> None:
-        super().__init__(f"there is no tenant {name!r}", hint="plasma flaredb tenant --help")
+        super().__init__(f"tenant {name!r} does not exist", hint="list the tenants with: plasma flaredb tenant list")
 
 
 class TooMuch(MetricsError):
-    """More samples than one answer may be made of."""
+    """The query exceeds the limit on the number of samples."""
 
     def __init__(self, most: int) -> None:
-        super().__init__(f"the query needs more than {most} samples: ask for fewer series or a shorter time")
+        super().__init__(f"the query needs more than {most} samples: select fewer series or a shorter time range")
 
 
 class RegionUnavailable(MetricsError):
-    """Not here, or not now. Asking again is safe."""
+    """A region or store is temporarily unable to serve the request. Retrying is safe."""
 
     status, kind = 503, "unavailable"
     exit_code = ExitCode.UNAVAILABLE

@@ -1,6 +1,6 @@
-"""A series is known by its key: for each label ``FD name FF value``, in the order of the names. Pure.
+"""Series keys. A key is the concatenation of ``0xFD name 0xFF value`` for each label, sorted by name.
 
-UTF-8 has neither byte, so keys are taken apart without being decoded.
+Neither byte occurs in UTF-8, so keys can be split without decoding them.
 """
 
 import json
@@ -19,7 +19,7 @@ _ESCAPED_NAME: Final = re.compile("U__((?:[^_]|__|_(?:10|0?[0-9a-f])?[0-9a-f]{1,
 
 
 class LabelMatcher(NamedTuple):
-    """``op``: ``=``, ``!=``, ``=~`` or ``!~``."""
+    """A label matcher. ``op`` is ``=``, ``!=``, ``=~`` or ``!~``."""
 
     name: str
     op: str
@@ -27,20 +27,20 @@ class LabelMatcher(NamedTuple):
 
 
 def make_key(labels: Mapping[str, str]) -> bytes:
-    """A label without a value is none."""
+    """Encode labels as a series key, omitting labels with an empty value."""
     return b"".join(
         [b"\xfd%b\xff%b" % (name.encode(), value.encode()) for name, value in sorted(labels.items()) if value]
     )
 
 
 def read_key(key: bytes) -> dict[str, str]:
-    """Raises `ValueError` if it is not UTF-8."""
+    """Decode a series key into labels. Invalid UTF-8 raises `ValueError`."""
     texts = map(bytes.decode, key.replace(b"\xff", b"\xfd").split(b"\xfd")[1:])
     return dict(zip(texts, texts, strict=True))
 
 
 def checked_key(sent: bytes) -> bytes:
-    """The key of labels that came in any order. Raises `BadData`."""
+    """Validate labels received in any order and return their canonical key, or raise `BadData`."""
     if len(sent) > MOST_KEY_BYTES or sent.count(b"\xfd") > MOST_LABELS:
         name = label_value(sent, NAME)[:100].decode(errors="replace")
         raise BadData(f"a series of {name} has more than {MOST_LABELS} labels, or more than {MOST_KEY_BYTES} bytes")
@@ -49,35 +49,38 @@ def checked_key(sent: bytes) -> bytes:
     except ValueError:
         raise BadData("a label is not UTF-8") from None
     if not labels.get(NAME) or "" in labels or len(labels) < sent.count(b"\xfd"):
-        raise BadData(f"{describe(sent)} has no name, a label without one, or a label twice")
+        raise BadData(f"{describe(sent)} has no metric name, an empty label name or a duplicate label")
     return sent if all(labels.values()) and [*labels] == sorted(labels) else make_key(labels)
 
 
 def label_value(key: bytes, name: str) -> bytes:
-    """Empty: it has none."""
+    """Return a label's value, or empty bytes if the key lacks the label."""
     return key.partition(b"\xfd%b\xff" % name.encode())[2].partition(b"\xfd")[0]
 
 
 def unescaped(name: str) -> str:
-    """``U__http_2e_status__code`` is ``http.status_code``: so Grafana puts it into a path. Others are as they are."""
+    """Decode a label name that Grafana escaped for a URL path. Other names are returned unchanged.
+
+    For example, ``U__http_2e_status__code`` becomes ``http.status_code``.
+    """
     if (found := _ESCAPED_NAME.fullmatch(name)) is None:
         return name
     return re.sub("_([0-9a-f]*)_", lambda code: chr(int(code[1], 16)) if code[1] else "_", found[1])
 
 
 def projection(names: Iterable[str], *, keep: bool) -> Callable[[bytes], bytes]:
-    """Makes keys with only these labels, or without them."""
+    """Return a function that keeps only the given labels of a key or, without ``keep``, drops them."""
     pattern = re.compile(b"\xfd(?:%b)\xff[^\xfd]*" % b"|".join(re.escape(name.encode()) for name in names))
     return (lambda key: b"".join(pattern.findall(key))) if keep else lambda key: pattern.sub(b"", key)
 
 
 def slot_of(key: bytes) -> int:
-    """Regions take the writes of a range of slots."""
+    """Return a series' hash slot. Each region receives the writes for a range of slots."""
     return crc32(key) % SLOTS
 
 
 def describe(key: bytes) -> str:
-    """For a message."""
+    """Format a series key as ``name{label="value"}`` for messages."""
     labels = read_key(key)
     metric = labels.pop(NAME, "")
     return (

@@ -1,4 +1,4 @@
-"""What an operator asks of tenants. Whoever may write to ChainFire may do it."""
+"""Tenant administration. These operations require only write access to ChainFire."""
 
 from collections.abc import Callable
 
@@ -14,18 +14,18 @@ from plasmacloud.flaredb.records import TENANTS, RegionMap, Tenant
 
 
 async def read_map(client: Client) -> RegionMap:
-    """As it is now."""
+    """Read the current region map from ChainFire."""
     return RegionMap({kv.key.decode(): kv for kv in await client.get(records.PREFIX, prefix=True)})
 
 
 async def create_tenant(client: Client, tenant: Tenant) -> bool:
-    """False: there is one of this name."""
+    """Create a tenant. Return False if the name is already taken."""
     key = TENANTS + check_name(tenant.name, "tenant")
     return (await client.txn(Txn().when(missing(key)).then(put(key, msgspec.json.encode(tenant))))).succeeded
 
 
 async def update_tenant(client: Client, name: str, update: Callable[[Tenant], Tenant]) -> None:
-    """``update`` may be called more than once. Raises `PlasmaError`."""
+    """Update a tenant with compare-and-swap. ``update`` is called again after each conflict."""
     for _ in range(20):
         now = await read_map(client)
         if name not in now.tenants:
@@ -34,11 +34,11 @@ async def update_tenant(client: Client, name: str, update: Callable[[Tenant], Te
         _check_rollups(now.tenants | {name: after})
         if (await client.txn(write_tenant(now, now.tenants[name], after))).succeeded:
             return
-    raise RegionUnavailable(f"too many change {name} at once")
+    raise RegionUnavailable(f"too many concurrent updates of tenant {name}; try again")
 
 
 async def delete_tenant(client: Client, name: str) -> None:
-    """With all its samples. Raises `PlasmaError`."""
+    """Delete a tenant and all its samples."""
     now, key = await read_map(client), TENANTS + name
     if name not in now.tenants:
         raise NoSuchTenant(name)
@@ -48,7 +48,7 @@ async def delete_tenant(client: Client, name: str) -> None:
     gone = [delete(prefix + name) for prefix in (TENANTS, records.REMOTES, records.RULES, records.RULE_STATES)]
     txn = Txn().when(mod_revision(key) == now.view[key].mod_revision)
     if not (await client.txn(txn.then(*gone, *retired, delete(f"{records.CURSORS}{name}/", prefix=True)))).succeeded:
-        raise RegionUnavailable(f"{name} has changed at this moment: ask again")
+        raise RegionUnavailable(f"tenant {name} was modified concurrently; try again")
     if name == records.DEFAULT_TENANT:
         await create_tenant(client, Tenant(name=name, copies=copies))
 
@@ -57,4 +57,6 @@ def _check_rollups(tenants: dict[str, Tenant]) -> None:
     targets = [rollup.into for tenant in tenants.values() for rollup in tenant.rollups]
     for name in targets:
         if name not in tenants or tenants[name].rollups or targets.count(name) > 1:
-            raise ConfigError(f"a rollup goes into {name}: that must be a tenant for it alone, without rollups")
+            raise ConfigError(
+                f"rollup target {name} must be a tenant that receives only this rollup and has no rollups"
+            )

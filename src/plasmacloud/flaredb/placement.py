@@ -1,6 +1,6 @@
-"""The placement driver: which stores have which region, and which region takes which slots. Pure.
+"""The placement driver, which assigns regions to stores and slots to regions. It does no I/O.
 
-It only writes down what should be. Each group changes itself through its own log, and says when it has.
+It only records the desired state. Each Raft group applies the change through its own log and reports when it is done.
 """
 
 import random
@@ -22,7 +22,7 @@ Proposal = tuple[Tenant, str]
 
 
 def write_tenant(now: RegionMap, before: Tenant, after: Tenant) -> Txn:
-    """If nobody has changed it. Members that it no longer names are retired."""
+    """Return a transaction that updates a tenant if it is unchanged, and retires the members that were removed."""
     key = TENANTS + before.name
     old, new = ({m for region in each.regions for m in (*region.members, *region.leaving)} for each in (before, after))
     retired = [put(f"{RETIRED}{member}") for member in sorted(old - new)]
@@ -32,7 +32,7 @@ def write_tenant(now: RegionMap, before: Tenant, after: Tenant) -> Txn:
 
 
 class RegionPlacement:
-    """A `Reconciler`. ``grace_s``: how long a store may be away before others get its regions."""
+    """The placement `Reconciler`. A store's regions move elsewhere after it has been offline for ``grace_s``."""
 
     def __init__(self, grace_s: float, rng: random.Random) -> None:
         self._grace_s = grace_s
@@ -41,10 +41,10 @@ class RegionPlacement:
         self._asked_s = 0.0
 
     def decide(self, view: View, now_s: float) -> Decision:
-        """One change at a time."""
+        """Return the next placement change, at most one per call."""
         now = RegionMap(view)
         load = Counter(store_of(member) for _, region in now.regions() for member in region.members)
-        known = self._away_since if now_s - self._asked_s < 10 else {}  # else of an earlier leadership
+        known = self._away_since if now_s - self._asked_s < 10 else {}  # otherwise left from an earlier term
         self._away_since = {store: known.get(store, now_s) for store in load if store not in now.stores}
         self._asked_s = now_s
         usable = {
@@ -62,7 +62,7 @@ class RegionPlacement:
             if region.leaving and now.is_settled(region):
                 return _with(tenant, replace(region, leaving=())), f"region {region.id} has moved"
             if now.leader(region) is None:
-                continue  # nothing can change until a majority of those is back who have it
+                continue  # the membership cannot change until a quorum is back
             for member in region.members:
                 others = {store_of(other) for other in region.members if other != member}
                 target = next((store for store in free if store not in others), None)
@@ -75,7 +75,7 @@ class RegionPlacement:
         if store is None:
             return "a store is lost" if self._asked_s - self._away_since[store_of(member)] >= self._grace_s else ""
         if member in store.replicas and store.replicas[member].damaged:
-            return f"it is damaged on {store.name}"
+            return f"the replica is damaged on {store.name}"
         return (
             f"{store.name} is drained" if store.name in now.drained else f"{store.name} is full" if store.full else ""
         )
@@ -86,7 +86,7 @@ class RegionPlacement:
         ):
             return None
         if not tenant.regions:
-            return _with(tenant, self._founded(tenant, free, 0, SLOTS)), "its first region"
+            return _with(tenant, self._founded(tenant, free, 0, SLOTS)), "created the first region"
         series = sum(leader.series for leader in map(now.leader, tenant.regions) if leader is not None)
         needed = min(MOST_REGIONS, -(-series // SPLIT_SERIES))
         if needed > tenant.region_count:
@@ -109,13 +109,13 @@ class RegionPlacement:
         for region in tenant.regions:
             member = max(region.members, key=lambda each: free.get(store_of(each), 0))
             if emptiest not in map(store_of, region.members) and free.get(store_of(member), 0) > free[emptiest] + 1:
-                return self._moved(now, tenant, region, member, emptiest, "that has the fewest")
+                return self._moved(now, tenant, region, member, emptiest, "that store has the fewest regions")
         return None
 
     def _moved(self, now: RegionMap, tenant: Tenant, region: Region, member: int, target: int, why: str) -> Proposal:
         members = tuple(self._member(target) if each == member else each for each in region.members)
         moved = replace(region, members=members, leaving=(*region.leaving, member), version=region.version + 1)
-        return _with(tenant, moved), f"region {region.id} goes to {now.stores[target].name}: {why}"
+        return _with(tenant, moved), f"region {region.id} moves to {now.stores[target].name}: {why}"
 
     def _founded(self, tenant: Tenant, free: dict[int, int], first: int, end: int) -> Region:
         members = tuple(map(self._member, list(free)[: tenant.copies]))

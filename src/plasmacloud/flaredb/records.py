@@ -1,4 +1,4 @@
-"""What FlareDB keeps in ChainFire, as JSON: who is there, and who should have what. No sample is kept there."""
+"""FlareDB's JSON records in ChainFire: stores, tenants and region placement. Samples are never stored there."""
 
 from collections.abc import Iterator, Mapping
 from typing import Final
@@ -11,9 +11,9 @@ PREFIX: Final = "/plasmacloud/flaredb/v1/"
 TENANTS: Final = PREFIX + "tenants/"
 STORES: Final = PREFIX + "stores/"
 RETIRED: Final = PREFIX + "retired/"
-"""Then a member. Only this makes a store delete a replica: a record that is merely missing does not."""
+"""Key prefix of retired member IDs. A store deletes a replica only if it is listed here, never for a missing record."""
 DRAINED: Final = PREFIX + "drained/"
-"""Then the name of a store that is to have nothing."""
+"""Key prefix of the names of drained stores."""
 
 PRIVATE: Final = "/flaredb/v1/"
 SECRET: Final = PRIVATE + "secret"
@@ -25,18 +25,19 @@ RULE_STATES: Final = PRIVATE + "rule-states/"
 
 DEFAULT_TENANT: Final = "default"
 STORE_BITS: Final = 26
-"""A member's ID has that of its store in its low bits and as many random ones, which JSON's numbers can carry."""
+"""The size of a store ID. A member ID adds as many random high bits, so that it still fits in a JSON number."""
 
 
 def store_of(member: int) -> int:
-    """A member is one replica of one region. Its ID is never used again."""
+    """Return the ID of the store that hosts a member. A member is one replica of a region; its ID is never reused."""
     return member & ((1 << STORE_BITS) - 1)
 
 
 class Region(msgspec.Struct, frozen=True, kw_only=True):
-    """It takes the writes of the slots from ``first`` up to ``end``; with none it is being merged into the others.
+    """A region, which receives the writes for slots ``first`` up to ``end``. An empty range means it is being merged.
 
-    ``members``: who should have it, as of ``version``. ``leaving``: who may still be in its group.
+    ``members`` is the desired membership as of ``version``. ``leaving`` lists former members that may still be in the
+    Raft group.
     """
 
     id: int
@@ -49,14 +50,18 @@ class Region(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rollup(msgspec.Struct, frozen=True):
-    """Of every series and interval min, max, sum, count and last go to another tenant."""
+    """A rollup rule, which writes each series' min, max, sum, count and last per interval to the tenant ``into``."""
 
     every_ms: int
     into: str
 
 
 class Tenant(msgspec.Struct, frozen=True, kw_only=True):
-    """``retention_ms`` 0: for ever. ``region_count``: how many it should have. ``forward``: a URL of remote write."""
+    """A tenant's settings and regions.
+
+    A ``retention_ms`` of 0 keeps samples forever. ``region_count`` is the desired number of regions. ``forward`` is a
+    remote write URL.
+    """
 
     name: str
     copies: int = 3
@@ -69,7 +74,7 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RemoteAccount(msgspec.Struct, frozen=True):
-    """An endpoint of remote write. ``authorization``: the header. ``ca``: who has signed its certificate (PEM)."""
+    """A remote write endpoint, with its ``authorization`` header and the PEM certificate of its ``ca``."""
 
     url: str
     tenant: str
@@ -81,9 +86,11 @@ class RemoteAccount(msgspec.Struct, frozen=True):
 
 
 class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """``settled``: of a leader, the version of `Region.members` that is in force. ``lagging``: members behind it.
+    """The status of a replica, as published by its store.
 
-    ``series``: of its slots. ``fetched``: in percent, while it is rebuilt.
+    A leader reports in ``settled`` the version of `Region.members` that is in effect, and in ``lagging`` how many
+    members are behind. ``series`` counts the series in the region's slots. ``fetched`` is the progress of a rebuild in
+    percent.
     """
 
     leads: bool = False
@@ -97,7 +104,10 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
-    """On a lease. ``id``: of its directory. ``places``: it leads the placement."""
+    """A store's registration, attached to a lease.
+
+    ``id`` comes from its data directory. ``places`` is true if the store runs the placement driver.
+    """
 
     id: int
     name: str
@@ -110,7 +120,7 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RegionMap:
-    """All of them, of one moment."""
+    """A consistent snapshot of all FlareDB records."""
 
     def __init__(self, view: Mapping[str, KeyValue]) -> None:
         def below(prefix: str) -> dict[str, bytes]:
@@ -126,20 +136,20 @@ class RegionMap:
         self.reports = {member: each for store in self.stores.values() for member, each in store.replicas.items()}
 
     def regions(self) -> Iterator[tuple[Tenant, Region]]:
-        """Of all tenants."""
+        """Yield every region of every tenant, together with its tenant."""
         return ((tenant, region) for tenant in self.tenants.values() for region in tenant.regions)
 
     def leader(self, region: Region) -> ReplicaReport | None:
-        """What it says."""
+        """Return the report of the region's leader, or None if it has no leader."""
         reports = (self.reports.get(member) for member in (*region.members, *region.leaving))
         return next((report for report in reports if report is not None and report.leads), None)
 
     def is_full(self, region: Region) -> bool:
-        """Whether most of its stores have only their reserve left, which is for queries and deletions to go on."""
+        """Return whether most of the region's stores are down to the disk reserve kept for queries and deletions."""
         stores = [self.stores.get(store_of(member)) for member in region.members]
         return sum(store is not None and store.full for store in stores) > len(stores) // 2
 
     def is_settled(self, region: Region) -> bool:
-        """Whether its group is what the record wants."""
+        """Return whether the region's Raft group has reached the desired membership."""
         leader = self.leader(region)
         return leader is not None and leader.settled == region.version

@@ -1,4 +1,4 @@
-"""A FlareDB, or any endpoint of remote write, from outside."""
+"""An HTTP client for FlareDB, or for any Prometheus remote write endpoint."""
 
 import asyncio
 import contextlib
@@ -33,7 +33,10 @@ _PROTOCOL: Final = {
 
 
 class MetricsRemote:
-    """For ``async with``. Raises `MetricsError`; `BadData` for what the other side will never take."""
+    """An HTTP client to use with ``async with``.
+
+    Failures raise `MetricsError`, and `BadData` in particular if the server permanently rejects a request.
+    """
 
     def __init__(self, account: RemoteAccount, tls: ssl.SSLContext | None = None) -> None:
         self._url = account.url
@@ -53,7 +56,7 @@ class MetricsRemote:
         await self._session.close()
 
     async def write(self, samples: SeriesSet) -> None:
-        """One request, repeated for some seconds."""
+        """Send one remote write request, retrying temporary failures for several seconds."""
         body = await asyncio.to_thread(lambda: snap(write_series(samples)))
         for pause_s in (*_PAUSES_S, 0):
             try:
@@ -65,12 +68,12 @@ class MetricsRemote:
             await asyncio.sleep(pause_s)
 
     async def ask(self, what: str, parameters: Parameters) -> Any:
-        """The answer of ``/api/v1/WHAT``."""
+        """POST to ``/api/v1/WHAT`` and return the decoded JSON response."""
         async with self._post(self._url.replace(WRITE, f"/api/v1/{what}"), data=parameters) as answer:
             return msgspec.json.decode(await answer.read() or b"null")
 
     async def export(self, parameters: Parameters) -> AsyncIterator[pa.Table]:
-        """It does not end without an error unless that was all."""
+        """Yield the exported samples as Arrow tables. A truncated export raises an error."""
         async with self._post(self._url.replace(WRITE, "/api/v1/export"), data=parameters) as answer:
             while length := int.from_bytes(await answer.content.readexactly(4)):
                 yield pa.ipc.open_stream(await answer.content.readexactly(length)).read_all()
@@ -84,25 +87,25 @@ class MetricsRemote:
                     with contextlib.suppress(msgspec.MsgspecError, KeyError, TypeError):
                         said = msgspec.json.decode(said)["error"]
                     kind = BadData if status in (400, 409) else RegionUnavailable if status >= 429 else MetricsError
-                    raise kind(said or f"{url} answers {status}")
+                    raise kind(said or f"{url} returned HTTP status {status}")
                 yield answer
         except (aiohttp.ClientError, TimeoutError, EOFError, msgspec.MsgspecError) as error:
-            raise RegionUnavailable(f"{url}: {str(error) or 'no answer in time'}") from error
+            raise RegionUnavailable(f"{url}: {str(error) or 'timed out'}") from error
 
 
 async def own_store(
     client: Client, tenant: str, files: TlsFiles | None, token_file: Path | None = None, url: str | None = None
 ) -> MetricsRemote:
-    """The one at this URL, or one that ChainFire knows. ``files``: who asks."""
+    """Return a client for the store at ``url``, or for one registered in ChainFire. ``files`` are its TLS files."""
     url = url or next((store.url for store in (await read_map(client)).stores.values()), None)
     if url is None:
-        raise RegionUnavailable("no machine keeps metrics", hint="plasma flaredb serve --help")
+        raise RegionUnavailable("no FlareDB store is running", hint="start one; see: plasma flaredb serve --help")
     account = RemoteAccount(url.rstrip("/") + WRITE, tenant, f"Bearer {read_token(token_file)}" if token_file else "")
     return MetricsRemote(account, None if files is None else ClientTls(files, protocols=("http/1.1",)).context)
 
 
 def in_requests(page: SeriesSet) -> Iterator[SeriesSet]:
-    """Parts that every receiver takes."""
+    """Split series into requests that are small enough for any receiver."""
     keys, offsets, times, values = page
     start = 0
     while start < len(times):

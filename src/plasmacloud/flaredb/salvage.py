@@ -1,4 +1,4 @@
-"""The samples in the directory of one store that does not run: for regions whose other stores are lost for good."""
+"""Recovery of samples from a stopped store's data directory, for regions that have permanently lost quorum."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -18,7 +18,10 @@ from plasmacloud.storage.entry_codec import decode_entry
 
 
 async def salvage(path: Path, tenant: Tenant) -> AsyncIterator[pa.Table]:
-    """Also what was not acknowledged, and not what only the others had. Raises `PlasmaError`."""
+    """Yield a tenant's samples from one store's directory. Failures raise `PlasmaError`.
+
+    The result can include unacknowledged writes, and lacks any that reached only the other replicas.
+    """
     for view in _replicas(path, tenant):
         for run in view.runs((view.floor_ms, FOR_EVER)):
             run = run.take((view.slots[run.ids] >= 0) & (run.times >= view.floor_ms))
@@ -47,5 +50,5 @@ def _replicas(path: Path, tenant: Tenant) -> list[RegionView]:
     finally:
         directory.wal.close()
     if not views:
-        raise ConfigError(f"{path} has no region of {tenant.name}")
+        raise ConfigError(f"{path} has no region of tenant {tenant.name}")
     return views

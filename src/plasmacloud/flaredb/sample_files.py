@@ -1,4 +1,4 @@
-"""Samples in files, as people have them: Parquet, line protocol, or Prometheus' text; the last two also in gzip."""
+"""Import and export of sample files: Parquet, line protocol and Prometheus text. Text files may be gzipped."""
 
 import gzip
 import io
@@ -23,13 +23,13 @@ _TEXT_CHARS: Final = 4 << 20
 
 
 class UnreadableSamples(PlasmaError):
-    """A file is not what it should be."""
+    """A sample file is unreadable or malformed."""
 
     exit_code = ExitCode.UNREADABLE
 
 
 async def export_file(tables: AsyncIterator[pa.Table], file: BinaryIO) -> int:
-    """As Parquet. Returns the number of samples."""
+    """Write tables to a Parquet file and return the number of samples."""
     count = 0
     options = {"use_dictionary": ["name", "labels"], "column_encoding": {"time": "DELTA_BINARY_PACKED"}}
     with pq.ParquetWriter(file, SCHEMA, compression="zstd", write_page_checksum=True, **options) as writer:
@@ -40,24 +40,30 @@ async def export_file(tables: AsyncIterator[pa.Table], file: BinaryIO) -> int:
 
 
 async def import_batches(
-    remote: MetricsRemote, batches: Iterator[SampleBatch], tell: Callable[[int], None]
+    remote: MetricsRemote, batches: Iterator[SampleBatch], on_progress: Callable[[int], None]
 ) -> tuple[int, str]:
-    """The number of samples that were sent, and why the first was refused that was. ``tell``: of those so far."""
+    """Send batches to a store. Return the number of samples sent and the first rejection message, if any.
+
+    ``on_progress`` is called with the running count.
+    """
     count, refusal = 0, ""
     for batch in batches:
         if (batch.run.times < 0).any():
-            refusal = refusal or "there are samples of before 1970"
+            refusal = refusal or "some samples have timestamps before 1970"
         for request in in_requests(union([batch])):
             try:
                 await remote.write(request)
             except BadData as error:
                 refusal = refusal or str(error)
-            tell(count := count + len(request.times))
+            on_progress(count := count + len(request.times))
     return count, refusal
 
 
 def read_file(path: Path, kind: str = "lines", precision: str = "ns") -> Iterator[SampleBatch]:
-    """``kind``: of a text: lines, prometheus or openmetrics. Raises `UnreadableSamples`."""
+    """Yield the samples of a file in batches, or raise `UnreadableSamples`.
+
+    ``kind`` is the format of a text file: lines, prometheus or openmetrics.
+    """
     try:
         with path.open("rb") as file:
             if file.peek(4).startswith(b"PAR1"):
@@ -69,9 +75,9 @@ def read_file(path: Path, kind: str = "lines", precision: str = "ns") -> Iterato
             ) as text:
                 yield from _read_text(text, kind, precision)
     except UnicodeError:
-        raise UnreadableSamples(f"{path} is neither Parquet, nor text in UTF-8 or UTF-16") from None
+        raise UnreadableSamples(f"{path} is neither Parquet nor text in UTF-8 or UTF-16") from None
     except (OSError, EOFError, zlib.error, pa.ArrowException, BadData) as error:
-        hint = "--format says what kind of text it is; importing again writes nothing twice"
+        hint = "select the text format with --format; repeating the import creates no duplicates"
         raise UnreadableSamples(f"{path}: {getattr(error, 'strerror', None) or error}", hint=hint) from None
 
 

@@ -1,4 +1,4 @@
-"""One store of FlareDB: its replicas, the HTTP API, and its turn at placing regions and at the jobs."""
+"""A FlareDB store: its replicas, its HTTP API and, while it is elected, the placement driver and background jobs."""
 
 import contextlib
 import hashlib
@@ -51,7 +51,10 @@ log = get_logger("flaredb")
 
 
 class Monitoring(msgspec.Struct, frozen=True, kw_only=True):
-    """Of the platform itself. ``discover``: the URL of each machine. ``rules``: a file of them."""
+    """Settings for monitoring the platform.
+
+    ``discover`` returns each machine's URL; ``rules`` is a rule file's text.
+    """
 
     discover: Callable[[Client], Awaitable[Mapping[str, str]]]
     rules: str
@@ -59,7 +62,7 @@ class Monitoring(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FlareConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """As `plasma flaredb serve --help` explains them."""
+    """The settings of a store, as described by `plasma flaredb serve --help`."""
 
     name: str
     data_dir: Path
@@ -74,8 +77,8 @@ class FlareConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def serve(client: Client, config: FlareConfig) -> None:
-    """Until cancelled. Raises `ConfigError`, `ClientError` and `StorageError`."""
-    sys.setswitchinterval(0.001)  # the loop waits so long for a thread that runs Python, after every system call
+    """Run a store until cancelled. May raise `ConfigError`, `ClientError` or `StorageError`."""
+    sys.setswitchinterval(0.001)  # the event loop can wait this long for the GIL after every system call
     async with contextlib.AsyncExitStack() as stack:
         for address in (config.access.listen, config.peer.listen):
             bind(address).close()
@@ -87,7 +90,7 @@ async def serve(client: Client, config: FlareConfig) -> None:
         stack.callback(links.close)
         for other in links.map.stores.values():
             if other.peer != str(config.peer.listen) and (other.name == config.name or other.id == links.own):
-                raise ConfigError(f"{other.name} at {other.peer} has this store's name, or a copy of its directory")
+                raise ConfigError(f"store {other.name} at {other.peer} has the same name or a copy of this directory")
         running = _RunningStore(client, config, RegionStore(directory, links))
         await stack.enter_async_context(
             serve_bulk(bind(config.peer.listen), links.answer, secret, config.peer.server_tls)
@@ -95,12 +98,12 @@ async def serve(client: Client, config: FlareConfig) -> None:
         verifier = await stack.enter_async_context(open_verifier_at_once(client)) if config.iam else None
         gateway = MetricsGateway(running.backend, config.access, verifier, Metrics(running.collect).render)
         await stack.enter_async_context(serve_data(bind(config.access.listen), gateway.handle, config.access.tls))
-        log.info("serves metrics", url=config.access.url, store=links.own)
+        log.info("FlareDB store is serving", url=config.access.url, store=links.own)
         await running.run()
 
 
 async def _found(client: Client, copies: int) -> bytes:
-    """The secret by which stores know each other; the first one makes it."""
+    """Create the stores' shared secret and the default tenant if they are missing, and return the secret."""
     await client.txn(Txn().when(missing(records.SECRET)).then(put(records.SECRET, secrets.token_hex(32))))
     await create_tenant(client, Tenant(name=records.DEFAULT_TENANT, copies=copies))
     return (await client.get(records.SECRET)).kvs[0].value
@@ -124,9 +127,9 @@ class _RunningStore:
             self._forwarder.run(),
             announce(client, f"{records.STORES}{self._links.own}", self._describe, every_s=0.5),
             take_turns(client, records.ELECTION, self._config.name, self._lead),
-            repeat("reaching the other stores", self._links.keep_connected, 0.25),
+            repeat("connecting to the other stores", self._links.keep_connected, 0.25),
             repeat("following the placement", upkeep.follow_placement, 0.1),
-            repeat("a checkpoint", upkeep.seal, 0.25),
+            repeat("writing a checkpoint", upkeep.seal, 0.25),
             repeat("rebuilding a replica", upkeep.fetch, 0.25),
             repeat("scrubbing", upkeep.scrub, 86_400),
         )
@@ -136,22 +139,34 @@ class _RunningStore:
         for name, about, value in (
             (
                 "safe",
-                "1: any one machine may die.",
+                "1 if FlareDB can survive the loss of any one machine.",
                 judge_metrics(self._links.map).safe and self._links.own in self._links.map.stores,
             ),
-            ("places", "1: this store leads the placement.", self._places),
-            ("full", "1: its disk is, or nearly.", self._is_full()),
-            ("replicas", "That it has.", len(groups)),
-            ("leaders", "Regions that it leads.", sum(each.leads for each in groups.values())),
-            ("sleeping", "Replicas that send no heartbeats.", sum(each.asleep for each in groups.values())),
-            ("forward_lag_seconds", "Of the regions that it leads.", max(map(forwarder.lag_s, groups), default=0)),
+            ("places", "1 if this store runs the placement driver.", self._places),
+            ("full", "1 if this store's disk is full or nearly full.", self._is_full()),
+            ("replicas", "Replicas hosted by this store.", len(groups)),
+            ("leaders", "Regions led by this store.", sum(each.leads for each in groups.values())),
+            ("sleeping", "Idle replicas that send no heartbeats.", sum(each.asleep for each in groups.values())),
+            (
+                "forward_lag_seconds",
+                "Largest forwarding lag among the regions led by this store.",
+                max(map(forwarder.lag_s, groups), default=0),
+            ),
         ):
             yield GaugeMetricFamily(f"plasma_flaredb_{name}", about, value)
-        yield CounterMetricFamily("plasma_flaredb_samples_written", "Through this store.", writer.written)
         yield CounterMetricFamily(
-            "plasma_flaredb_samples_refused", "For their labels, times or a limit.", writer.refused
+            "plasma_flaredb_samples_written", "Samples written through this store.", writer.written
         )
-        yield CounterMetricFamily("plasma_flaredb_forward_refused", "Requests not taken in full.", forwarder.refused)
+        yield CounterMetricFamily(
+            "plasma_flaredb_samples_refused",
+            "Samples rejected because of their labels, timestamps or a limit.",
+            writer.refused,
+        )
+        yield CounterMetricFamily(
+            "plasma_flaredb_forward_refused",
+            "Forwarded requests that the destination rejected in whole or in part.",
+            forwarder.refused,
+        )
 
     def _is_full(self) -> bool:
         with contextlib.suppress(OSError):
@@ -193,7 +208,8 @@ class _RunningStore:
         rules = RuleRunner(client, querier, writer, own.rules if own else "", config.alert_urls)
 
         async def evaluate_rules() -> None:
-            if any(tenant.regions for tenant in self._links.map.tenants.values()):  # else all fail, for an interval
+            # otherwise all fail until the next interval
+            if any(tenant.regions for tenant in self._links.map.tenants.values()):
                 await rules.step()
 
         async def scrape_platform() -> None:
@@ -214,7 +230,7 @@ class _RunningStore:
                 ),
                 repeat("merging regions", lambda: merge_regions(client, router, writer), 0.5),
                 repeat("rollups and retention", SampleAging(client, router, writer).step, 2.0),
-                repeat("rules", evaluate_rules, 0.5),
+                repeat("rule evaluation", evaluate_rules, 0.5),
                 repeat("scraping", scrape_platform, 15.0),
             )
         finally:

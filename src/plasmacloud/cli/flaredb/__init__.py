@@ -1,1 +1,1 @@
-"""`plasma flaredb`."""
+"""The `plasma flaredb` commands."""

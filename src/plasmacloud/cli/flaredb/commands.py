@@ -1,4 +1,4 @@
-"""`plasma flaredb`: serve metrics, and look after their stores."""
+"""`plasma flaredb`: run and manage FlareDB stores."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,12 +23,12 @@ _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "T
 @click.group(
     cls=LazyGroup,
     lazy={
-        "tenant": Lazy("plasmacloud.cli.flaredb.tenant:tenant", "Retention, limits, rollups, rules and forwarding."),
-        "query": Lazy("plasmacloud.cli.flaredb.samples:query", "Ask in PromQL."),
-        "sql": Lazy("plasmacloud.cli.flaredb.samples:sql", "Ask in SQL."),
-        "import": Lazy("plasmacloud.cli.flaredb.samples:import_samples", "Bring in the samples of a file."),
-        "export": Lazy("plasmacloud.cli.flaredb.samples:export", "Write samples to a file of Parquet."),
-        "delete": Lazy("plasmacloud.cli.flaredb.samples:delete", "Delete samples for good."),
+        "tenant": Lazy("plasmacloud.cli.flaredb.tenant:tenant", "Manage tenants: retention, limits and rules."),
+        "query": Lazy("plasmacloud.cli.flaredb.samples:query", "Run a PromQL query."),
+        "sql": Lazy("plasmacloud.cli.flaredb.samples:sql", "Run an SQL query."),
+        "import": Lazy("plasmacloud.cli.flaredb.samples:import_samples", "Import samples from a file."),
+        "export": Lazy("plasmacloud.cli.flaredb.samples:export", "Export samples to a Parquet file."),
+        "delete": Lazy("plasmacloud.cli.flaredb.samples:delete", "Delete samples permanently."),
     },
     epilog=examples(
         "plasma up --flaredb          # three stores on this machine",
@@ -37,28 +37,50 @@ _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "T
     ),
 )
 def flaredb() -> None:
-    """FlareDB: metrics behind the API of Prometheus, each sample on three machines."""
+    """FlareDB: a Prometheus-compatible metrics database that replicates each sample to three machines."""
 
 
 @flaredb.command(
     epilog=examples(
-        "plasma flaredb serve --data-dir metrics --copies 1      # alone, to try it",
+        "plasma flaredb serve --data-dir metrics --copies 1      # single store, for testing",
         "plasma flaredb serve --data-dir /var/lib/flaredb --insecure \\",
         "    --listen 10.0.0.1:7400 --listen-peer 10.0.0.1:7401",
     )
 )
-@click.option("--data-dir", type=FOLDER, required=True, help="Where its replicas are kept.")
+@click.option("--data-dir", type=FOLDER, required=True, help="Directory for this store's replicas.")
 @server_options(7400)
-@click.option("--token-file", type=FILE, help="Whoever sends this token may do everything.")
-@click.option("--client-ca", type=FILE, help="So may whoever shows a certificate of this authority.")
-@click.option("--iam", is_flag=True, help="Let in users of IAM, by their roles in the project of the tenant's name.")
-@click.option("--copies", type=click.IntRange(1, 3), default=3, show_default=True, help="If this is the first store.")
-@click.option("--rebuild-after", "rebuild_after_s", default="5m", help="A store that is away so long is lost.", **_TIME)
-@click.option("--seal-every", "seal_every_s", default="30m", help="Samples become Parquet at least so often.", **_TIME)
+@click.option("--token-file", type=FILE, help="File with a bearer token that grants full access.")
+@click.option("--client-ca", type=FILE, help="Grant full access to client certificates signed by this CA.")
+@click.option("--iam", is_flag=True, help="Authorize IAM users by their role in the project named like the tenant.")
 @click.option(
-    "--alert-url", "alert_urls", multiple=True, metavar="URL", help="Alertmanager's /api/v2/alerts, or a webhook."
+    "--copies",
+    type=click.IntRange(1, 3),
+    default=3,
+    show_default=True,
+    help="Replica count; only the first store of a cluster sets it.",
 )
-@click.option("--no-monitoring", is_flag=True, help="Do not scrape the platform itself, nor evaluate its alerts.")
+@click.option(
+    "--rebuild-after",
+    "rebuild_after_s",
+    default="5m",
+    help="Rebuild a store's replicas elsewhere after it has been down this long.",
+    **_TIME,
+)
+@click.option(
+    "--seal-every",
+    "seal_every_s",
+    default="30m",
+    help="Write recent samples to Parquet blocks at least this often.",
+    **_TIME,
+)
+@click.option(
+    "--alert-url",
+    "alert_urls",
+    multiple=True,
+    metavar="URL",
+    help="Send alerts to this Alertmanager (/api/v2/alerts) or webhook.",
+)
+@click.option("--no-monitoring", is_flag=True, help="Do not scrape the platform itself or evaluate its alert rules.")
 @log_options
 @cluster_command
 def serve(
@@ -77,10 +99,10 @@ def serve(
     log_format: str,
     **given: Any,
 ) -> None:
-    """Keep and serve metrics, in the foreground. The log goes to stderr.
+    """Run a FlareDB store in the foreground. The log goes to stderr.
 
-    Run one on each machine: they find each other in ChainFire, and each answers for all. The first start on a machine
-    compiles its kernels, which takes some seconds.
+    Run one store on each machine. The stores discover each other through ChainFire, and any of them can serve any
+    request. The first start on a machine takes a few seconds to compile the query kernels.
     """
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.common.http_api.access import make_access
@@ -125,7 +147,10 @@ def _monitoring(settings: Settings) -> "Monitoring":
 @flaredb.command(epilog=examples("plasma flaredb status", "plasma flaredb status -o json"))
 @cluster_command
 def status(settings: Settings) -> None:
-    """Show the regions; a star marks each one's leader. Exit code 0 only if any one machine may die."""
+    """Show the regions and their stores. A star marks each region's leader.
+
+    The exit code is 0 only if FlareDB can survive the loss of any one machine.
+    """
     import msgspec
 
     from plasmacloud.flaredb.health import judge_metrics, region_rows
@@ -145,10 +170,13 @@ def status(settings: Settings) -> None:
 
 @flaredb.command(epilog=examples("plasma flaredb drain n4", "plasma flaredb drain n4 --undo"))
 @click.argument("name")
-@click.option("--undo", is_flag=True, help="Let it have regions again.")
+@click.option("--undo", is_flag=True, help="Allow the store to hold regions again.")
 @cluster_command
 def drain(settings: Settings, name: str, *, undo: bool) -> None:
-    """Move all regions off a store, under load. It is empty when `plasma flaredb status` no longer names it."""
+    """Move all regions off a store without downtime.
+
+    The store is empty when `plasma flaredb status` no longer lists it.
+    """
     from plasmacloud.flaredb.operations import read_map
     from plasmacloud.flaredb.records import DRAINED
 
@@ -156,25 +184,25 @@ def drain(settings: Settings, name: str, *, undo: bool) -> None:
         now = await read_map(client)
         names = {store.name for store in now.stores.values()} | now.drained
         if name not in names:
-            raise ConfigError(f"no store {name} is there", hint="one that is lost is replaced by itself")
+            raise ConfigError(f"store {name} is not registered", hint="a lost store is replaced automatically")
         needed = max((tenant.copies for tenant in now.tenants.values()), default=0)
         if not undo and len(names - now.drained - {name}) < needed:
-            raise ConfigError(f"regions need {needed} stores, and fewer would be left", hint="add one first")
+            raise ConfigError(f"cannot drain {name}: regions need {needed} stores", hint="add a store first")
         await (client.delete(DRAINED + name) if undo else client.put(DRAINED + name))
 
     settings.run(work)
-    click.echo(f"{name} may have regions" if undo else f"{name} is being emptied")
+    click.echo(f"{name} can hold regions again" if undo else f"{name} is being drained")
 
 
 @flaredb.command(epilog=examples("plasma flaredb salvage /var/lib/plasma/metrics saved.parquet"))
 @click.argument("data_dir", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.argument("file", type=FILE)
-@click.option("--tenant", default="default", show_default=True, help="Whose samples.")
+@click.option("--tenant", default="default", show_default=True, help="Tenant whose samples to export.")
 @cluster_command
 def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str) -> None:
-    """Export what one stopped store has, when the others of its regions are lost for good.
+    """Export the samples of a stopped store after its regions have permanently lost quorum.
 
-    Do that on every store that is left. Then delete the tenant, make it anew on three stores, and import the files.
+    Run this on every surviving store. Then delete the tenant, create it again on three stores, and import the files.
     """
     need_flaredb()
     from plasmacloud.cli.common.named_file import private_file

@@ -24,15 +24,21 @@ T = TypeVar("T")
 
 
 def _where(command: Callable[..., Any]) -> Callable[..., Any]:
-    command = click.option("--token-file", type=FILE, help="If the stores ask for a token.")(command)
-    command = click.option("--url", help="Of a store.  [default: one that ChainFire knows]")(command)
-    return click.option("--tenant", default="default", show_default=True, help="Whose samples.")(command)
+    command = click.option("--token-file", type=FILE, help="File with the bearer token, if the stores require one.")(
+        command
+    )
+    command = click.option("--url", help="URL of a store.  [default: a store registered in ChainFire]")(command)
+    return click.option("--tenant", default="default", show_default=True, help="Tenant to use.")(command)
 
 
 def _which(command: Callable[..., Any]) -> Callable[..., Any]:
-    command = click.option("--end", metavar="TIME", help="Only samples up to then.")(command)
-    command = click.option("--start", metavar="TIME", help="Only samples from then on: 2026-01-31T12:00Z.")(command)
-    return click.option("--match", multiple=True, metavar="SELECTOR", help="Only these series.")(command)
+    command = click.option("--end", metavar="TIME", help="Select samples up to this time.")(command)
+    command = click.option("--start", metavar="TIME", help="Select samples from this time on, e.g. 2026-01-31T12:00Z.")(
+        command
+    )
+    return click.option("--match", multiple=True, metavar="SELECTOR", help="Select series that match this selector.")(
+        command
+    )
 
 
 def _chosen(given: dict[str, Any]) -> list[tuple[str, str]]:
@@ -64,11 +70,11 @@ def _show(settings: Settings, answer: Any, header: list[str], rows: list[list[An
 
 @click.command(epilog=examples("plasma flaredb query 'sum by (instance) (rate(process_cpu_seconds_total[5m]))'"))
 @click.argument("expression")
-@click.option("--at", default="", metavar="TIME", help="Then, not now: 2026-01-31T12:00Z.")
+@click.option("--at", default="", metavar="TIME", help="Evaluation time, e.g. 2026-01-31T12:00Z.  [default: now]")
 @_where
 @cluster_command
 def query(settings: Settings, expression: str, at: str, **given: Any) -> None:
-    """Ask in PromQL."""
+    """Run a PromQL query."""
     from plasmacloud.flaredb.labels import describe, make_key
 
     answer = _run(settings, given, lambda remote: remote.ask("query", [("query", expression), ("time", at)]))
@@ -90,7 +96,10 @@ def query(settings: Settings, expression: str, at: str, **given: Any) -> None:
 @_where
 @cluster_command
 def sql(settings: Settings, statement: str, **given: Any) -> None:
-    """Ask in SQL, as DuckDB has it. The table `samples` has name, labels (JSON), time (UTC) and value."""
+    """Run an SQL query in the DuckDB dialect.
+
+    The table `samples` has the columns name, labels (JSON), time (UTC) and value.
+    """
     answer = _run(settings, given, lambda remote: remote.ask("sql", [("query", statement), *_chosen(given)]))
     _show(settings, answer, answer["data"]["columns"], answer["data"]["rows"])
 
@@ -106,21 +115,22 @@ def sql(settings: Settings, statement: str, **given: Any) -> None:
     type=click.Choice(["lines", "prometheus", "openmetrics"]),
     default="lines",
     show_default=True,
-    help="Of a text: InfluxDB's line protocol, a /metrics page, or what `promtool tsdb dump-openmetrics` writes.",
+    help="Text format: InfluxDB line protocol, a /metrics page, or `promtool tsdb dump-openmetrics` output.",
 )
 @click.option(
     "--precision",
     type=click.Choice(["ns", "us", "ms", "s"]),
     default="ns",
     show_default=True,
-    help="Of times in lines.",
+    help="Unit of the timestamps in line protocol.",
 )
 @_where
 @cluster_command
 def import_samples(settings: Settings, file: Path, kind: str, precision: str, **given: Any) -> None:
-    """Bring in the samples of a file: Parquet as `export` writes it, or text, also in gzip.
+    """Import samples from a Parquet file written by `export`, or from a text file (optionally gzipped).
 
-    Exit code 9: some were refused. Importing again writes no sample twice that has its time with it.
+    Exit code 9 means that some samples were rejected. Repeating an import does not duplicate samples that have a
+    timestamp.
     """
     need_flaredb()
     from plasmacloud.flaredb.sample_files import import_batches, read_file
@@ -136,7 +146,9 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
     count, refusal = _run(
         settings, given, lambda remote: import_batches(remote, read_file(file, kind, precision), tell)
     )
-    click.echo(f"{count} samples were sent" + (f", and some refused: {printable(refusal.encode())}" if refusal else ""))
+    click.echo(
+        f"{count} samples were sent" + (f"; some were refused: {printable(refusal.encode())}" if refusal else "")
+    )
     if refusal:
         raise click.exceptions.Exit(ExitCode.INCOMPLETE)
 
@@ -151,7 +163,10 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
 @_where
 @cluster_command
 def export(settings: Settings, file: Path, **given: Any) -> None:
-    """Write samples to a file of Parquet, whole or not at all: name, labels (JSON), time (UTC) and value."""
+    """Export samples to a Parquet file.
+
+    The file is written atomically and has the columns name, labels (JSON), time (UTC) and value.
+    """
     need_flaredb()
     from plasmacloud.flaredb.sample_files import export_file
 
@@ -163,14 +178,14 @@ def export(settings: Settings, file: Path, **given: Any) -> None:
 @click.command(epilog=examples("""plasma flaredb delete --match '{job="old"}' --end 2026-01-01"""))
 @_which
 @_where
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @cluster_command
 def delete(settings: Settings, *, yes: bool, **given: Any) -> None:
-    """Delete samples for good. Rollups, backups and what was forwarded keep them."""
+    """Delete samples permanently. Rollups, backups and forwarded copies are not affected."""
     if not given["match"]:
-        raise click.UsageError("say which series: --match")
+        raise click.UsageError("select the series to delete with --match")
     count = len(_run(settings, given, lambda remote: remote.ask("series", _chosen(given)))["data"])
     if count and not yes:
-        click.confirm(f"Samples of {count} series will be deleted. Go on?", abort=True)
+        click.confirm(f"Samples of {count} series will be deleted. Continue?", abort=True)
     _run(settings, given, lambda remote: remote.ask("admin/tsdb/delete_series", _chosen(given)))
-    click.echo(f"samples of {count} series are deleted")
+    click.echo(f"deleted the samples of {count} series")

@@ -1,4 +1,4 @@
-"""`plasma flaredb tenant`: whose metrics are kept for how long, and what is made of them."""
+"""`plasma flaredb tenant`: manage tenants and their retention, limits, rollups, rules and forwarding."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,14 +23,17 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     cls=LazyGroup, epilog=examples("plasma flaredb tenant set default --retention 90d", "plasma flaredb tenant list")
 )
 def tenant() -> None:
-    """A request is for the tenant that its header X-Scope-OrgID names, or for `default`."""
+    """Manage tenants: retention, limits and rules.
+
+    A request selects its tenant with the X-Scope-OrgID header. Without the header, it uses the tenant `default`.
+    """
 
 
 @tenant.command(epilog=examples("plasma flaredb tenant create shop"))
 @click.argument("name")
 @cluster_command
 def create(settings: Settings, name: str) -> None:
-    """Make a tenant, with as many copies as `default` has."""
+    """Create a tenant with the same replica count as the tenant `default`."""
     from plasmacloud.flaredb.operations import create_tenant, read_map
     from plasmacloud.flaredb.records import DEFAULT_TENANT, Tenant
 
@@ -39,8 +42,8 @@ def create(settings: Settings, name: str) -> None:
         return await create_tenant(client, Tenant(name=name, copies=copies))
 
     if not settings.run(work):
-        raise ConfigError(f"there is a tenant {name} already")
-    click.echo(f"{name}: send the header X-Scope-OrgID: {name}")
+        raise ConfigError(f"tenant {name} already exists")
+    click.echo(f"created tenant {name}; select it with the header X-Scope-OrgID: {name}")
 
 
 @tenant.command(
@@ -51,19 +54,21 @@ def create(settings: Settings, name: str) -> None:
     ),
 )
 @click.argument("name")
-@click.option("--retention", metavar="TIME", help="Older samples are deleted, also those that are there; or: forever.")
-@click.option("--max-series", type=click.IntRange(1, 10**9), help="New series beyond so many are refused.")
-@click.option("--regions", "region_count", type=click.IntRange(1, 32), help="Split or merge until there are so many.")
+@click.option("--retention", metavar="TIME", help="Delete older samples, including existing ones; or 'forever'.")
+@click.option("--max-series", type=click.IntRange(1, 10**9), help="Reject new series beyond this number.")
+@click.option(
+    "--regions", "region_count", type=click.IntRange(1, 32), help="Split or merge regions to reach this number."
+)
 @click.option(
     "--rollup",
     "rollups",
     multiple=True,
     metavar="TIME:TENANT",
-    help="Min, max, sum, count and last of each such interval go there; or: none.",
+    help="Write min, max, sum, count and last of each interval to TENANT; 'none' removes all rollups.",
 )
 @cluster_command
 def set_tenant(settings: Settings, name: str, retention: str | None, rollups: tuple[str, ...], **given: Any) -> None:
-    """Change a tenant, under load."""
+    """Change a tenant's settings without downtime."""
     from msgspec.structs import replace
 
     from plasmacloud.flaredb.operations import update_tenant
@@ -76,9 +81,9 @@ def set_tenant(settings: Settings, name: str, retention: str | None, rollups: tu
         pairs = [each.partition(":") for each in rollups if each != "none"]
         changes["rollups"] = tuple(Rollup(_between(every, "--rollup", "1m", "1d"), into) for every, _, into in pairs)
     if not changes:
-        raise click.UsageError("say what to change")
+        raise click.UsageError("specify at least one setting to change")
     settings.run(lambda client: update_tenant(client, name, lambda old: replace(old, **changes)))
-    click.echo(f"{name} is changed")
+    click.echo(f"updated tenant {name}")
 
 
 @tenant.command("list", epilog=examples("plasma flaredb tenant list"))
@@ -111,7 +116,10 @@ def list_tenants(settings: Settings) -> None:
 @click.argument("file", type=_FILE)
 @cluster_command
 def rules(settings: Settings, name: str, file: Path) -> None:
-    """Replace its recording and alerting rules by those of a file of Prometheus; `groups: []` are none."""
+    """Replace a tenant's recording and alerting rules with those in a Prometheus rule file.
+
+    A file that contains `groups: []` removes all rules.
+    """
     need_flaredb()
     from plasmacloud.flaredb.jobs.rule_file import read_rules
     from plasmacloud.flaredb.operations import update_tenant
@@ -124,7 +132,7 @@ def rules(settings: Settings, name: str, file: Path) -> None:
         await client.put(RULES + name, text)
 
     settings.run(work)
-    click.echo(f"{name} has {sum(len(group.rules) for group in groups)} rules")
+    click.echo(f"tenant {name} has {sum(len(group.rules) for group in groups)} rules")
 
 
 @tenant.command(
@@ -135,10 +143,10 @@ def rules(settings: Settings, name: str, file: Path) -> None:
 )
 @click.argument("name")
 @click.argument("url", required=False)
-@click.option("--as", "there", metavar="TENANT", help="Its name over there.  [default: the same]")
-@click.option("--token-file", type=_FILE, help="A token for the other side, or USER:PASSWORD.")
-@click.option("--ca", type=_FILE, help="Who has signed the other side's certificate.")
-@click.option("--stop", is_flag=True, help="Send nothing more.")
+@click.option("--as", "there", metavar="TENANT", help="Tenant name at the destination.  [default: the same name]")
+@click.option("--token-file", type=_FILE, help="File with a token or USER:PASSWORD for the destination.")
+@click.option("--ca", type=_FILE, help="CA certificate for verifying the destination.")
+@click.option("--stop", is_flag=True, help="Stop forwarding.")
 @cluster_command
 def forward(
     settings: Settings,
@@ -150,7 +158,10 @@ def forward(
     ca: Path | None,
     stop: bool,
 ) -> None:
-    """Send all its samples, old and new, to an endpoint of remote write. Writes here never wait for that."""
+    """Forward a tenant's existing and new samples to a Prometheus remote write endpoint.
+
+    Forwarding is asynchronous and never delays local writes.
+    """
     from base64 import b64encode
 
     import msgspec
@@ -160,9 +171,9 @@ def forward(
     from plasmacloud.flaredb.records import REMOTES, RemoteAccount
 
     if stop == (url is not None):
-        raise click.UsageError("say where to, or --stop")
+        raise click.UsageError("specify either a URL or --stop")
     if url is not None and ("://" not in url or parse_url(url).target == "/" or "@" in url):
-        raise ConfigError("the URL is like https://HOST:PORT/api/v1/write, and a password belongs in --token-file")
+        raise ConfigError("the URL must look like https://HOST:PORT/api/v1/write; put any password in --token-file")
     client_tls(ca=ca)
     token, authority = (decode_text(each.read_bytes()).strip() if each else "" for each in (token_file, ca))
     authorization = f"Basic {b64encode(token.encode()).decode()}" if ":" in token else token and f"Bearer {token}"
@@ -173,22 +184,26 @@ def forward(
         await (client.delete(REMOTES + name) if stop else client.put(REMOTES + name, account))
 
     settings.run(work)
-    click.echo(f"{name} is not forwarded" if stop else f"{name} goes to {url}; `plasma flaredb status` says how late")
+    click.echo(
+        f"stopped forwarding {name}" if stop else f"forwarding {name} to {url}; `plasma flaredb status` shows the lag"
+    )
 
 
 @tenant.command(epilog=examples("plasma flaredb tenant delete shop"))
 @click.argument("name")
-@click.confirmation_option(prompt="All its samples will be deleted. Go on?", help="Do not ask.")
+@click.confirmation_option(
+    prompt="All samples of the tenant will be deleted. Continue?", help="Do not ask for confirmation."
+)
 @cluster_command
 def delete(settings: Settings, name: str) -> None:
-    """Delete a tenant with all its samples. `default` is there again at once, and empty."""
+    """Delete a tenant and all its samples. The tenant `default` is recreated immediately, empty."""
     from plasmacloud.flaredb.operations import delete_tenant
 
     settings.run(lambda client: delete_tenant(client, name))
-    click.echo(f"{name} is deleted")
+    click.echo(f"deleted tenant {name}")
 
 
 def _between(text: str, flag: str, least: str, most: str) -> int:
     if not parse_duration(least) <= (seconds := parse_duration(text)) <= parse_duration(most):
-        raise click.UsageError(f"{flag} takes a time from {least} to {most}")
+        raise click.UsageError(f"{flag} must be a duration from {least} to {most}")
     return round(seconds * 1000)

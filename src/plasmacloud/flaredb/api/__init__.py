@@ -1,1 +1,1 @@
-"""The HTTP API: Prometheus' own, the ways in of InfluxDB and OpenTelemetry, SQL, and export."""
+"""The HTTP API: the Prometheus API, InfluxDB and OpenTelemetry ingestion, SQL and export."""

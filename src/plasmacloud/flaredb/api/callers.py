@@ -1,5 +1,7 @@
-"""Who may call: whoever has the token or a certificate, those whom IAM allows, or without any of these everybody but
-pages in a browser."""
+"""Authentication and authorization of API requests, by static token, client certificate or IAM.
+
+If none of these is configured, all requests are accepted except those from web pages.
+"""
 
 import contextlib
 import hmac
@@ -15,19 +17,19 @@ from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
 
 
 class UnknownCaller(MetricsError):
-    """Nothing proves who he is."""
+    """The caller is not authenticated."""
 
     status, kind = 401, "unauthorized"
 
 
 class ForbiddenCaller(MetricsError):
-    """He may not."""
+    """The caller is not authorized for this action."""
 
     status, kind = 403, "forbidden"
 
 
 def admit(http: web.BaseRequest, access: Access, verifier: Verifier | None, action: str, tenant: str) -> None:
-    """A tenant counts as the project of its name. Raises `MetricsError`."""
+    """Authorize a request or raise `MetricsError`. For IAM, a tenant is the project of the same name."""
     token = _token(http.headers.get("Authorization", ""))
     if access.token and hmac.compare_digest(token.encode(errors="replace"), access.token.encode()):
         return
@@ -45,14 +47,14 @@ def admit(http: web.BaseRequest, access: Access, verifier: Verifier | None, acti
         return
     is_open = not (access.token or access.certificates or verifier)
     if not is_open and not http.get_extra_info("peercert"):
-        raise UnknownCaller("nothing proves who calls: send a token as Bearer or as a password, or show a certificate")
+        raise UnknownCaller("authentication required: send a token (Bearer or Basic) or a client certificate")
     host = http.headers.get("Host", "").rpartition(":")[0].strip("[]") or http.headers.get("Host", "")
     if "Origin" in http.headers or (is_open and is_loopback(access.listen.host) and not is_loopback(host)):
-        raise ForbiddenCaller("a web page, or whoever calls this machine's loopback by another name, needs a token")
+        raise ForbiddenCaller("a token is required for requests from a web page or with a non-loopback Host header")
 
 
 def _token(authorization: str) -> str:
-    """As Prometheus, Grafana and Telegraf send it."""
+    """Extract the token from an Authorization header, as sent by Prometheus, Grafana or Telegraf."""
     scheme, _, token = authorization.partition(" ")
     if scheme.lower() != "basic":
         return token.strip()

@@ -1,4 +1,4 @@
-"""Which path is what, and the way of every request."""
+"""The HTTP route table and request dispatch."""
 
 import re
 from collections.abc import Awaitable, Callable
@@ -51,7 +51,7 @@ _ROUTES: Final[dict[str, tuple[str, Handler]]] = {
     "/api/v1/alerts": (_READ, queries.rules),
     "/api/v1/metadata": (_READ, _always({})),
     "/api/v1/query_exemplars": (_READ, _always([])),
-    # Grafana chooses its requests by the version: it is that of Prometheus' API.
+    # Grafana chooses its requests by this version, so report the supported Prometheus API version.
     "/api/v1/status/buildinfo": (_READ, _always({"version": "3.0.0", "application": f"FlareDB {__version__}"})),
     "/api/v1/sql": ("metrics.sql", tabular.sql),
     "/api/v1/export": (_READ, tabular.export),
@@ -59,7 +59,7 @@ _ROUTES: Final[dict[str, tuple[str, Handler]]] = {
 
 
 class MetricsGateway:
-    """``verifier``: callers have identities."""
+    """The HTTP front end of a store. ``verifier`` enables IAM authentication."""
 
     def __init__(
         self, backend: MetricsBackend, access: Access, verifier: Verifier | None, metrics: Callable[[], bytes]
@@ -71,7 +71,7 @@ class MetricsGateway:
         self._at_work = 0
 
     async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
-        """Whatever goes wrong is said in Prometheus' envelope."""
+        """Serve one request. Errors are returned in the Prometheus JSON envelope."""
         self._at_work += 1
         try:
             return await self._answer(http)
@@ -80,8 +80,8 @@ class MetricsGateway:
         except ClientError as error:
             return _refusal(503, "unavailable", f"ChainFire: {error}")
         except Exception:
-            log.error("a request has failed", path=http.path, exc_info=True)
-            return _refusal(500, "internal", "the server's log has the cause")
+            log.error("request failed with an internal error", path=http.path, exc_info=True)
+            return _refusal(500, "internal", "internal error; see the store's log for the cause")
         finally:
             self._at_work -= 1
 
@@ -92,13 +92,13 @@ class MetricsGateway:
         (action, answer), request = route, MetricsRequest(http, self._backend)
         reads = action in (_READ, "metrics.sql")
         if http.method not in ("POST", "GET" if reads else "PUT"):
-            return _refusal(405, "bad_data", "this takes POST")
+            return _refusal(405, "bad_data", "method not allowed; use POST")
         admit(http, self._access, self._verifier, action, request.tenant)
         if self._at_work > _MOST_REQUESTS:
-            raise RegionUnavailable(f"this store has {_MOST_REQUESTS} requests at work")
+            raise RegionUnavailable(f"the store is overloaded: {_MOST_REQUESTS} requests are in progress")
         router = self._backend.router
         if (reads or request.tenant not in router.links.map.tenants) and not await router.refresh(request.tenant):
-            request.warnings.append("ChainFire does not answer: regions that were made since then are not asked")
+            request.warnings.append("ChainFire is unreachable: results may omit recently created regions")
         if reads:
             await request.read_form()
         return await answer(request)
@@ -113,9 +113,9 @@ class MetricsGateway:
             case "/readyz" | "/-/ready":
                 ready = judge_metrics(links.map).serving and links.own in links.map.stores
                 return web.Response(
-                    status=200 if ready else 503, text="ok\n" if ready else "see plasma flaredb status\n"
+                    status=200 if ready else 503, text="ok\n" if ready else "not ready; see plasma flaredb status\n"
                 )
-        return _refusal(404, "not_found", "this is FlareDB, which has the API of Prometheus under /api/v1")
+        return _refusal(404, "not_found", "unknown path; FlareDB serves the Prometheus API under /api/v1")
 
 
 def _refusal(status: int, kind: str, why: str) -> web.Response:

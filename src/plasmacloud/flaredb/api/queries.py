@@ -1,4 +1,4 @@
-"""The reading half of Prometheus' HTTP API."""
+"""The read endpoints of the Prometheus HTTP API."""
 
 import contextlib
 from collections.abc import Callable
@@ -26,12 +26,12 @@ from plasmacloud.flaredb.storage.samples import SeriesSet, offsets_of
 T = TypeVar("T")
 _MOST_STEPS: Final = 11_000
 _MOST_POINTS: Final = 5_000_000
-"""In an answer."""
+"""The maximum number of points in a response."""
 _RULE_TYPES: Final = {"": ("alerting", "recording"), "alert": ("alerting",), "record": ("recording",)}
 
 
 async def query(request: MetricsRequest) -> web.Response:
-    """At one time."""
+    """Evaluate an instant query."""
     at_ms = request.time_ms("time", request.now_ms)
 
     def work(select: Select) -> dict[str, Any]:
@@ -50,16 +50,16 @@ async def query(request: MetricsRequest) -> web.Response:
 
 
 async def query_range(request: MetricsRequest) -> web.Response:
-    """At many."""
+    """Evaluate a range query."""
     start, end, step = request.time_ms("start"), request.time_ms("end"), request.duration_ms("step")
     if not 0 <= (end - start) // step <= _MOST_STEPS:
-        raise BadData(f"the end must not be before the start, nor more than {_MOST_STEPS} steps behind it")
+        raise BadData(f"end must not be before start, or more than {_MOST_STEPS} steps after it")
     steps = np.arange(start, end + 1, step)
 
     def work(select: Select) -> dict[str, Any]:
         found = _evaluate(request, select, steps)
         if isinstance(found, SeriesSet | str):
-            raise BadData("a range query must be of a scalar or an instant vector")
+            raise BadData("a range query must evaluate to a scalar or an instant vector")
         keys, values, present, _ = found if isinstance(found, Vector) else single(found)
         times = np.broadcast_to(steps, values.shape)[present]
         return _matrix(request, SeriesSet(keys, offsets_of(present.sum(axis=1)), times, values[present]))
@@ -68,20 +68,20 @@ async def query_range(request: MetricsRequest) -> web.Response:
 
 
 async def series(request: MetricsRequest) -> web.Response:
-    """Their labels."""
+    """Return the label sets of the matching series."""
     request.text("match[]")
     return await _of_keys(request, lambda keys: [read_key(key) for key in _limited(request, sorted(keys))])
 
 
 async def label_names(request: MetricsRequest) -> web.Response:
-    """In order."""
+    """Return the sorted label names of the matching series."""
     return await _of_keys(
         request, lambda keys: _limited(request, sorted({name for key in keys for name in read_key(key)}))
     )
 
 
 async def label_values(request: MetricsRequest) -> web.Response:
-    """In order."""
+    """Return the sorted values of one label."""
     name = unescaped(request.http.path.split("/")[-2]).encode(errors="replace").decode()
     return await _of_keys(
         request, lambda keys: _limited(request, sorted({label_value(key, name).decode() for key in keys} - {""}))
@@ -89,7 +89,7 @@ async def label_values(request: MetricsRequest) -> web.Response:
 
 
 async def remote_read(request: MetricsRequest) -> web.Response:
-    """Answered with samples, which every client takes."""
+    """Serve a remote read request with the samples response type, which every client supports."""
     asked = bytes(protobuf.unsnap(await request.body(1 << 16)))
 
     def work(select: Select) -> bytes:
@@ -105,7 +105,7 @@ async def remote_read(request: MetricsRequest) -> web.Response:
 
 
 async def format_query(request: MetricsRequest) -> web.Response:
-    """As the parser writes it. It forgets the quotes of names: a query that needs them stays as it is."""
+    """Pretty-print a query. The formatter drops quotes around names, so a query that needs them is left unchanged."""
     text = request.text("query")
     tree = parse(text)
     with contextlib.suppress(BadData):
@@ -115,13 +115,13 @@ async def format_query(request: MetricsRequest) -> web.Response:
 
 
 async def rules(request: MetricsRequest) -> web.Response:
-    """Rules or alerts, as they were last evaluated."""
+    """Return the rules or the alerts as of their last evaluation."""
     stored = (await request.backend.client.get(records.RULE_STATES + request.tenant)).first
     groups = [] if stored is None else msgspec.json.decode(stored.value)
     if request.http.path.endswith("/rules"):
         kinds = _RULE_TYPES.get(request.text("type", "").lower())
         if kinds is None:
-            raise BadData('invalid parameter "type": it is alert or record')
+            raise BadData('invalid parameter "type": must be alert or record')
         shown = [group | {"rules": [rule for rule in group["rules"] if rule["type"] in kinds]} for group in groups]
         return request.success({"groups": [group for group in shown if group["rules"]]})
     return request.success(
@@ -149,7 +149,7 @@ def _limited(request: MetricsRequest, found: list[T]) -> list[T]:
 
 
 def _matrix(request: MetricsRequest, found: SeriesSet) -> dict[str, Any]:
-    """Arrow writes the numbers, which is most of the work."""
+    """Build a matrix result. Arrow formats the numbers, which is most of the work."""
     if len(found.times) > _MOST_POINTS:
         raise TooMuch(_MOST_POINTS)
     times, values = (pa.array(each).cast(pa.string()) for each in (found.times / 1000, found.values))

@@ -1,4 +1,4 @@
-"""One request, with all that its handler needs."""
+"""The request object passed to API handlers, with parameter and body parsing."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ _FORM_BYTES: Final = 1 << 20
 
 
 class MetricsBackend(NamedTuple):
-    """What answers."""
+    """The components that API handlers use."""
 
     client: Client
     router: RegionRouter
@@ -39,7 +39,7 @@ class MetricsBackend(NamedTuple):
 
 
 class MetricsRequest:
-    """Everything raises `BadData`."""
+    """One API request. Its methods raise `BadData` for invalid input."""
 
     def __init__(self, http: web.BaseRequest, backend: MetricsBackend) -> None:
         self.http, self.backend = http, backend
@@ -49,9 +49,9 @@ class MetricsRequest:
         self.parameters = parse_qs(http.rel_url.raw_query_string.encode(errors="replace").decode())
 
     async def body(self, most_bytes: int = MOST_BYTES) -> bytes:
-        """Without gzip."""
+        """Read the body, decompressing it if it is gzipped."""
         http, data = self.http, bytearray()
-        too_large = BadData(f"this body may have {most_bytes} bytes, also when it is unpacked")
+        too_large = BadData(f"the request body exceeds {most_bytes} bytes, before or after decompression")
         if (http.content_length or 0) > most_bytes:
             raise too_large
         if http.headers.get("Expect", "").lower() == "100-continue" and http.transport is not None:
@@ -63,19 +63,19 @@ class MetricsRequest:
             if http.headers.get("Content-Encoding") == "gzip" and len(data) <= most_bytes:
                 data = bytearray(await asyncio.to_thread(gzip.GzipFile(fileobj=io.BytesIO(data)).read, most_bytes + 1))
         except (OSError, EOFError, zlib.error, HttpProcessingError, web.RequestPayloadError) as error:
-            raise BadData(f"the body cannot be read: {str(error) or 'it takes too long'}") from None
+            raise BadData(f"cannot read the request body: {str(error) or 'timed out'}") from None
         if len(data) > most_bytes:
             raise too_large
         return bytes(data)
 
     async def read_form(self) -> None:
-        """Its fields count as parameters."""
+        """Add the fields of a form-encoded body to the parameters."""
         if self.http.content_type == "application/x-www-form-urlencoded":
             for name, values in parse_qs((await self.body(_FORM_BYTES)).decode(errors="replace")).items():
                 self.parameters[name] = values + self.parameters.get(name, [])
 
     def text(self, name: str, default: str | None = None) -> str:
-        """A parameter; without a default it is needed."""
+        """Return a parameter, which is required unless there is a default."""
         if name in self.parameters:
             return self.parameters[name][0]
         if default is None:
@@ -83,7 +83,7 @@ class MetricsRequest:
         return default
 
     def time_ms(self, name: str, default: int | None = None) -> int:
-        """From seconds since 1970, or RFC 3339."""
+        """Parse a time parameter, given as Unix seconds or in RFC 3339 format."""
         if default is not None and name not in self.parameters:
             return default
         text = self.text(name)
@@ -94,27 +94,27 @@ class MetricsRequest:
         with contextlib.suppress(ValueError, OverflowError):
             moment = datetime.fromisoformat(text)
             return round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000)
-        raise BadData(f'invalid parameter "{name}": {text[:50]!r} is no time')
+        raise BadData(f'invalid parameter "{name}": {text[:50]!r} is not a timestamp')
 
     def duration_ms(self, name: str, default: str | None = None) -> int:
-        """From seconds, or as PromQL writes it."""
+        """Parse a duration parameter, given in seconds or in PromQL syntax."""
         if not (found := read_duration(self.text(name, default), name)):
-            raise BadData(f'invalid parameter "{name}": it must be a millisecond at least')
+            raise BadData(f'invalid parameter "{name}": must be at least 1ms')
         return found
 
     def limit(self) -> int | None:
-        """Of series or names in the answer."""
+        """Return the maximum number of series or names in the response, or None for no limit."""
         text = self.text("limit", "0")
         if not text.isdecimal() or len(text) > 18:
-            raise BadData('invalid parameter "limit": it is a whole number')
+            raise BadData('invalid parameter "limit": must be a non-negative integer')
         return int(text) or None
 
     def selection(self, most: int, *, keys_only: bool = False) -> Selection:
-        """By ``match[]``, ``start`` and ``end``; everything without them."""
+        """Build a selection from ``match[]``, ``start`` and ``end``. By default it selects everything."""
         selectors = [matchers_of(parse(each)) for each in self.parameters.get("match[]", ())] or [[]]
         return Selection(selectors, self.time_ms("start", 0), self.time_ms("end", LAST_MS), most, keys_only)
 
     def success(self, data: object) -> web.Response:
-        """In Prometheus' envelope."""
+        """Return a success response in the Prometheus JSON envelope."""
         said = {"status": "success", "data": data} | ({"warnings": self.warnings} if self.warnings else {})
         return web.Response(body=msgspec.json.encode(said), content_type="application/json")

@@ -1,4 +1,4 @@
-"""Samples as a table: asked in SQL, or taken out as Arrow."""
+"""The tabular endpoints: SQL queries and Arrow export."""
 
 import asyncio
 import threading
@@ -28,7 +28,7 @@ _SANDBOX: Final = {
 
 
 async def sql(request: MetricsRequest) -> web.Response:
-    """One SELECT over ``samples``, which has what ``match[]``, ``start`` and ``end`` choose."""
+    """Run one SELECT on the table ``samples``, which holds the data chosen by ``match[]``, ``start`` and ``end``."""
     text, selection = request.text("query"), request.selection(MOST_SAMPLES)
     return request.success(
         await request.backend.querier.run(request.tenant, lambda select: _ask(text, select(selection)))
@@ -46,10 +46,10 @@ def _ask(text: str, found: SeriesSet) -> msgspec.Raw:
         timer.start()
         try:
             if [each.type for each in database.extract_statements(text)] != [duckdb.StatementType.SELECT]:
-                raise BadData("a query is one SELECT")
+                raise BadData("the query must be a single SELECT statement")
             table = database.sql(text).limit(_MOST_ROWS + 1).to_arrow_table()
             if len(table) > _MOST_ROWS:
-                raise BadData(f"an answer may have {_MOST_ROWS} rows: for more, export the samples")
+                raise BadData(f"the result exceeds {_MOST_ROWS} rows; export the samples instead")
             rows = list(zip(*(column.to_pylist() for column in table), strict=True))
         except (duckdb.Error, ValueError, OverflowError) as error:
             raise BadData(str(error)) from None
@@ -59,7 +59,10 @@ def _ask(text: str, found: SeriesSet) -> msgspec.Raw:
 
 
 async def export(request: MetricsRequest) -> web.StreamResponse:
-    """Pages, each its length in four bytes and a stream of Arrow; then a length of 0, without which it is not all."""
+    """Stream the selected samples as pages, each a four-byte length followed by an Arrow stream.
+
+    A length of 0 ends the response. Without it, the export is incomplete.
+    """
     selection, answer = request.selection(PAGE_SAMPLES), web.StreamResponse()
     if request.warnings:
         raise RegionUnavailable(request.warnings[0])

@@ -1,4 +1,4 @@
-"""The ways in. A body that cannot be read writes nothing; of one that can, all is written that is right."""
+"""The write endpoints. A malformed body writes nothing; otherwise all valid samples are written."""
 
 import asyncio
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ _MOST_BYTES = 256 << 20
 
 
 async def remote_write(request: MetricsRequest) -> web.Response:
-    """Version 1 or 2, by its Content-Type. Exemplars and metadata are not kept."""
+    """Ingest Prometheus remote write 1 or 2, selected by Content-Type. Exemplars and metadata are not stored."""
     headers = request.http.headers
     kind, _, message = headers.get("Content-Type", "application/x-protobuf").replace(" ", "").partition(";")
     if (
@@ -26,7 +26,7 @@ async def remote_write(request: MetricsRequest) -> web.Response:
         or message not in _VERSIONS
         or headers.get("Content-Encoding", "snappy") != "snappy"
     ):
-        return web.Response(status=415, text="remote write is application/x-protobuf, of version 1 or 2, in snappy\n")
+        return web.Response(status=415, text="remote write must be version 1 or 2, as snappy application/x-protobuf\n")
     batch, not_kept = read_remote_write(unsnap(await request.body()), second=_VERSIONS[message])
     written, refusal = await request.backend.writer.write(request.tenant, batch)
     refusal = refusal or not_kept
@@ -40,7 +40,7 @@ async def remote_write(request: MetricsRequest) -> web.Response:
 
 
 async def write_lines(request: MetricsRequest) -> web.Response:
-    """InfluxDB 1 and 2. The tenant is that of the header, whatever database or bucket is named."""
+    """Ingest InfluxDB 1 or 2 line protocol. The header selects the tenant; database and bucket names are ignored."""
     try:
         text = (await request.body()).decode("utf-8-sig").replace("\r\n", "\n")
     except UnicodeDecodeError:
@@ -52,7 +52,7 @@ async def write_lines(request: MetricsRequest) -> web.Response:
 
 
 async def write_otlp(request: MetricsRequest) -> web.Response:
-    """OTLP over HTTP, as protobuf or JSON."""
+    """Ingest OTLP over HTTP, as protobuf or JSON."""
     as_json = request.http.content_type == "application/json"
     export = await asyncio.to_thread(OtlpExport, await request.body(), as_json=as_json)
     batch = await _collect(export.samples())
@@ -62,7 +62,7 @@ async def write_otlp(request: MetricsRequest) -> web.Response:
 
 
 async def delete_series(request: MetricsRequest) -> web.Response:
-    """Gone for queries at once, and from the disks with the next checkpoints."""
+    """Delete samples. They disappear from queries immediately, and from disk at the next checkpoints."""
     await request.read_form()
     request.text("match[]")
     meant = request.selection(0)
@@ -75,7 +75,7 @@ async def _collect(samples: Iterator[tuple[bytes, int, float]]) -> SampleBatch:
         left = _MOST_BYTES
         for sample in samples:
             if (left := left - len(sample[0]) - 128) < 0:
-                raise BadData("the request has too many samples: send it in parts")
+                raise BadData("the request has too many samples: split it into smaller requests")
             yield sample
 
     return await asyncio.to_thread(make_batch, bounded())

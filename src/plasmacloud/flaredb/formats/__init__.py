@@ -1,1 +1,1 @@
-"""Samples as others send and want them. Pure; what cannot be read is `BadData`."""
+"""Codecs for external sample formats. They do no I/O and raise `BadData` for malformed input."""

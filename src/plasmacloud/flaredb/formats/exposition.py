@@ -1,4 +1,4 @@
-"""The text of a ``/metrics`` page, with times in milliseconds; or OpenMetrics, with seconds."""
+"""Parser for the Prometheus text format (timestamps in milliseconds) and OpenMetrics (timestamps in seconds)."""
 
 from collections.abc import Iterator, Mapping
 
@@ -11,7 +11,10 @@ from plasmacloud.flaredb.labels import NAME, make_key
 def read_exposition(
     text: str, now_ms: int, labels: Mapping[str, str], *, seconds: bool = False, first_line: int = 1
 ) -> Iterator[tuple[bytes, int, float]]:
-    """Key, time and value. ``labels``: every series gets them; its own of such a name become ``exported_NAME``."""
+    """Yield the series key, timestamp and value of each sample.
+
+    ``labels`` are added to every series. A conflicting label of the series is renamed to ``exported_NAME``.
+    """
     for number, line in enumerate(text.split("\n"), first_line):
         if not line.strip() or line.lstrip().startswith("#"):
             continue
@@ -23,4 +26,4 @@ def read_exposition(
             own = {f"exported_{name}" if name in labels else name: value for name, value in sample.labels.items()}
             yield make_key({**own, **labels, NAME: sample.name}), at_ms, float(sample.value)
         except (ValueError, IndexError, OverflowError):
-            raise BadData(f'line {number}: this is not NAME{{LABEL="TEXT"}} NUMBER TIME') from None
+            raise BadData(f'line {number}: expected NAME{{LABEL="TEXT"}} NUMBER TIME') from None

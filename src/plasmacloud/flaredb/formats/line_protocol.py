@@ -1,6 +1,6 @@
-"""InfluxDB's line protocol. A field becomes the series ``MEASUREMENT_FIELD``, as Telegraf names it for Prometheus.
+"""Parser for the InfluxDB line protocol. Each field becomes a series ``MEASUREMENT_FIELD``, as in Telegraf.
 
-Booleans are 1 and 0. Fields with text are no samples, and are left out.
+Booleans become 1 and 0. String fields are skipped.
 """
 
 import re
@@ -34,9 +34,9 @@ _BOOLEANS: Final = {"t": 1.0, "true": 1.0, "f": 0.0, "false": 0.0}
 
 
 def read_lines(text: str, precision: str, now_ms: int, first_line: int = 1) -> Iterator[tuple[bytes, int, float]]:
-    """Key, time and value. Lines end with a line feed."""
+    """Yield the series key, timestamp and value of each sample. Lines must be separated by line feeds."""
     if precision not in NANOSECONDS:
-        raise BadData(f"the precision is one of {', '.join(NANOSECONDS)}")
+        raise BadData(f"the precision must be one of {', '.join(NANOSECONDS)}")
 
     def broken(why: str) -> BadData:
         return BadData(f"line {first_line + text.count(chr(10), 0, at)}: {why}")
@@ -44,7 +44,7 @@ def read_lines(text: str, precision: str, now_ms: int, first_line: int = 1) -> I
     at = 0
     while at < len(text):
         if (line := _LINE.match(text, at)) is None:
-            raise broken("this is not MEASUREMENT,TAG=TEXT FIELD=NUMBER TIME")
+            raise broken("expected MEASUREMENT,TAG=TEXT FIELD=NUMBER TIME")
         if line[1]:
             tags = make_key({_plain(name): _plain(value) for name, value in _TAG.findall(line[2])})
             at_ms = int(line[4]) * NANOSECONDS[precision] // 10**6 if line[4] else now_ms
@@ -53,7 +53,7 @@ def read_lines(text: str, precision: str, now_ms: int, first_line: int = 1) -> I
                 if number is not None:
                     yield make_key({NAME: _plain(f"{line[1]}_{field}")}) + tags, at_ms, number
                 elif not value.startswith('"'):
-                    raise broken(f"{value[:40]!r} is no number, and no text in quotes")
+                    raise broken(f"{value[:40]!r} is neither a number nor a quoted string")
         at = line.end()
 
 

@@ -1,4 +1,4 @@
-"""OpenTelemetry's metrics, named as Prometheus names them: underscores, the unit, and ``_total`` for counters."""
+"""Conversion of OpenTelemetry metrics to Prometheus series: underscores, a unit suffix, ``_total`` for counters."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -45,7 +45,10 @@ Sample = tuple[bytes, int, float]
 
 
 class OtlpExport:
-    """One request. ``refused``: its points that are deltas or exponential histograms, once `samples` has ended."""
+    """One OTLP export request.
+
+    After `samples` is exhausted, ``refused`` counts the unsupported delta and exponential histogram points.
+    """
 
     def __init__(self, body: bytes, *, as_json: bool) -> None:
         self.refused = 0
@@ -57,10 +60,10 @@ class OtlpExport:
             else:
                 self._request.ParseFromString(body)
         except (json_format.Error, message.Error, ValueError, RecursionError) as error:
-            raise BadData(f"the body is not OTLP: {error}") from None
+            raise BadData(f"the body is not valid OTLP: {error}") from None
 
     def samples(self) -> Iterator[Sample]:
-        """What a resource says beside its service is in ``target_info``."""
+        """Yield the request's samples. Resource attributes that do not identify the service go into ``target_info``."""
         for resource in self._request.resource_metrics:
             about, newest = _labels(resource.resource.attributes), 0
             job = "/".join(filter(None, (about.pop("service_namespace", ""), about.pop("service_name", ""))))
@@ -77,7 +80,7 @@ class OtlpExport:
                 yield make_key({**about, **target, NAME: "target_info"}), newest, 1.0
 
     def answer(self, refused: int, why: str) -> bytes:
-        """In the form of the request."""
+        """Return the OTLP response in the request's encoding."""
         answer = service.ExportMetricsServiceResponse()
         if refused or self.refused:
             answer.partial_success.rejected_data_points = refused + self.refused

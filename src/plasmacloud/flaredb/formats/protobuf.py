@@ -1,4 +1,7 @@
-"""Prometheus' remote write and remote read in plain Python: for what is seldom, and as the twin of `remote_write`."""
+"""Pure-Python codecs for Prometheus remote write and remote read, for rare requests and as a reference.
+
+The fast remote write decoder is `remote_write`.
+"""
 
 import struct
 from collections.abc import Iterator
@@ -16,39 +19,39 @@ _OPS: Final = ("=", "!=", "=~", "!~")
 
 
 def unsnap(body: bytes) -> memoryview:
-    """Snappy's block format, which says first how long it will be."""
+    """Decompress a Snappy block after checking its declared size."""
     try:
         if (size := cramjam.snappy.decompress_raw_len(body)) > MOST_BYTES:
-            raise BadData(f"a request may have {MOST_BYTES} bytes when it is unpacked")
+            raise BadData(f"the decompressed request exceeds {MOST_BYTES} bytes")
         plain = np.empty(size, np.uint8).data
         return plain[: cramjam.snappy.decompress_raw_into(body, plain)]
     except cramjam.DecompressionError as error:
-        raise BadData(f"the body is not snappy: {error}") from None
+        raise BadData(f"the body is not valid snappy: {error}") from None
 
 
 def snap(data: bytes) -> bytes:
-    """The other way."""
+    """Compress data as a Snappy block."""
     return bytes(cramjam.snappy.compress_raw(data))
 
 
 def read_fields(data: bytes) -> Iterator[tuple[int, Any]]:
-    """Tag (number and wire type) and value: an int64, or bytes."""
+    """Yield the tag (field number and wire type) and value (an int64 or bytes) of each field."""
     at = 0
     while at < len(data):
         tag, at = _read_varint(data, at)
         if tag < 8 or tag & 7 not in (0, 1, 2, 5):
-            raise BadData("the body is not the protobuf that it should be")
+            raise BadData("the body is not a valid protobuf message")
         value, at = _read_varint(data, at) if tag & 7 in (0, 2) else (8 if tag & 7 == 1 else 4, at)
         if tag & 7 == 0:
             yield tag, value
         elif 0 <= value <= len(data) - at:
             yield tag, data[at : (at := at + value)]
         else:
-            raise BadData("the protobuf ends too early")
+            raise BadData("the protobuf message is truncated")
 
 
 def read_queries(data: bytes) -> Iterator[tuple[list[LabelMatcher], int, int]]:
-    """Matchers, start and end of each query of a ReadRequest."""
+    """Yield the matchers, start and end of each query in a ReadRequest."""
     for query in (value for tag, value in read_fields(data) if tag == 0x0A):
         given = [dict(read_fields(value)) for tag, value in read_fields(query) if tag == 0x1A]
         try:
@@ -56,13 +59,13 @@ def read_queries(data: bytes) -> Iterator[tuple[list[LabelMatcher], int, int]]:
                 LabelMatcher(m.get(0x12, b"").decode(), _OPS[m.get(8, 0)], m.get(0x1A, b"").decode()) for m in given
             ]
         except (ValueError, IndexError):
-            raise BadData("a matcher cannot be read") from None
+            raise BadData("the read request has an invalid label matcher") from None
         times = dict(read_fields(query))
         yield matchers, times.get(8, 0), times.get(0x10, 0)
 
 
 def write_series(found: SeriesSet) -> bytes:
-    """A WriteRequest, which is also a QueryResult."""
+    """Encode series as a WriteRequest, which is also a valid QueryResult."""
     pieces = []
     for key, times, values in found.each():
         pairs = (pair.partition(b"\xff") for pair in key.split(b"\xfd")[1:])
@@ -74,7 +77,7 @@ def write_series(found: SeriesSet) -> bytes:
 
 
 def nested(number: int, data: bytes) -> bytes:
-    """A field of bytes, or with a message."""
+    """Encode a length-delimited field (bytes or a nested message)."""
     return b"%c%b%b" % (number << 3 | 2, _varint(len(data)), data)
 
 
@@ -93,4 +96,4 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << 7 * count
         if byte < 0x80:
             return (value + 2**63) % 2**64 - 2**63, at + count + 1
-    raise BadData("the protobuf ends too early")
+    raise BadData("the protobuf message is truncated")

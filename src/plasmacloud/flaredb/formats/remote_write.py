@@ -1,6 +1,7 @@
-"""Prometheus' remote write, versions 1 and 2, read by a compiled scan of the wire.
+"""A compiled decoder for Prometheus remote write 1 and 2.
 
-Every length is compared with the end of what encloses it, and every output with its room: the kernels check no bounds.
+The kernels have no automatic bounds checks, so every length is checked against its enclosing message and every output
+against its buffer size.
 """
 
 from typing import Final
@@ -16,20 +17,20 @@ MOST_SAMPLES: Final = 1_000_000
 _MOST_KEY_BYTES: Final = 64 << 20
 _BROKEN, _NO_TEXT, _NO_ROOM = -1, -2, -3
 _PROBLEMS: Final = {
-    _BROKEN: "the body is not the protobuf that it should be",
+    _BROKEN: "the body is not a valid protobuf message",
     _NO_TEXT: "a label is not UTF-8",
-    _NO_ROOM: f"a request may have {MOST_SAMPLES} samples, and {_MOST_KEY_BYTES} bytes of labels",
+    _NO_ROOM: f"the request exceeds {MOST_SAMPLES} samples or {_MOST_KEY_BYTES} bytes of labels",
 }
 _HISTOGRAMS: Final = "native histograms are not supported"
-_EXEMPLARS: Final = "the samples are written, but exemplars are not supported: set send_exemplars to false"
+_EXEMPLARS: Final = "the samples were written, but exemplars are not supported: set send_exemplars to false"
 
 
 def read_remote_write(data: bytes | memoryview, *, second: bool) -> tuple[PackedBatch, str]:
-    """Its samples, and what it has beside them that its sender must be told is not kept. ``second``: of version 2,
-    which allows no success without the exemplars.
+    """Decode a request. Return its samples and, if it has data that is not stored, a message for the sender.
 
-    Labels of version 1 stay as they are on the wire, by which a known series is found. They are read, and may raise
-    `BadData`, when a key is asked for.
+    ``second`` selects version 2, which forbids reporting success when exemplars are dropped. Version 1 labels stay in
+    wire format, which is enough to look up a known series. They are decoded, and may raise `BadData`, only when a key
+    is requested.
     """
     wire, room = np.frombuffer(data, np.uint8), min(MOST_SAMPLES, len(data) // 2)
     text, tally = np.empty(_MOST_KEY_BYTES if second else 0, np.uint8), np.zeros(3, np.int64)
@@ -56,7 +57,7 @@ def _checked(result: int) -> int:
 
 @helper
 def _varint(wire: Array, at: int, end: int) -> tuple[int, int]:
-    """Its value and what follows it; beyond ``end`` if it is broken."""
+    """Return a varint and the next offset, which is beyond ``end`` if the varint is malformed."""
     value = shift = 0
     while at < end and shift < 64:
         byte = np.int64(wire[np.uint64(at)])
@@ -69,8 +70,8 @@ def _varint(wire: Array, at: int, end: int) -> tuple[int, int]:
 
 @helper
 def _field(wire: Array, at: int, end: int) -> tuple[int, int, int]:
-    """Tag, the number or where the bytes begin, and what follows. The tag is `_BROKEN` if the field is."""
-    if at + 2 <= end:  # nearly all are a short text or a short message
+    """Return a field's tag (`_BROKEN` if malformed), its number or the start of its bytes, and the next offset."""
+    if at + 2 <= end:  # fast path for short strings and messages
         tag, length = int(wire[np.uint64(at)]), int(wire[np.uint64(at + 1)])
         if (tag == 0x0A or tag == 0x12) and length < 0x80 and at + 2 + length <= end:
             return tag, at + 2, at + 2 + length
@@ -90,7 +91,10 @@ def _field(wire: Array, at: int, end: int) -> tuple[int, int, int]:
 
 @helper
 def _copy(wire: Array, first: int, end: int, mark: int, text: Array, used: int) -> int:
-    """A name or a value behind its mark. Returns how much of ``text`` is used, or a problem; hands one on."""
+    """Append a marker byte and a label name or value to ``text``. Return the bytes used, or an error code.
+
+    An error code in ``used`` is passed through.
+    """
     if used < 0:
         return used
     if used + end - first >= len(text):
@@ -144,7 +148,7 @@ def _sample(wire: Array, at: int, end: int, place: int, times: Array, values: Ar
 
 @kernel("uint8[]", "uint8[]!")
 def _scan_labels(wire: Array, text: Array) -> int:
-    """Of whole fields of a series of version 1."""
+    """Build a series key from complete fields of a version 1 series and return its length."""
     at = used = 0
     while at < len(wire):
         tag, first, at = _field(wire, at, len(wire))
@@ -155,7 +159,7 @@ def _scan_labels(wire: Array, text: Array) -> int:
 
 @kernel("uint8[]", "int32[]!")
 def _scan_symbols(wire: Array, symbols: Array) -> int:
-    """Start and end of each; a symbol takes two bytes at least."""
+    """Store the start and end of each symbol. The output fits, because a symbol takes at least two bytes."""
     at = used = 0
     while at < len(wire):
         tag, first, at = _field(wire, at, len(wire))
@@ -177,9 +181,10 @@ def _scan(
     values: Array,
     tally: Array,
 ) -> int:
-    """Returns how many series. ``spans``: of their labels, in ``wire`` or ``text``.
+    """Decode a request and return the number of series, or an error code.
 
-    ``tally``: samples, histograms, and exemplars of version 2.
+    ``spans`` receives the position of each series' labels in ``wire`` or ``text``. ``tally`` receives the numbers of
+    samples, histograms and version 2 exemplars.
     """
     end = used = series = samples = 0
     while end < len(wire):

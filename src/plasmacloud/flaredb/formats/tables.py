@@ -15,7 +15,7 @@ SCHEMA: Final = pa.schema({"name": _TEXT, "labels": _TEXT, "time": pa.timestamp(
 
 
 def to_table(found: SeriesSet) -> pa.Table:
-    """Times are in UTC."""
+    """Convert series to an Arrow table with UTC timestamps."""
     labels, rows = [read_key(key) for key in found.keys], rows_of(found.offsets)
     texts = [each.pop(NAME, "") for each in labels], [msgspec.json.encode(each) for each in labels]
     columns = [pa.array(each, pa.string()).dictionary_encode().take(rows) for each in texts]
@@ -23,10 +23,10 @@ def to_table(found: SeriesSet) -> pa.Table:
 
 
 def from_table(table: pa.RecordBatch) -> SampleBatch:
-    """Also one that another tool has written."""
+    """Convert an Arrow batch to samples. The batch may have been written by another tool."""
     try:
         if any(table[name].null_count for name in SCHEMA.names):
-            raise ValueError("a cell is empty")
+            raise ValueError("found a null value")
         names, labels = (table[name].dictionary_encode() for name in ("name", "labels"))
         both = names.indices.to_numpy().astype(np.int64) << 32 | labels.indices.to_numpy()
         pairs, ids = np.unique(both, return_inverse=True)
@@ -39,4 +39,4 @@ def from_table(table: pa.RecordBatch) -> SampleBatch:
         times = table["time"].cast(pa.timestamp("ms"), safe=False).cast(pa.int64()).to_numpy()
         return SampleBatch(keys, SampleRun(ids.astype(np.int32), times, table["value"].cast(pa.float64()).to_numpy()))
     except (KeyError, ValueError, TypeError, pa.ArrowException, msgspec.MsgspecError) as error:
-        raise BadData(f"a table has the columns name, labels (JSON), time and value: {error}") from None
+        raise BadData(f"the table must have the columns name, labels (JSON), time and value: {error}") from None

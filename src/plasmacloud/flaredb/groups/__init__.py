@@ -1,1 +1,4 @@
-"""Many Raft groups in one process, with one log and one message to each peer. Pure: the simulator runs it, too."""
+"""Multi-Raft: many Raft groups in one process, sharing one write-ahead log and one message batch per peer.
+
+This package does no I/O, so the simulator can run it too.
+"""

@@ -1,4 +1,4 @@
-"""A group's log: in memory, and how it comes back from its checkpoint and the store's write-ahead log."""
+"""The in-memory log of a Raft group, and its recovery from a checkpoint and the store's write-ahead log."""
 
 from collections.abc import Iterable
 
@@ -10,7 +10,7 @@ from plasmacloud.storage.entry_codec import decode_entry
 
 
 class GroupWrite(msgspec.Struct, frozen=True, array_like=True):
-    """What one replica gives to the disk. A record of the write-ahead log is a list of them."""
+    """The Raft state that one replica persists in a turn. A write-ahead log record is a list of these."""
 
     member: int
     hard_state: HardState | None
@@ -18,9 +18,9 @@ class GroupWrite(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GroupState(msgspec.Struct, kw_only=True):
-    """All of Raft in a checkpoint: it needs no record of the write-ahead log up to ``sequence``.
+    """The Raft state in a checkpoint. It covers all write-ahead log records up to ``sequence``.
 
-    ``tail``: the entries behind ``applied``. ``version``: of the wish that ``conf`` has come from.
+    ``tail`` holds the entries after ``applied``. ``version`` is the placement version that ``conf`` came from.
     """
 
     sequence: int
@@ -32,7 +32,7 @@ class GroupState(msgspec.Struct, kw_only=True):
     tail: list[bytes] = []
 
     def replay(self, sequence: int, write: GroupWrite) -> None:
-        """In the order of the write-ahead log."""
+        """Apply a write from the write-ahead log. Writes must be replayed in log order."""
         if sequence > self.sequence:
             self.hard_state = write.hard_state or self.hard_state
             if write.entries:
@@ -40,7 +40,11 @@ class GroupState(msgspec.Struct, kw_only=True):
 
 
 def first_state(member: int, founders: Iterable[int], sequence: int) -> GroupState:
-    """Founders begin behind an entry that no log has: so whoever comes later gets a checkpoint, and the members."""
+    """Return a new replica's initial state.
+
+    Founding members start after an entry that is in no log, so a later member must fetch a checkpoint, which also gives
+    it the membership.
+    """
     conf = ConfState(voters=frozenset(founders))
     if member not in conf.voters:
         return GroupState(sequence=sequence)
@@ -50,7 +54,7 @@ def first_state(member: int, founders: Iterable[int], sequence: int) -> GroupSta
 
 
 class GroupLog:
-    """A `StableLog`."""
+    """An in-memory `StableLog`."""
 
     def __init__(self, state: GroupState) -> None:
         self._before, self._before_term = state.applied, state.applied_term
@@ -75,12 +79,12 @@ class GroupLog:
         return found
 
     def append(self, entries: list[Entry]) -> None:
-        """They replace all from their first index on."""
+        """Append entries, replacing any existing entries from their first index on."""
         if entries:
             self._entries[entries[0].index - self._before - 1 :] = entries
 
     def trim(self, index: int, keep_bytes: int) -> None:
-        """Forget entries up to this one, but for the last so many bytes."""
+        """Discard entries up to ``index``, but keep about ``keep_bytes`` of the most recent ones."""
         while (
             index > self._before and (keep_bytes := keep_bytes - self._entries[index - self._before - 1].size_bytes) > 0
         ):

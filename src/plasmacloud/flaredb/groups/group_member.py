@@ -1,7 +1,8 @@
-"""One replica in its group: proposals and reads with their callers, the way to the wanted members, and sleep.
+"""One replica of a Raft group: proposals, linearizable reads, membership changes and quiescence.
 
-A group in which everybody has everything stops its clocks. A request wakes it, and so does the pre-vote of a member
-that has started anew or has missed the news. Raft's safety never depends on ticks, so sleep can cost time only.
+A group whose members are all up to date goes to sleep and stops ticking. A request wakes it, as does a pre-vote from a
+member that has restarted or missed the sleep heartbeat. Raft's safety never depends on ticks, so sleep can only cause
+delay.
 """
 
 import contextlib
@@ -22,15 +23,16 @@ from plasmacloud.storage.entry import EntryKind, HardState
 ELECTION_TICKS: Final = 16
 _IDLE_TICKS: Final = 3 * ELECTION_TICKS
 _NEAR: Final = 64
-"""Entries by which a member that keeps up may be behind."""
+"""The number of entries by which a member may be behind without counting as lagging."""
 Outcome = Callable[[bytes | None], None]
-"""Gets the result of a command, or nothing of a read; None: ask again, it may or may not have been done."""
+"""Callback that receives a command's result, or empty bytes for a read. None means unknown outcome: retry."""
 
 
 class GroupMember:
-    """``apply``: index and command in, result out. ``wanted``: version and members, as the placement has them.
+    """A replica's Raft node. ``apply`` takes an index and a command and returns the result.
 
-    ``offered_by``: a leader whose checkpoint this replica needs.
+    ``wanted`` is the desired membership and its version, as set by the placement driver. ``offered_by`` is the leader
+    whose checkpoint this replica needs to fetch.
     """
 
     def __init__(
@@ -47,33 +49,33 @@ class GroupMember:
         self._version = state.version
         self._hard_state = state.hard_state
         self._ticks = self._idle_ticks = self._log_needed_until = 0
-        self._context = rng.getrandbits(62)  # an answer to an earlier life of this replica is not for this one
+        self._context = rng.getrandbits(62)  # must not match responses to an earlier incarnation
         self._proposals: dict[int, tuple[int, Outcome]] = {}
         self._asking: dict[int, tuple[int, Outcome]] = {}
         self._reading: list[tuple[int, Outcome]] = []
 
     @property
     def leads(self) -> bool:
-        """As far as it knows."""
+        """Whether this replica believes that it is the leader."""
         return self.raft.role is StateRole.LEADER
 
     @property
     def settled(self) -> int:
-        """The version of the wish, if it leads a group that is just so."""
+        """The desired membership's version if this replica leads and the group has reached it, otherwise 0."""
         version, members = self.wanted
         return version if self.leads and version == self._version and self.raft.conf == ConfState(voters=members) else 0
 
     def lagging(self) -> set[int]:
-        """Members that do not keep up with this leader."""
+        """Return the members that are not keeping up with this leader."""
         progress = self.raft.status().progress
         return {member for member, each in progress.items() if member != self.id and not self._keeps_up(each)}
 
     def wake(self) -> None:
-        """Its clocks run."""
+        """Resume ticking and reset the idle timer."""
         self.asleep, self._idle_ticks = False, 0
 
     def propose(self, command: bytes, outcome: Outcome) -> None:
-        """Only a leader takes it."""
+        """Propose a command. If this replica is not the leader, ``outcome`` receives None."""
         self.wake()
         try:
             term, index = self.raft.propose(command)
@@ -83,7 +85,7 @@ class GroupMember:
             self._proposals[index] = term, outcome
 
     def read(self, outcome: Outcome) -> None:
-        """Tells when this replica has all that was acknowledged before now."""
+        """Call ``outcome`` once this replica has applied everything that was acknowledged before this call."""
         self.wake()
         self._context += 1
         try:
@@ -94,7 +96,7 @@ class GroupMember:
             self._asking[self._context] = self._ticks, outcome
 
     def step(self, message: Message) -> None:
-        """A heartbeat with ``force`` says that the leader falls asleep."""
+        """Process a Raft message. A heartbeat with ``force`` announces that the leader is going to sleep."""
         self.raft.step(message)
         if message.type is not MessageType.HEARTBEAT_RESPONSE or not self.leads:
             self.wake()
@@ -104,7 +106,7 @@ class GroupMember:
             self.asleep = message.type is MessageType.HEARTBEAT and message.force and not self._asking
 
     def tick(self) -> list[Message]:
-        """Returns the heartbeats that send the group to sleep, if it is time."""
+        """Advance time by one tick. Return the heartbeats that put the group to sleep, if it has become idle."""
         if self.asleep and (not self.leads or self.settled):
             return []
         self.asleep = False
@@ -117,7 +119,7 @@ class GroupMember:
             return []
         raft, progress = self.raft, self.raft.status().progress
         for member, each in progress.items():
-            if each.state == "snapshot":  # it fetches by itself; the next probe shows whether it is done
+            if each.state == "snapshot":  # the member fetches the checkpoint itself; the next probe checks it
                 self._log_needed_until = self._ticks + _IDLE_TICKS
                 raft.report_snapshot(member, success=True)
         with contextlib.suppress(RaftError):
@@ -135,14 +137,16 @@ class GroupMember:
         ]
 
     def hand_over(self) -> None:
-        """To a wanted voter that keeps up, if it leads and there is one."""
+        """Transfer leadership to an up-to-date voter of the desired membership, if this replica leads and one
+        exists.
+        """
         fit = (self.raft.conf.voters & self.wanted[1]) - self.lagging() - {self.id}
         if self.raft.takes_proposals and fit:
             self.wake()
             self.raft.transfer_leader(min(fit))
 
     def take(self, ready: Ready) -> None:
-        """All of a Ready that needs neither disk nor network."""
+        """Process the parts of a Ready that need neither disk nor network."""
         self._hard_state = ready.hard_state or self._hard_state
         self.log.append(ready.entries)
         for entry in ready.committed:
@@ -164,7 +168,7 @@ class GroupMember:
             self._proposals.popitem()[1][1](None)
 
     def capture(self, sequence: int) -> GroupState:
-        """For a checkpoint, which may be written when the write-ahead log is durable up to ``sequence``."""
+        """Return the state for a checkpoint, which may be written once the log is durable up to ``sequence``."""
         applied = self.raft.applied
         return GroupState(
             sequence=sequence,
@@ -177,13 +181,15 @@ class GroupMember:
         )
 
     def saved(self, state: GroupState, keep_bytes: int) -> None:
-        """The checkpoint is durable. Who fetches an older one will need the log behind that."""
+        """Trim the log after a checkpoint has become durable, unless a member fetching an older one still needs it."""
         if self._ticks >= self._log_needed_until:
             self.log.trim(state.applied, keep_bytes)
 
     def adopted(self, other: GroupState, sequence: int) -> GroupState | None:
-        """What it is with another replica's checkpoint: it keeps its promises. None: its log gets it there, and may
-        have acknowledged more."""
+        """Return this replica's state after adopting another replica's checkpoint, preserving its term and vote.
+
+        Return None if its own log already reaches that point, since the log may hold further acknowledged entries.
+        """
         raft = self.raft
         if other.applied <= raft.commit or raft.log.matches(other.applied, other.applied_term):
             return None
@@ -196,8 +202,10 @@ class GroupMember:
         return heard and progress.match > 0 and progress.match + _NEAR >= self.raft.commit
 
     def _approach_wanted(self) -> None:
-        """Newcomers learn first; then one joint change swaps all. A wish older than one in the log counts for
-        nothing."""
+        """Take one step towards the desired membership, unless the log already has a newer version.
+
+        New members join as learners first, and then one joint consensus change swaps all members.
+        """
         (version, wanted), conf = self.wanted, self.raft.conf
         if self.raft.membership_pending or self.settled or version < self._version:
             return

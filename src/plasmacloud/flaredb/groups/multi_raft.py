@@ -1,4 +1,4 @@
-"""All replicas of one store. What they write in one turn is one record; what they say to one store, one message."""
+"""The Raft replicas of one store. Each turn batches their writes into one record and their messages by store."""
 
 from collections import defaultdict, deque
 from collections.abc import Iterable
@@ -12,14 +12,20 @@ from plasmacloud.raft.raft import Ready
 
 
 class GroupTurn(NamedTuple):
-    """``writes``: if there are any, the record with the number `MultiRaft.sequence`. ``messages``: by store."""
+    """The output of one turn.
+
+    Any ``writes`` form record number `MultiRaft.sequence`; ``messages`` are keyed by store.
+    """
 
     writes: list[GroupWrite]
     messages: dict[int, list[Message]]
 
 
 class MultiRaft:
-    """Call `turn` after anything has happened. ``sequence``: of the last record; ``written``: of each member's last."""
+    """The driver of a store's Raft groups. Call `turn` after every input.
+
+    ``sequence`` is the number of the last log record, and ``written`` maps each member to its last record.
+    """
 
     def __init__(self, sequence: int) -> None:
         self.members: dict[int, GroupMember] = {}
@@ -29,18 +35,18 @@ class MultiRaft:
         self._outgoing: list[Message] = []
 
     def tick(self) -> None:
-        """Of those that are awake."""
+        """Tick all groups that are awake."""
         for member in self.members.values():
             self._outgoing += member.tick()
 
     def step(self, messages: Iterable[Message]) -> None:
-        """What is for a replica that is not here is dropped."""
+        """Deliver messages, dropping those for replicas that this store does not host."""
         for message in messages:
             if (member := self.members.get(message.to)) is not None:
                 member.step(message)
 
     def store_lost(self, store: int) -> None:
-        """The connection to it has ended: who followed a leader there need not wait for the timeout."""
+        """Report a lost connection to a store, so that followers of its leaders need not wait for a timeout."""
         for member in self.members.values():
             for other in sorted(member.raft.conf.all_members()):
                 if store_of(other) == store:
@@ -48,7 +54,7 @@ class MultiRaft:
                     member.raft.peer_lost(other)
 
     def turn(self, durable: int) -> GroupTurn:
-        """``durable``: the last record that is on disk."""
+        """Collect the pending writes and messages of all groups. ``durable`` is the last record that is on disk."""
         writes, outgoing = list[GroupWrite](), list[Message]()
         while True:
             while self._unsynced and self._unsynced[0][0] <= durable:

@@ -1,1 +1,1 @@
-"""Work that nobody waits for. Whoever leads does it, and his successor may do any of it again."""
+"""Background jobs. They run on the current leader and are idempotent, so a successor may repeat any step."""

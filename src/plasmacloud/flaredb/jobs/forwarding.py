@@ -1,8 +1,8 @@
-"""Sends a tenant's samples to any endpoint of remote write: another FlareDB, Mimir, Thanos, VictoriaMetrics.
+"""Forwarding of a tenant's samples to a remote write endpoint, such as FlareDB, Mimir, Thanos or VictoriaMetrics.
 
-The leader of each region sends what its log has behind a cursor, which is kept in ChainFire. Where the log does not
-reach back so far, it sends everything from the oldest sample that was written since. So an outage of any length costs
-no space.
+Each region's leader sends the log entries after a cursor that is stored in ChainFire. If the log no longer reaches back
+that far, it resends everything from the oldest timestamp written since the cursor. An outage of any length therefore
+needs no buffer space.
 """
 
 import asyncio
@@ -34,7 +34,10 @@ log = get_logger("flaredb")
 
 
 class ForwardCursor(msgspec.Struct, frozen=True):
-    """``target``: the revision of its account. All up to ``index`` has been sent, and all that came before ``at_s``."""
+    """A region's forwarding position: everything up to log ``index``, and written before ``at_s``, has been sent.
+
+    ``target`` is the revision of the destination's `RemoteAccount`.
+    """
 
     target: int
     index: int
@@ -42,7 +45,7 @@ class ForwardCursor(msgspec.Struct, frozen=True):
 
 
 class SampleForwarder:
-    """``refused``: requests of which the other side has said that it will never take all."""
+    """The forwarder for the regions that this store leads. ``refused`` counts permanently rejected requests."""
 
     def __init__(self, client: Client, store: RegionStore, router: RegionRouter) -> None:
         self.refused = 0
@@ -52,11 +55,11 @@ class SampleForwarder:
         self._behind_since: dict[int, float] = {}
 
     def lag_s(self, member: int) -> float:
-        """Of a region that is led here."""
+        """Return the forwarding lag of a region that this store leads."""
         return max(0.0, time.time() - self._behind_since.get(member, float("inf")))
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Keep one forwarding task running for each forwarded region that this store leads, until cancelled."""
         tasks: dict[int, asyncio.Task[None]] = {}
         try:
             while True:
@@ -98,7 +101,7 @@ class SampleForwarder:
             await other.write(request)
         except BadData as error:
             self.refused += 1
-            log.warning("the other side refuses samples for good", problem=str(error))
+            log.warning("remote write destination permanently rejected samples; skipping them", problem=str(error))
 
     async def _unsent(
         self, name: str, region: Region, replica: HostedReplica, sent: int, applied: int

@@ -1,4 +1,4 @@
-"""Empties a region that has lost its slots into the others, and then lets it go."""
+"""Region merges: copy the samples of a region that owns no slots into the other regions, then remove it."""
 
 import functools
 
@@ -14,7 +14,7 @@ from plasmacloud.flaredb.storage.samples import FOR_EVER
 
 
 async def merge_regions(client: Client, router: RegionRouter, writer: SampleWriter) -> None:
-    """Frozen first: a store that has not heard of the merge cannot add anything behind the copy."""
+    """Complete all pending merges. Each region is frozen first, so that a stale store cannot write after the copy."""
     for tenant, region in router.links.map.regions():
         if region.first == region.end:
             await router.propose(tenant.name, region, FreezeRegion())

@@ -1,7 +1,7 @@
-"""Retention and rollups: min, max, sum, count and last of every series and interval, as series with the label
-``rollup`` in another tenant.
+"""Retention and rollups.
 
-With a short retention here and a long one there, that is downsampling.
+A rollup writes the min, max, sum, count and last value of each series and interval to another tenant, as series with a
+``rollup`` label. A short retention on the source and a long one on the target gives downsampling.
 """
 
 import asyncio
@@ -23,13 +23,16 @@ from plasmacloud.flaredb.storage.samples import SampleBatch, SampleRun, SeriesSe
 
 _REST_S: Final = 300.0
 _REST_TIMES: Final = 10
-"""After rollups were made again: a sender whose clock is hours behind must not keep the stores at that."""
+"""After recomputing rollups, pause for this multiple of the time taken, and at least ``_REST_S``.
+
+Otherwise a sender whose clock is hours behind would keep the stores recomputing continuously.
+"""
 
 log = get_logger("flaredb")
 
 
 class SampleAging:
-    """For one leadership."""
+    """The retention and rollup job. Each term of leadership uses a new instance."""
 
     def __init__(self, client: Client, router: RegionRouter, writer: SampleWriter) -> None:
         self._client = client
@@ -39,7 +42,7 @@ class SampleAging:
         self._rested_s: dict[str, float] = {}
 
     async def step(self) -> None:
-        """Rollups first: nothing expires before it is in them."""
+        """Compute rollups and then expire samples, so that no sample expires before it is rolled up."""
         now = self._router.links.map
         now_ms = agreed_ms(each.hour for each in now.stores.values())
         for tenant in now.tenants.values():
@@ -59,7 +62,7 @@ class SampleAging:
                 self._floors[region.id] = floor_ms
 
     async def _roll_up(self, name: str, rollup: Rollup, now_ms: int) -> int:
-        """All intervals that are over and not done. Returns up to when it is done."""
+        """Roll up all finished intervals that are still pending, and return the time up to which the rollup is done."""
         start = await self._read(_done_key(name, rollup), 0)
         end = (now_ms - late_samples.ROLLED_AFTER_MS) // rollup.every_ms * rollup.every_ms
         if start >= end or not await self._router.refresh(name):
@@ -69,8 +72,10 @@ class SampleAging:
         return end
 
     async def _roll_up_late(self, tenant: Tenant, due_ms: int) -> list[int]:
-        """Intervals that were done when samples came, if none of theirs has expired. Returns where those begin that
-        have to wait."""
+        """Recompute the intervals that received late samples, unless some of their samples have expired.
+
+        Return the start times of the intervals that have to wait.
+        """
         name, began_s = tenant.name, time.monotonic()
         if not (notes := await late_samples.read_notes(self._client, name)):
             return []
@@ -92,10 +97,10 @@ class SampleAging:
         everything = Selection([[]], start, end - 1, PAGE_SAMPLES)
         async for page in self._router.scan(name, everything, unit_ms=rollup.every_ms):
             for batch in await asyncio.to_thread(summarize, page, rollup.every_ms):
-                if again and len(times := batch.run.times):  # of two values the larger would stay
+                if again and len(times := batch.run.times):  # delete first, or the larger value would win
                     await self._router.delete_series(rollup.into, batch.keys, int(times.min()), int(times.max()))
                 if refusal := (await self._writer.write(rollup.into, batch, limited=False)).refusal:
-                    log.warning("a rollup is not complete", tenant=rollup.into, problem=refusal)
+                    log.warning("rollup is incomplete: some samples were rejected", tenant=rollup.into, problem=refusal)
 
     async def _read(self, key: str, default: int) -> int:
         found = (await self._client.get(key)).first
@@ -107,12 +112,12 @@ def _done_key(name: str, rollup: Rollup) -> str:
 
 
 def _floor_key(name: str) -> str:
-    """Written before the regions are told: nothing from this time on has expired."""
+    """Return the key of the expiry floor. It is written before the regions expire, so no later sample has expired."""
     return f"{CURSORS}{name}/floor"
 
 
 def summarize(page: SeriesSet, every_ms: int) -> list[SampleBatch]:
-    """Each at the end of its interval, which is not part of it."""
+    """Compute the rollup samples of a page. Each is timestamped with the exclusive end of its interval."""
     keys, (ids, times, values) = page.without_stale().as_batch()
     ends = (times // every_ms + 1) * every_ms
     firsts = np.flatnonzero(np.diff(ids, prepend=-1) | np.diff(ends, prepend=-1))

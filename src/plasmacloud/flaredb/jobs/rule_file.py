@@ -1,4 +1,4 @@
-"""Recording and alerting rules as Prometheus' files have them, and what one evaluation makes of an alert. Pure."""
+"""Parsing of Prometheus rule files, and the state transitions of alerts. This module does no I/O."""
 
 import functools
 import re
@@ -17,7 +17,7 @@ _TEMPLATE: Final = re.compile(r"\{\{-?\s*(?:(?:\$labels|\.Labels)\.(\w+)|\$value
 
 
 class MetricRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Either ``record`` or ``alert``."""
+    """A recording or alerting rule. Exactly one of ``record`` and ``alert`` is set."""
 
     expr: str
     record: str = ""
@@ -28,7 +28,7 @@ class MetricRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class RuleGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Its rules are evaluated one after the other."""
+    """A group of rules that are evaluated sequentially."""
 
     name: str
     rules: list[MetricRule]
@@ -40,7 +40,7 @@ class _RuleFile(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ActiveAlert(msgspec.Struct, frozen=True, rename="camel"):
-    """As Prometheus' API shows it."""
+    """A pending or firing alert in the format of the Prometheus API."""
 
     labels: dict[str, str]
     annotations: dict[str, str]
@@ -51,19 +51,19 @@ class ActiveAlert(msgspec.Struct, frozen=True, rename="camel"):
 
 @functools.lru_cache(maxsize=64)
 def read_rules(text: str) -> list[RuleGroup]:
-    """Raises `BadData`."""
+    """Parse and validate a rule file. Invalid content raises `BadData`."""
     try:
         groups = msgspec.convert(yaml.load(text, yaml.BaseLoader), _RuleFile).groups
     except (yaml.YAMLError, msgspec.MsgspecError, RecursionError) as error:
-        raise BadData(f"these are no rules that FlareDB knows: {error}") from None
+        raise BadData(f"invalid or unsupported rule file: {error}") from None
     if len({group.name for group in groups}) < len(groups):
-        raise BadData("two groups have one name")
+        raise BadData("rule group names must be unique")
     for group in groups:
         read_duration(group.interval, f"interval of {group.name}")
         for rule in group.rules:
             try:
                 if bool(rule.record) == bool(rule.alert):
-                    raise BadData("a rule has either record or alert")
+                    raise BadData("a rule must have exactly one of record and alert")
                 read_duration(rule.pending_for, "for")
                 parse(rule.expr)
             except BadData as error:
@@ -74,7 +74,10 @@ def read_rules(text: str) -> list[RuleGroup]:
 def next_alerts(
     rule: MetricRule, before: list[ActiveAlert], found: dict[bytes, float], at_ms: int
 ) -> list[ActiveAlert]:
-    """One for each series that was found: it fires when it has been there for long enough."""
+    """Return one alert for each series in ``found``.
+
+    An alert fires once it has been active for the ``for`` duration.
+    """
     now, since = datetime.fromtimestamp(at_ms / 1000, UTC), {make_key(each.labels): each.active_at for each in before}
     alerts = []
     for key, value in found.items():
@@ -89,7 +92,7 @@ def next_alerts(
 
 
 def _filled(texts: dict[str, str], labels: dict[str, str], value: str) -> dict[str, str]:
-    """Other templates stay as they are written."""
+    """Expand ``$labels`` and ``$value`` templates. Other templates are left unchanged."""
     return {
         name: _TEMPLATE.sub(lambda found: labels.get(found[1], "") if found[1] else value, text)
         for name, text in texts.items()

@@ -1,4 +1,4 @@
-"""Evaluates the rules of all tenants. Their state is in ChainFire, so an alert's time goes on under the next leader."""
+"""Rule evaluation for all tenants. State is stored in ChainFire, so ``for`` timers survive a leader change."""
 
 import time
 from collections.abc import Sequence
@@ -29,7 +29,7 @@ log = get_logger("flaredb")
 
 
 class RuleState(msgspec.Struct, kw_only=True, rename="camel"):
-    """As Prometheus' API shows it."""
+    """A rule's state in the format of the Prometheus API."""
 
     type: str
     name: str
@@ -44,7 +44,7 @@ class RuleState(msgspec.Struct, kw_only=True, rename="camel"):
 
 
 class RuleGroupState(msgspec.Struct, kw_only=True):
-    """``evaluated_ms``: for which time."""
+    """A rule group's state. ``evaluated_ms`` is the timestamp of its last evaluation."""
 
     name: str
     interval: float
@@ -54,7 +54,10 @@ class RuleGroupState(msgspec.Struct, kw_only=True):
 
 
 class RuleRunner:
-    """``own``: the platform's rules, for the default tenant. ``receivers``: of alerts, as Alertmanager takes them."""
+    """The rule evaluation job.
+
+    ``own`` holds the platform's rules for the default tenant. ``receivers`` get alerts in the Alertmanager format.
+    """
 
     def __init__(
         self, client: Client, querier: Querier, writer: SampleWriter, own: str, receivers: Sequence[Url]
@@ -66,7 +69,7 @@ class RuleRunner:
         self._receivers = receivers
 
     async def step(self) -> None:
-        """The groups that are due, at a multiple of their interval: twice gives the same samples."""
+        """Evaluate the groups that are due. Timestamps are aligned to the interval, so repeating a step is harmless."""
         files = await self._client.get(RULES, prefix=True)
         tenants = {kv.key.decode().removeprefix(RULES): read_rules(kv.value.decode()) for kv in files}
         tenants[DEFAULT_TENANT] = [
@@ -87,7 +90,7 @@ class RuleRunner:
         known = {
             (each.name, each.query, make_key(each.labels)): each.alerts for each in (before.rules if before else ())
         }
-        states, news = [], []
+        states, notifications = [], []
         for rule in group.rules:
             kind = "alerting" if rule.alert else "recording"
             state = RuleState(type=kind, name=rule.alert or rule.record, query=rule.expr, labels=rule.labels)
@@ -97,11 +100,11 @@ class RuleRunner:
             except MetricsError as error:
                 state.health, state.last_error = "err", str(error)
             ended = [each for each in earlier if all(each.labels != other.labels for other in state.alerts)]
-            news += _notices(state.alerts, at_ms + 4 * max(every_ms, 60_000)) + _notices(ended, at_ms)
+            notifications += _notices(state.alerts, at_ms + 4 * max(every_ms, 60_000)) + _notices(ended, at_ms)
             state.annotations, state.duration = rule.annotations, read_duration(rule.pending_for, "for") / 1000
             state.state = min((each.state for each in state.alerts), key=_BY_URGENCY.index, default="inactive")
             states.append(state)
-        await self._send(tenant, news)
+        await self._send(tenant, notifications)
         return RuleGroupState(name=group.name, interval=every_ms / 1000, evaluated_ms=at_ms, rules=states)
 
     async def _rule(self, tenant: str, rule: MetricRule, state: RuleState, at_ms: int) -> None:
@@ -113,7 +116,7 @@ class RuleRunner:
         elif isinstance(result, np.ndarray):
             found = {b"": float(result[0])}
         else:
-            raise BadData("a rule must give a scalar or an instant vector")
+            raise BadData("a rule must evaluate to a scalar or an instant vector")
         if rule.alert:
             state.alerts = next_alerts(rule, state.alerts, dict(sorted(found.items())[:_MOST_ALERTS]), at_ms)
             samples = {make_key(each.labels | {NAME: "ALERTS", "alertstate": each.state}): 1.0 for each in state.alerts}
@@ -122,21 +125,23 @@ class RuleRunner:
                 make_key(read_key(key) | rule.labels | {NAME: rule.record}): value for key, value in found.items()
             }
         if len(samples) < len(found):
-            raise BadData(f"series have the same labels after the rule's, or there are more than {_MOST_ALERTS} alerts")
+            raise BadData(f"the rule produces series with the same labels, or more than {_MOST_ALERTS} alerts")
         await self._feed.write(tenant, repr(rule), samples, at_ms)
 
-    async def _send(self, tenant: str, news: list[dict[str, Any]]) -> None:
-        """What fires is sent at every evaluation, so one that is lost is made up for."""
-        for url in self._receivers if news else ():
+    async def _send(self, tenant: str, notifications: list[dict[str, Any]]) -> None:
+        """Post alerts to the receivers. Firing alerts are resent at every evaluation, which covers lost requests."""
+        for url in self._receivers if notifications else ():
             try:
                 tls, headers = client_tls() if url.secure else None, {"x-scope-orgid": tenant}
                 status = (
-                    await fetch("POST", url, body=msgspec.json.encode(news), headers=headers, timeout_s=5, tls=tls)
+                    await fetch(
+                        "POST", url, body=msgspec.json.encode(notifications), headers=headers, timeout_s=5, tls=tls
+                    )
                 ).status
             except HttpFailed:
                 status = 0
             if not 200 <= status < 300:
-                log.warning("alerts were not taken", receiver=url.netloc, status=status)
+                log.warning("could not deliver alerts to the receiver", receiver=url.netloc, status=status)
 
 
 def _notices(alerts: list[ActiveAlert], ends_ms: int) -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""Reads the ``/metrics`` of the platform's own machines into the default tenant."""
+"""The scraper that collects ``/metrics`` from the platform's own machines into the default tenant."""
 
 import asyncio
 import ssl
@@ -19,14 +19,14 @@ _JOB: Final = "plasma"
 
 
 class SeriesFeed:
-    """Writes what a source has now, and ends the series that it no longer has."""
+    """A writer of each source's current values, which marks series that have disappeared as stale."""
 
     def __init__(self, writer: SampleWriter) -> None:
         self._writer = writer
         self._last: dict[tuple[str, str], list[bytes]] = {}
 
     async def write(self, tenant: str, source: str, values: dict[bytes, float], at_ms: int) -> None:
-        """Raises `MetricsError`."""
+        """Write one source's current values. Raises `MetricsError` if samples are rejected or cannot be written."""
         both = dict.fromkeys(self._last.get((tenant, source), ()), STALE) | values
         _, refusal = await self._writer.write(tenant, make_batch((key, at_ms, value) for key, value in both.items()))
         self._last[tenant, source] = [*values]
@@ -35,7 +35,7 @@ class SeriesFeed:
 
 
 async def scrape(feed: SeriesFeed, targets: Mapping[str, str], tls: ssl.SSLContext | None) -> None:
-    """Once. ``targets``: the URL of each instance; empty for one that should be there and is not."""
+    """Scrape all targets once. ``targets`` maps each instance to its URL, which is empty if the instance is down."""
 
     async def one(instance: str, url: str) -> None:
         labels, at_ms = {"job": _JOB, "instance": instance}, time.time_ns() // 1_000_000

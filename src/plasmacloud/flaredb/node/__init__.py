@@ -1,1 +1,1 @@
-"""One process of FlareDB: its replicas on a real disk and network, and the way from any request to any region."""
+"""A FlareDB store process: disk and network I/O for its replicas, and routing of requests to any region."""

@@ -1,7 +1,7 @@
-"""Hours that got samples when their rollups may have been made already.
+"""Notes that mark the hours that received samples after their rollups may have been computed.
 
-The note is in ChainFire after the samples are written and before their sender is answered. So whoever finds it finds
-them, and a store that dies in between has promised nothing.
+A note is written to ChainFire after the samples and before the sender is acknowledged. A reader that finds the note
+therefore also finds the samples, and a store that crashes in between has acknowledged nothing.
 """
 
 from collections.abc import Iterable
@@ -15,15 +15,15 @@ from plasmacloud.flaredb.storage.kernels import Array
 
 HOUR_MS: Final = 3_600_000
 ROLLED_AFTER_MS: Final = 2 * HOUR_MS
-"""So long a Prometheus keeps what it could not send."""
+"""The delay before an interval is rolled up. Prometheus buffers unsent samples for this long."""
 LATE_AFTER_MS: Final = ROLLED_AFTER_MS - HOUR_MS
-"""Sooner, since clocks differ."""
+"""The age at which a sample counts as late. It is below `ROLLED_AFTER_MS` to allow for clock skew."""
 _MOST_SPANS: Final = 100
-"""etcd takes 128 operations in a transaction."""
+"""The maximum number of notes per transaction; etcd allows 128 operations."""
 
 
 async def note_late(client: Client, tenant: str, times: Array) -> None:
-    """Raises `ClientError`."""
+    """Write notes for the hours that contain these timestamps."""
     spans = joined((hour, hour + 1) for hour in np.unique(times // HOUR_MS).tolist())
     if len(spans) > _MOST_SPANS:
         spans = [(spans[0][0], spans[-1][1])]
@@ -31,18 +31,18 @@ async def note_late(client: Client, tenant: str, times: Array) -> None:
 
 
 async def read_notes(client: Client, tenant: str) -> list[KeyValue]:
-    """Raises `ClientError`."""
+    """Return all of a tenant's late-sample notes."""
     return [note async for note in client.scan(_prefix(tenant), prefix=True)]
 
 
 async def forget(client: Client, notes: Iterable[KeyValue]) -> None:
-    """Those that nobody has written again since they were read. Raises `ClientError`."""
+    """Delete the notes that have not been rewritten since they were read."""
     for note in notes:
         await client.txn(Txn().when(mod_revision(note.key) == note.mod_revision).then(delete(note.key)))
 
 
 def intervals(notes: Iterable[KeyValue], every_ms: int) -> list[tuple[int, int]]:
-    """Start and end of the runs of whole intervals that these touch."""
+    """Return the start and end of each run of whole rollup intervals that the notes overlap."""
     hours = (map(int, note.key.rpartition(b"/")[2].split(b"-")) for note in notes)
     return joined(
         (first * HOUR_MS // every_ms * every_ms, -(-end * HOUR_MS // every_ms) * every_ms) for first, end in hours
@@ -50,7 +50,7 @@ def intervals(notes: Iterable[KeyValue], every_ms: int) -> list[tuple[int, int]]
 
 
 def joined(spans: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """In order; those that touch or overlap are one."""
+    """Sort spans and merge those that touch or overlap."""
     found: list[tuple[int, int]] = []
     for start, end in sorted(spans):
         if found and start <= found[-1][1]:

@@ -1,4 +1,4 @@
-"""The other stores, asked alike with this one."""
+"""Connections to the other stores. Calls to the local store use the same interface."""
 
 import asyncio
 import contextlib
@@ -17,18 +17,24 @@ _PING_S: Final = 1.5
 
 
 class StoreCall(IntEnum):
-    """Heads are arrays in MessagePack; from PROPOSE on they begin with the member that is meant."""
+    """The RPC methods between stores.
+
+    Each head is a MessagePack array. For PROPOSE and later methods, it starts with the ID of the target member.
+    """
 
     PING = 1
     RAFT = 2  # encoded messages; no answer
     PROPOSE = 3  # the body is a command -> the body is its result
-    SELECT = 4  # a `Selection` -> keys, or nothing if it is too much; the body has offsets, times and values
-    CHECKPOINT = 5  # -> its last one
+    SELECT = 4  # a `Selection` -> keys, or empty if over the limit; the body has offsets, times and values
+    CHECKPOINT = 5  # -> the member's last checkpoint
     FILE = 6  # name, offset -> the body is the next part
 
 
 class StoreLinks:
-    """An address stays known when its lease is gone: regions need ChainFire to change, not to work."""
+    """The channels to all other stores.
+
+    A store's address is kept after its lease expires, so regions need ChainFire only to change, not to keep working.
+    """
 
     answer: BulkHandler
     on_lost: Callable[[int], None]
@@ -44,26 +50,26 @@ class StoreLinks:
 
     @property
     def map(self) -> RegionMap:
-        """As last heard of."""
+        """The most recently received region map."""
         if self._map.view is not self.mirror.view:
             self._map = RegionMap(self.mirror.view)
         return self._map
 
     async def call(self, store: int, method: StoreCall, head: Bytes, body: Bytes = b"", *, timeout_s: float) -> Message:
-        """Raises `PlasmaError`."""
+        """Call a method on a store, which may be the local one. Failures raise `PlasmaError`."""
         if store == self.own:
             return await self.answer(method, head, body)
         if store not in self._channels:
-            raise BulkFailed("a store is away")
+            raise BulkFailed(f"store {store} is offline")
         return await self._channels[store].call(method, head, body, timeout_s=timeout_s)
 
     def post(self, store: int, head: bytes) -> None:
-        """Messages of Raft, which may be lost."""
+        """Send Raft messages to a store without any delivery guarantee."""
         if store in self._channels:
             self._channels[store].post(StoreCall.RAFT, head)
 
     async def keep_connected(self) -> None:
-        """One heartbeat to each store, however many groups there are."""
+        """Update the channels and send one heartbeat to each store, regardless of the number of groups."""
         for store in self.map.stores.values():
             known, address = self._channels.get(store.id), parse_address(store.peer)
             if store.id != self.own and (known is None or known.address != address):
@@ -76,7 +82,6 @@ class StoreLinks:
                 self._pings[number] = asyncio.create_task(_ping(channel))
 
     def close(self) -> None:
-        """All connections."""
         for channel in self._channels.values():
             channel.close()
 

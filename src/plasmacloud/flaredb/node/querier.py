@@ -1,4 +1,4 @@
-"""Runs queries on threads of their own, a few at a time: that bounds their memory, and heartbeats go on meanwhile."""
+"""Query execution on a small thread pool, which bounds memory use and keeps Raft heartbeats running."""
 
 import asyncio
 from collections.abc import Callable
@@ -18,7 +18,7 @@ _WAITING: Final = 200
 
 
 class Querier:
-    """Raises `MetricsError`."""
+    """The query thread pool, with a limit on the number of queued queries."""
 
     def __init__(self, router: RegionRouter) -> None:
         self._router = router
@@ -26,17 +26,20 @@ class Querier:
         self._waiting = 0
 
     async def run(self, tenant: str, work: Callable[[Select], T]) -> T:
-        """``work`` may block, and read samples of the tenant."""
+        """Run ``work`` on a pool thread, where it may block and select the tenant's samples.
+
+        May raise `MetricsError`.
+        """
         loop = asyncio.get_running_loop()
 
         def select(selection: Selection) -> SeriesSet:
             try:
                 return asyncio.run_coroutine_threadsafe(self._router.select(tenant, selection), loop).result(QUERY_S)
             except TimeoutError:
-                raise RegionUnavailable("the regions take too long") from None
+                raise RegionUnavailable("timed out reading samples from the regions") from None
 
         if self._waiting >= _WAITING:
-            raise RegionUnavailable(f"{_WAITING} queries wait already")
+            raise RegionUnavailable(f"the store is overloaded: {_WAITING} queries are already queued")
         self._waiting += 1
         try:
             return await loop.run_in_executor(self._threads, work, select)

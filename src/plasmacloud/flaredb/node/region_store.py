@@ -1,4 +1,4 @@
-"""Drives the replicas of this process: time and messages in, the write-ahead log and the network out."""
+"""The I/O driver for this store's replicas: it feeds them ticks and messages, writes the WAL and sends their output."""
 
 import asyncio
 import random
@@ -39,7 +39,7 @@ log = get_logger("flaredb")
 
 
 class HostedReplica:
-    """``saved``: its last checkpoint; ``saved_changes``: of the series then."""
+    """A replica on this store. ``saved`` is its last checkpoint, taken at series change count ``saved_changes``."""
 
     def __init__(self, member: int, saved: RegionCheckpoint, data: RegionData, state: GroupState) -> None:
         self.data = data
@@ -49,7 +49,11 @@ class HostedReplica:
 
 
 class RegionStore:
-    """``damaged``: members that the placement has to replace. ``full``: it stands still, so that others lead."""
+    """The replicas hosted by this process.
+
+    ``damaged`` lists the members that the placement driver must replace. While the disk is ``full``, the store stops
+    participating in Raft, so that other stores take over leadership.
+    """
 
     def __init__(self, directory: StoreDirectory, links: StoreLinks) -> None:
         self.directory, self.links, self.wal = directory, links, directory.wal
@@ -63,27 +67,27 @@ class RegionStore:
         self._recover()
 
     def start(self, member: int, saved: RegionCheckpoint, data: RegionData, state: GroupState) -> None:
-        """It takes part from now on."""
+        """Start a replica and add it to its Raft group."""
         self.replicas[member] = HostedReplica(member, saved, data, state)
         self.groups.members[member] = self.replicas[member].group
 
     def stop(self, member: int) -> None:
-        """Who waits for it runs into his deadline."""
+        """Stop a replica. Requests that are waiting for it time out."""
         self.replicas.pop(member, None)
         self.groups.members.pop(member, None)
 
     def note_damage(self, member: int, error: Exception) -> None:
-        """It goes on voting until it is replaced."""
+        """Mark a replica as damaged. It keeps voting until it is replaced."""
         if member not in self.damaged:
             self.damaged.add(member)
-            log.error("a replica is damaged, and will be rebuilt from the others", problem=str(error))
+            log.error("replica is damaged and will be rebuilt from the other replicas", problem=str(error))
 
     def fail(self, error: Exception) -> None:
-        """Nothing more is written or sent, and `run` raises this."""
+        """Stop all writing and sending, and make `run` raise ``error``."""
         self._failure = self._failure or error
 
     async def run(self) -> None:
-        """Until cancelled; then it hands over what it leads."""
+        """Tick the groups until cancelled, and then transfer the leadership of any that this store leads."""
         try:
             while self._failure is None:
                 self.full = not self.wal.has_space_for(_ROOM_BYTES)
@@ -96,16 +100,16 @@ class RegionStore:
                 group.hand_over()
             self._turn()
             await asyncio.sleep(2 * TICK_S)
-            self.fail(StorageError("the store stops"))
+            self.fail(StorageError("the store is shutting down"))
             raise
         raise self._failure
 
     async def propose(self, member: int, command: bytes) -> bytes:
-        """Its result, when a majority has it on disk. Raises `RegionUnavailable`."""
+        """Propose a command and return its result once a majority has it on disk, or raise `RegionUnavailable`."""
         return await self._wait(lambda outcome: self._replica(member).group.propose(command, outcome))
 
     async def select(self, member: int, selection: Selection) -> SeriesSet:
-        """With all that was acknowledged before. Raises `PlasmaError`."""
+        """Select samples with a linearizable read. Failures raise `PlasmaError`."""
         await self._wait(self._replica(member).group.read)
         try:
             return await asyncio.to_thread(self._replica(member).data.view().select, selection)
@@ -120,7 +124,7 @@ class RegionStore:
                 saved = checkpoints.read_checkpoint(self.directory.of(member))
                 state = msgspec.structs.replace(saved.group, tail=[*saved.group.tail])
                 if state.sequence > self.groups.sequence:
-                    raise DamagedReplica("the log is older than a checkpoint")
+                    raise DamagedReplica("the write-ahead log is older than the replica's checkpoint")
                 found[member] = saved, checkpoints.load(self.directory.of(member), saved), state
             except (OSError, DamagedReplica) as error:
                 self.note_damage(member, error)
@@ -133,7 +137,7 @@ class RegionStore:
 
     def _replica(self, member: int) -> HostedReplica:
         if member not in self.replicas or self.full or self._failure is not None:
-            raise RegionUnavailable("a store's disk is full" if self.full else "a replica is not there")
+            raise RegionUnavailable("a store's disk is full" if self.full else "the replica is not running")
         return self.replicas[member]
 
     async def _wait(self, ask: Callable[[Outcome], None]) -> bytes:
@@ -150,7 +154,7 @@ class RegionStore:
         result = await future
         timer.cancel()
         if result is None:
-            raise RegionUnavailable("it has no leader, or no majority")
+            raise RegionUnavailable("the region has no leader or no quorum")
         return result
 
     def _turn_soon(self) -> None:
@@ -170,7 +174,7 @@ class RegionStore:
                     self._turn_soon()
                 else:
                     self.wal.append(None, [entry], self._turn_soon)
-        except Exception as error:  # noqa: BLE001 - half a turn is no state to go on from
+        except Exception as error:  # noqa: BLE001 - continuing after a partial turn is unsafe
             self.fail(error)
             return
         for store, some in messages.items():
@@ -204,11 +208,11 @@ class RegionStore:
             case StoreCall.FILE:
                 return b"", await self._part(*msgspec.msgpack.decode(head))
             case _ if method != StoreCall.PING:
-                raise RegionUnavailable(f"this release does not know the call {method}")
+                raise RegionUnavailable(f"this release does not support the store call {method}")
         return b"", b""
 
     async def _part(self, member: int, name: str, offset: int) -> bytes:
-        """A file is checked before its first part goes: damage is not handed on."""
+        """Read a chunk of a checkpoint file. The file is verified before its first chunk, so damage is not copied."""
         directory = self.directory.of(member)
         for file in self._replica(member).saved.files():
             if file.name == name:
@@ -219,7 +223,7 @@ class RegionStore:
                 except (OSError, DamagedReplica) as error:
                     if file in self._replica(member).saved.files():
                         self.note_damage(member, error)
-        raise RegionUnavailable("a file of the checkpoint is gone")
+        raise RegionUnavailable(f"checkpoint file {name} is no longer available")
 
 
 def _read_part(path: Path, offset: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Everything that changes the files of replicas: making, sealing, fetching, checking and deleting them."""
+"""Maintenance of replica files: creation, checkpointing, fetching, scrubbing and deletion."""
 
 import asyncio
 import errno
@@ -34,7 +34,7 @@ log = get_logger("flaredb")
 
 
 class ReplicaUpkeep:
-    """Each method is one step, to be repeated. They raise `PlasmaError` and `OSError`."""
+    """Periodic maintenance steps for this store's replicas. Each may raise `PlasmaError` or `OSError`."""
 
     def __init__(self, client: Client, store: RegionStore, seal_every_s: float) -> None:
         self._client = client
@@ -45,7 +45,7 @@ class ReplicaUpkeep:
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def follow_placement(self) -> None:
-        """Have the replicas that it says, and tell each what it wants of them."""
+        """Create and delete replicas to match the placement, and give each its desired membership."""
         now, store = self._links.map, self._store
         for member in now.retired:
             if store_of(member) == self._links.own and not self._locks[member].locked():
@@ -57,11 +57,11 @@ class ReplicaUpkeep:
                 if (replica := store.replicas.get(member)) is None:
                     continue
                 replica.group.wanted = region.version, frozenset(region.members)
-                if member in store.damaged:  # whoever is rebuilt fetches from the leader
+                if member in store.damaged:  # the replacement fetches its data from the leader
                     replica.group.hand_over()
 
     async def seal(self) -> None:
-        """Checkpoints where they are due; then the log that nobody needs goes."""
+        """Write the checkpoints that are due, then release the part of the write-ahead log that no replica needs."""
         store = self._store
         for member in list(store.replicas):
             replica = store.replicas.get(member)
@@ -74,7 +74,7 @@ class ReplicaUpkeep:
                 store.wal.mark(sequence, 1, b"")
 
     async def fetch(self) -> None:
-        """The checkpoints of their leaders, for replicas that the log cannot bring up to date."""
+        """Fetch the leader's checkpoint for each replica that cannot catch up from the log."""
         for member, replica in list(self._store.replicas.items()):
             if replica.group.offered_by:
                 async with self._locks[member]:
@@ -82,12 +82,12 @@ class ReplicaUpkeep:
                         if member in self._store.replicas:
                             await self._fetch(member, replica, replica.group.offered_by)
                     except PlasmaError as error:
-                        log.warning("a replica was not rebuilt yet", problem=str(error))
+                        log.warning("replica rebuild failed; retrying", problem=str(error))
                     finally:
                         replica.group.offered_by, replica.fetched = 0, None
 
     async def scrub(self) -> None:
-        """Compare every file with its checksum."""
+        """Verify the checksum of every replica file."""
         for member, replica in list(self._store.replicas.items()):
             for file in replica.saved.files():
                 try:
@@ -137,10 +137,10 @@ class ReplicaUpkeep:
         except DamagedReplica as error:
             self._store.note_damage(member, error)
         except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # nobody knows which checkpoint the disk has
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # it is unknown which checkpoint is on disk
                 self._store.fail(StorageError(f"cannot write to {path}: {error}"))
                 raise
-            log.warning("there is no room for a checkpoint", path=str(path))
+            log.warning("not enough disk space for a checkpoint; retrying", path=str(path))
             await asyncio.sleep(1)
         else:
             replica.saved_changes, replica.saved_s = changes, time.monotonic()
@@ -149,7 +149,7 @@ class ReplicaUpkeep:
         await asyncio.to_thread(checkpoints.remove_others, path)
 
     async def _fetch(self, member: int, replica: HostedReplica, leader: int) -> None:
-        """Files that are here from an attempt before are not fetched again."""
+        """Download and adopt the leader's checkpoint, reusing the files of an earlier attempt."""
         path, store = self._directory.of(member), self._store
         head, _ = await self._links.call(store_of(leader), StoreCall.CHECKPOINT, encode([leader]), timeout_s=_WAIT_S)
         offered, done = msgspec.msgpack.decode(head, type=RegionCheckpoint), 0
@@ -172,7 +172,7 @@ class ReplicaUpkeep:
             store.fail(StorageError(f"cannot write to {path}: {error}"))
             raise
         store.start(member, saved, data, state)
-        log.info("a replica is rebuilt", member=member, size_bytes=total)
+        log.info("replica rebuilt from the leader's checkpoint", member=member, size_bytes=total)
         await asyncio.to_thread(checkpoints.remove_others, path)
 
     async def _download(self, leader: int, file: StoredFile) -> memoryview:
@@ -184,11 +184,14 @@ class ReplicaUpkeep:
                 break
             data += part
         if crc32(data) != file.checksum:
-            raise StorageError(f"{file.name} was damaged on its way")
+            raise StorageError(f"{file.name} failed its checksum after download")
         return memoryview(data)
 
     async def _durable(self, sequence: int) -> None:
-        """A checkpoint must not be ahead of the log: after a crash these numbers would be used again."""
+        """Wait until the write-ahead log is durable up to ``sequence``.
+
+        A checkpoint must not be ahead of the log, because a crash would then cause sequence numbers to be reused.
+        """
         async with asyncio.timeout(_WAIT_S):
             while self._store.wal.durable_index < sequence:  # noqa: ASYNC110
                 await asyncio.sleep(0.002)

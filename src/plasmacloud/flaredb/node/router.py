@@ -1,4 +1,4 @@
-"""From a tenant to its regions, wherever their replicas are."""
+"""Routing of a tenant's reads and writes to the replicas of its regions."""
 
 import asyncio
 import time
@@ -28,11 +28,11 @@ _HOUR_MS: Final = 3_600_000
 
 
 class RegionMerged(RegionUnavailable):
-    """Its samples are in the others by now: look at the tenant again."""
+    """The region was merged into others. The caller must reload the tenant's regions."""
 
 
 class RegionRouter:
-    """Everything raises `MetricsError`. There are no partial answers."""
+    """The request router. Its methods raise `MetricsError` rather than return partial results."""
 
     def __init__(self, client: Client, store: RegionStore) -> None:
         self.links = store.links
@@ -41,16 +41,19 @@ class RegionRouter:
         self._leaders: dict[int, int] = {}
 
     def tenant(self, name: str) -> Tenant:
-        """As last heard of, which is enough for writing."""
+        """Return a tenant from the cached region map, which is recent enough for writes."""
         tenant = self.links.map.tenants.get(name)
         if tenant is None:
             raise NoSuchTenant(name)
         if not tenant.regions:
-            raise RegionUnavailable(f"{name} waits for {tenant.copies} stores")
+            raise RegionUnavailable(f"tenant {name} is waiting for {tenant.copies} stores")
         return tenant
 
     async def refresh(self, name: str) -> bool:
-        """Before reading. False: ChainFire does not answer, and a region may have come that is not known here."""
+        """Bring the cached tenant up to date before a read.
+
+        Return False if ChainFire is unreachable, in which case a new region may be missing from the cache.
+        """
         try:
             found = (await self._client.get(TENANTS + name, keys_only=True, timeout=1.0)).first
         except ClientError:
@@ -58,7 +61,7 @@ class RegionRouter:
         return found is None or await self.links.mirror.reached(found.mod_revision, 1.0)
 
     async def propose(self, name: str, region: Region, command: RegionCommand) -> bytes:
-        """Through any failover."""
+        """Propose a command to a region, retrying across leader changes."""
         data = encode(command)
 
         async def ask(member: int) -> bytes:
@@ -74,7 +77,7 @@ class RegionRouter:
             return OUTDATED
 
     async def select(self, name: str, selection: Selection, only: Region | None = None) -> SeriesSet:
-        """Of all its regions, one after the other: the limit is for all together."""
+        """Select samples from all of a tenant's regions in turn. The sample limit applies to the total."""
         found, left = [], selection.most
         try:
             for region in self.tenant(name).regions if only is None else [only]:
@@ -93,8 +96,10 @@ class RegionRouter:
     async def scan(
         self, name: str, selection: Selection, only: Region | None = None, *, unit_ms: int = _HOUR_MS
     ) -> AsyncIterator[SeriesSet]:
-        """Any amount, in pages of ``selection.most`` samples; each series in rising time. What is too much is halved:
-        by time down to ``unit_ms``, then by slots."""
+        """Yield any number of samples in pages of ``selection.most``, with each series in time order.
+
+        A part that exceeds the limit is halved, first by time down to ``unit_ms`` and then by slots.
+        """
         pending = [selection]
         while pending:
             part = pending.pop()
@@ -107,7 +112,7 @@ class RegionRouter:
                     yield page
 
     async def delete(self, name: str, selectors: list[list[LabelMatcher]], start: int, end: int) -> None:
-        """Not while a merge copies samples: they would come back."""
+        """Delete the matching samples. This is refused during a merge, whose copy would bring them back."""
 
         async def keys_in(region: Region) -> list[bytes]:
             return (await self._select(name, region, Selection(selectors, start, end, FOR_EVER, keys_only=True))).keys
@@ -115,7 +120,7 @@ class RegionRouter:
         await self._delete(name, keys_in, start, end)
 
     async def delete_series(self, name: str, keys: list[bytes], start: int, end: int) -> None:
-        """The same, for one who knows them."""
+        """Delete samples like `delete`, but by series key."""
 
         async def keys_in(_: Region) -> list[bytes]:
             return keys
@@ -131,11 +136,11 @@ class RegionRouter:
             for at in range(0, len(keys), KEYS_A_COMMAND):
                 await self.propose(name, region, DeleteSamples(keys[at : at + KEYS_A_COMMAND], start, end))
         if [each.id for each in await self._steady_regions(name)] != [each.id for each in regions]:
-            raise RegionUnavailable("the regions have changed meanwhile: ask again")
+            raise RegionUnavailable("the regions changed during the deletion; try again")
 
     async def _steady_regions(self, name: str) -> Sequence[Region]:
         if not await self.refresh(name) or any(each.first == each.end for each in self.tenant(name).regions):
-            raise RegionUnavailable("regions are being merged, or ChainFire does not answer: ask again later")
+            raise RegionUnavailable("regions are being merged, or ChainFire is unreachable; try again later")
         return self.tenant(name).regions
 
     async def _select(self, name: str, region: Region, selection: Selection) -> SeriesSet:
@@ -160,7 +165,7 @@ class RegionRouter:
         while time.monotonic() < deadline_s:
             region = next((each for each in self.tenant(name).regions if each.id == number), None)
             if region is None:
-                raise RegionMerged(f"region {number} is gone")
+                raise RegionMerged(f"region {number} no longer exists")
             for member in sorted((*region.members, *region.leaving), key=first, reverse=True):
                 try:
                     return await ask(member)
@@ -169,7 +174,7 @@ class RegionRouter:
                 except PlasmaError as error:
                     problem = str(error)
             await asyncio.sleep(0.025)
-        raise RegionUnavailable(f"region {number} of {name} does not answer: {problem}")
+        raise RegionUnavailable(f"region {number} of tenant {name} is unavailable: {problem}")
 
 
 def _halves(part: Selection, unit_ms: int) -> list[Selection]:

@@ -1,4 +1,4 @@
-"""Writes samples. Labels are checked and sent once, when a series is first seen here; after that it is a number."""
+"""The write path. A series' labels are validated and registered on first sight; later writes use its numeric ID."""
 
 import asyncio
 import bisect
@@ -27,7 +27,7 @@ _SAMPLES_A_COMMAND: Final = 100_000
 
 
 class WriteOutcome(NamedTuple):
-    """``refusal``: why some samples are not among those ``written``."""
+    """The result of a write: the number of samples ``written``, and the ``refusal`` that explains any others."""
 
     written: int
     refusal: str
@@ -38,7 +38,7 @@ class _Outdated(Exception):
 
 
 class _Routes:
-    """``known``: by labels as they are sent, the place of the region in the upper half and the ID in the lower."""
+    """A tenant's route cache. ``known`` maps labels, as sent, to ``region index << 32 | series ID``."""
 
     def __init__(self, tenant: Tenant, router: RegionRouter) -> None:
         self.regions = [region for region in tenant.regions if region.first < region.end]
@@ -47,13 +47,13 @@ class _Routes:
         self._shape = _shape(tenant)
 
     def serve(self, tenant: Tenant) -> bool:
-        """Not with other regions, nor when too much has gathered of series that have ended."""
+        """Return whether the cache is still usable: the regions are unchanged and it has not grown too large."""
         small = self.known.count <= 2 * tenant.max_series and self.known.size_bytes <= _MOST_KNOWN_BYTES
         return small and self._shape == _shape(tenant)
 
 
 class SampleWriter:
-    """``written``, ``refused``: samples so far."""
+    """The sample writer of a store. ``written`` and ``refused`` are running sample counts."""
 
     def __init__(self, client: Client, router: RegionRouter) -> None:
         self.written = self.refused = 0
@@ -62,16 +62,16 @@ class SampleWriter:
         self._routes: dict[str, _Routes] = {}
 
     async def write(self, name: str, batch: SampleBatch | PackedBatch, *, limited: bool = True) -> WriteOutcome:
-        """All that is right in it, on a majority of disks. Without ``limited``: also what limits would refuse by now,
-        and no rollup is made again for it.
+        """Write all valid samples of a batch durably to a majority of replicas.
 
-        Raises `MetricsError` and `ClientError`; some of it may be written then.
+        With ``limited=False``, the time and series limits are not enforced and late samples do not trigger new rollups.
+        After a `MetricsError` or `ClientError`, part of the batch may have been written.
         """
         deadline_s, batch = time.monotonic() + DEADLINE_S, PackedBatch(PackedKeys.of(batch.keys), batch.run)
         while True:
             tenant = self._router.tenant(name)
             if any(map(self._router.links.map.is_full, tenant.regions)):
-                raise RegionUnavailable(f"the disks of {name} are full: delete samples, or shorten the retention")
+                raise RegionUnavailable(f"the disks of tenant {name} are full: delete samples or shorten the retention")
             routes = self._routes.get(name)
             if routes is None or not routes.serve(tenant):
                 routes = self._routes[name] = _Routes(tenant, self._router)
@@ -81,7 +81,7 @@ class SampleWriter:
                 if self._routes.get(name) is routes:
                     del self._routes[name]
                 if time.monotonic() > deadline_s:
-                    raise RegionUnavailable(f"the regions of {name} are changing") from None
+                    raise RegionUnavailable(f"the regions of tenant {name} are changing; try again") from None
                 await asyncio.sleep(0.02)
             else:
                 self.written += outcome.written
@@ -93,7 +93,7 @@ class SampleWriter:
         oldest = max(0, now_ms - tenant.retention_ms) if tenant.retention_ms else 0
         if limited and not (timely := (run.times >= oldest) & (run.times <= now_ms + AHEAD_MS)).all():
             at = int(timely.argmin())
-            why = "is older than what is kept" if run.times[at] < oldest else "is more than a day ahead of this clock"
+            why = "is older than the retention period" if run.times[at] < oldest else "is more than a day in the future"
             refusals.append(f"a sample of {_metric(keys[run.ids[at]])} at {run.times[at]} ms {why}")
             run = run.take(timely)
         found = routes.known.find(keys).take(run.ids)
@@ -118,13 +118,13 @@ class SampleWriter:
         if limited and tenant.rollups and (late := run.times < now_ms - LATE_AFTER_MS).any():
             await note_late(self._client, tenant.name, run.times[late])
         if written < len(found):
-            refusals.append("samples are older than what has expired already")
+            refusals.append("some samples are in a time range that has already expired")
         return WriteOutcome(written, refusals[0] if refusals else "")
 
     async def _register(
         self, tenant: Tenant, routes: _Routes, sent: list[bytes], numbers: dict[bytes, int], most: int, at_ms: int
     ) -> list[str]:
-        """Puts their routes into ``numbers``. Returns why some were refused."""
+        """Register new series and store their routes in ``numbers``. Return the reason if any were rejected."""
         refusals, beyond, firsts = [], Counter[str](), [region.first for region in routes.regions]
         by_place: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
         for each in sent:
@@ -145,13 +145,13 @@ class SampleWriter:
                 else:
                     numbers[each] = place << 32 | number
         for metric, count in beyond.most_common(1):
-            refusals.append(f"{tenant.name} may have {most} series: {count} new ones of {metric} are refused")
+            refusals.append(f"tenant {tenant.name} is limited to {most} series: refused {count} new series of {metric}")
         await asyncio.sleep(0)
         return refusals[-1:]
 
 
 async def _append(router: RegionRouter, tenant: str, region: Region, runs: list[SampleRun]) -> list[int]:
-    """Requests that come while a command is under way share the next one. Returns how many of each are kept."""
+    """Append the runs of concurrent requests together, and return how many samples of each run were stored."""
     floor_ms, run = 0, runs[0] if len(runs) == 1 else SampleRun(*map(np.concatenate, zip(*runs, strict=True)))
     for at in range(0, len(run.ids), _SAMPLES_A_COMMAND):
         command = AppendSamples(pack_run(run.take(slice(at, at + _SAMPLES_A_COMMAND))))

@@ -1,9 +1,9 @@
-"""The data directory of a store. Blocking.
+"""The data directory of a store. All functions block.
 
 ::
 
     store.json        `StoreLabel`
-    wal/              one log for all its replicas, as ChainFire's; an entry is a list of `GroupWrite`
+    wal/              the log shared by all replicas, in ChainFire's format; an entry is a list of `GroupWrite`
     regions/MEMBER/   see `checkpoints`
 """
 
@@ -28,8 +28,11 @@ _LABEL: Final = "store.json"
 
 
 class StoreLabel(msgspec.Struct):
-    """``members``: all that it has ever had, and whether it still should. None of them begins anew, without its
-    promises."""
+    """The identity file of a store.
+
+    ``members`` lists every replica that the store has ever hosted, and whether it still should. This prevents a replica
+    from being recreated empty, which would forget its Raft votes and acknowledgements.
+    """
 
     format: int
     installation: int
@@ -38,7 +41,10 @@ class StoreLabel(msgspec.Struct):
 
 
 class StoreDirectory:
-    """Locked by its log. ``installation`` None: whichever it has. Opening raises `ConfigError` and `StorageError`."""
+    """An open data directory, locked through its write-ahead log.
+
+    An ``installation`` of None accepts any installation ID. Opening may raise `ConfigError` or `StorageError`.
+    """
 
     def __init__(self, path: Path, installation: int | None) -> None:
         self.path = path
@@ -47,7 +53,7 @@ class StoreDirectory:
             if installation is not None and not (path / _LABEL).exists():
                 if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
                     raise ConfigError(
-                        f"{path} is not empty, and is no store of FlareDB", hint="name an empty directory"
+                        f"{path} is neither empty nor a FlareDB data directory", hint="use an empty directory"
                     )
                 new = StoreLabel(FORMAT, installation, 1 + secrets.randbelow((1 << STORE_BITS) - 1))
                 write_durably(path / _LABEL, msgspec.json.encode(new))
@@ -55,13 +61,15 @@ class StoreDirectory:
             self.label = msgspec.json.decode((path / _LABEL).read_bytes(), type=StoreLabel)
             (path / "regions").mkdir(exist_ok=True)
         except (OSError, msgspec.MsgspecError) as error:
-            raise ConfigError(f"{path} cannot be used: {error}") from None
+            raise ConfigError(f"cannot use the data directory {path}: {error}") from None
         if self.label.format > FORMAT:
             raise ConfigError(f"{path} was written by a newer release of plasmacloud")
         if installation not in (None, self.label.installation):
-            raise ConfigError(f"{path} belongs to another cloud", hint="are the --endpoints right?")
+            raise ConfigError(f"{path} belongs to another cloud", hint="check --endpoints")
         if self.label.members and not any(path.glob("wal/*[0-9]*")):
-            raise ConfigError(f"{path} has lost its log", hint="empty the directory: the others rebuild its regions")
+            raise ConfigError(
+                f"{path} has no write-ahead log", hint="empty the directory; the other stores rebuild its replicas"
+            )
         self.wal = Wal.open(
             path / "wal",
             identity=Identity(self.label.installation, self.label.id),
@@ -70,18 +78,18 @@ class StoreDirectory:
         )
 
     def of(self, member: int) -> Path:
-        """The directory of a replica."""
+        """Return the directory of a replica."""
         return self.path / "regions" / str(member)
 
     def note(self, member: int, *, has: bool) -> None:
-        """Durably. Raises `OSError`."""
+        """Durably record whether this store hosts a replica."""
         label = msgspec.structs.replace(self.label, members=self.label.members | {member: has})
         sync_directory(self.path / "regions")
         write_durably(self.path / _LABEL, msgspec.json.encode(label))
         self.label = label
 
     def writes(self) -> Iterator[tuple[int, GroupWrite]]:
-        """All in the log, each with the number of its record."""
+        """Yield every write in the log with its record number."""
         at = self.wal.first_index()
         while at <= self.wal.last_index():
             for entry in self.wal.entries(at, self.wal.last_index() + 1, 4 << 20):

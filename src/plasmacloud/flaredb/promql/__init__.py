@@ -1,1 +1,4 @@
-"""PromQL as Prometheus 3 has it, for floats. An expression is evaluated once, for all steps together."""
+"""A PromQL engine compatible with Prometheus 3, for float samples.
+
+Each expression is evaluated for all steps at once.
+"""

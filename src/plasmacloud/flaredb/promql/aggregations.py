@@ -1,4 +1,4 @@
-"""``sum by (...)`` and its like."""
+"""PromQL aggregation operators, such as ``sum by (...)``."""
 
 from collections.abc import Callable
 from typing import Any
@@ -15,7 +15,7 @@ from plasmacloud.flaredb.storage.samples import offsets_of
 
 
 def aggregate(node: Any, vector: Vector, parameter: Any) -> Vector:
-    """``parameter``: a scalar, a text or None."""
+    """Evaluate an aggregation. ``parameter`` is a scalar, a string or None."""
     op, steps = str(node.op), vector.values.shape[1]
     by = node.modifier is None or node.modifier.type == promql_parser.AggModifierType.By
     names = [*(node.modifier.labels if node.modifier else ()), *(() if by else (NAME,))]
@@ -45,7 +45,7 @@ def aggregate(node: Any, vector: Vector, parameter: Any) -> Vector:
 
 
 def quantiles(wanted: Array, values: Array, present: Array) -> Array:
-    """Of each column, between its two nearest ranks. NaN is the smallest value."""
+    """Return each column's quantile, interpolated between the two nearest ranks. NaN sorts first."""
     ranked = np.take_along_axis(values, np.lexsort((values, ~np.isnan(values), ~present), axis=0), axis=0)
     last, columns = np.maximum(present.sum(axis=0) - 1, 0), np.arange(len(wanted))
     weight, lower = np.modf(np.nan_to_num(wanted).clip(0, 1) * last)
@@ -54,7 +54,7 @@ def quantiles(wanted: Array, values: Array, present: Array) -> Array:
 
 
 def within_bounds(wanted: Array, found: Array) -> Array:
-    """What a quantile is that there cannot be."""
+    """Replace the results of invalid quantiles: NaN for NaN, -Inf below 0 and +Inf above 1."""
     return np.select([np.isnan(wanted), wanted < 0, wanted > 1], [np.nan, -np.inf, np.inf], found)
 
 
@@ -71,7 +71,7 @@ def _extremes(vector: Vector, groups: dict[bytes, list[int]], counts: Array, sig
 
 def _count_values(vector: Vector, label: str, project: Callable[[bytes], bytes]) -> Vector:
     if not label:
-        raise MetricsError("count_values needs the name of a label")
+        raise MetricsError("count_values needs a label name")
     steps, counts = vector.values.shape[1], dict[bytes, Array]()
     for key, values, present in zip(vector.keys, vector.values, vector.present, strict=True):
         for value in np.unique(values[present]):

@@ -1,4 +1,4 @@
-"""Evaluates the parser's tree: selectors, ranges, subqueries, and who does the rest. Blocking."""
+"""Evaluation of a parsed PromQL expression: selectors, ranges, subqueries and dispatch. All calls block."""
 
 import time
 from collections.abc import Callable
@@ -23,13 +23,13 @@ from plasmacloud.flaredb.storage.samples import SeriesSet, offsets_of
 LOOKBACK_MS: Final = 300_000
 _SUBQUERY_STEP_MS: Final = 60_000
 _MOST_VISITS: Final = 10**10
-"""Of samples by one function, which cannot be interrupted."""
+"""The maximum number of sample visits in one function call, which cannot be interrupted."""
 QueryResult = Vector | SeriesSet | Array | str
-"""An instant vector, a range vector, a scalar for each step, or a text."""
+"""An instant vector, a range vector, a scalar for each step, or a string."""
 
 
 class _Ranges(NamedTuple):
-    """``series`` still has its stale markers."""
+    """A range vector at all steps: its series (including stale markers) and the ends and width of its windows."""
 
     series: SeriesSet
     ends: Array
@@ -38,7 +38,7 @@ class _Ranges(NamedTuple):
 
 
 class Evaluation:
-    """One query at some steps, in milliseconds. Raises `MetricsError`."""
+    """The evaluation of one query at the given steps (timestamps in milliseconds)."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Evaluation:
         self._held = 0  # cells of left operands that wait for the right ones
 
     def run(self, text: str) -> QueryResult:
-        """Its result."""
+        """Parse and evaluate a query. Failures raise `MetricsError`."""
         with np.errstate(all="ignore"):
             found: QueryResult | _Ranges = self._evaluate(parse(text), self._steps)
         if isinstance(found, _Ranges):
@@ -149,7 +149,7 @@ class Evaluation:
         return _Ranges(series, ends, width, found.nameless)
 
     def _shifted(self, node: Any, steps: Array) -> Array:
-        """By ``@`` and ``offset``."""
+        """Return the steps adjusted by the node's ``@`` and ``offset`` modifiers."""
         if (at := node.at) is not None:
             edge = self._steps[0 if at.type == tree.AtModifierType.Start else -1]
             steps = np.full(len(steps), _at_ms(at) if at.type == tree.AtModifierType.At else edge)
@@ -169,7 +169,7 @@ class Evaluation:
 
     def _check_time(self) -> None:
         if time.monotonic() > self._deadline_s:
-            raise MetricsError("the query takes too long")
+            raise MetricsError("the query timed out")
 
 
 def _slide(code: int, ranges: _Ranges, at_ms: Array | None = None, *, markers: bool = False) -> Vector:
@@ -179,7 +179,7 @@ def _slide(code: int, ranges: _Ranges, at_ms: Array | None = None, *, markers: b
         and len(ends)
         and len(series.times) * int(ends.searchsorted(ends[0] + width)) > _MOST_VISITS
     ):
-        raise MetricsError("the windows of the query overlap too much: take a longer step, or a shorter range")
+        raise MetricsError("the query's windows overlap too much: use a longer step or a shorter range")
     found, predicted = new_vector(series.keys, len(ends)), np.zeros(len(ends)) if at_ms is None else at_ms
 
     def slide(first: int, end: int) -> None:
@@ -193,7 +193,7 @@ def _slide(code: int, ranges: _Ranges, at_ms: Array | None = None, *, markers: b
 
 
 def _certain_labels(node: Any) -> bytes:
-    """That whatever a selector finds must have."""
+    """Return the labels that every series matching the selector must have, for ``absent()``."""
     selector = getattr(node, "vector_selector", node)
     matchers = matchers_of(selector) if isinstance(selector, tree.VectorSelector) else []
     names = [NAME, *(each.name for each in matchers)]
@@ -209,8 +209,8 @@ def _bare(node: Any) -> Any:
 def _at_ms(modifier: Any) -> int:
     try:
         return round(float(modifier.at.timestamp()) * 1000)
-    except BaseException:  # noqa: BLE001 - a panic in Rust is no Exception
-        raise BadData("@ takes a time from 1970 to 9999") from None
+    except BaseException:  # noqa: BLE001 - a panic in Rust is not an Exception
+        raise BadData("the @ modifier needs a time from 1970 to 9999") from None
 
 
 def _ms(duration: timedelta | None) -> int:

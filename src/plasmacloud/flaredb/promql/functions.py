@@ -1,4 +1,4 @@
-"""Functions of instant vectors, which need nothing but their arguments."""
+"""PromQL functions on instant vectors that depend only on their arguments."""
 
 import re
 from collections.abc import Callable
@@ -75,12 +75,12 @@ def _label_join(vector: Vector, target: str, between: str, *sources: str) -> Vec
 
 def _with_label(vector: Vector, name: str, value: Callable[[dict[str, str]], str]) -> Vector:
     if not name:
-        raise MetricsError("a label needs a name")
+        raise MetricsError("the destination label name must not be empty")
     keys = []
     for labels in map(read_key, vector.keys):
         keys.append(make_key(labels | {name: value(labels)}))
         if len(keys[-1]) > 2 * MOST_KEY_BYTES:
-            raise MetricsError(f"the label {name} becomes too long")
+            raise MetricsError(f"the new value of label {name} is too long")
     return vector._replace(nameless=vector.nameless & (name != NAME)).relabelled(keys)
 
 

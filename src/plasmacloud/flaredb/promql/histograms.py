@@ -1,4 +1,4 @@
-"""Quantiles and fractions of classic histograms: a series for each bucket, with its upper bound in ``le``."""
+"""Quantiles and fractions of classic histograms, which have one series per bucket with its upper bound in ``le``."""
 
 import contextlib
 from collections.abc import Callable
@@ -12,12 +12,12 @@ from plasmacloud.flaredb.storage.kernels import Array
 
 
 def histogram_quantile(wanted: Array, buckets: Vector) -> Vector:
-    """Linear within the bucket that has the rank."""
+    """Estimate a quantile by linear interpolation within the bucket that contains its rank."""
 
     def find(bounds: Array, counts: Array, steps: Array) -> Array:
         if len(bounds) < 2:
             return np.full(len(steps), np.nan)
-        for at in range(1, len(bounds)):  # counts cannot fall, and what rounding has added is nothing
+        for at in range(1, len(bounds)):  # force monotonic counts and ignore rounding errors
             level = counts[at] - counts[at - 1] < 1e-12 * (np.abs(counts[at]) + np.abs(counts[at - 1]))
             counts[at] = np.where(level, counts[at - 1], counts[at])
         rank, columns = wanted[steps] * counts[-1], np.arange(len(steps))
@@ -32,7 +32,7 @@ def histogram_quantile(wanted: Array, buckets: Vector) -> Vector:
 
 
 def histogram_fraction(lower: Array, upper: Array, buckets: Vector) -> Vector:
-    """Of the observations between two values."""
+    """Estimate the fraction of observations between two values."""
 
     def find(bounds: Array, counts: Array, steps: Array) -> Array:
         def rank(value: Array) -> Array:
@@ -53,7 +53,11 @@ def histogram_fraction(lower: Array, upper: Array, buckets: Vector) -> Vector:
 
 
 def _each_histogram(buckets: Vector, find: Callable[[Array, Array, Array], Array]) -> Vector:
-    """``find`` gets rising bounds up to infinity, their counts, and the steps at which just these buckets are there."""
+    """Apply ``find`` to each histogram.
+
+    ``find`` receives the ascending bounds (ending with infinity), their counts, and the steps at which exactly these
+    buckets are present.
+    """
     bounds = np.full(len(buckets.keys), np.nan)
     for row, key in enumerate(buckets.keys):
         with contextlib.suppress(ValueError):

@@ -1,4 +1,4 @@
-"""Binary operators. Labels are matched once; whether a match is unique is judged at each step."""
+"""PromQL binary operators. Labels are matched once, but the uniqueness of a match is checked at each step."""
 
 from typing import Any, Final
 
@@ -32,7 +32,7 @@ _CARD: Final = promql_parser.VectorMatchCardinality
 
 
 def binary(node: Any, left: Vector | Array, right: Vector | Array) -> Vector | Array:
-    """Of scalars and vectors."""
+    """Evaluate a binary operator on scalars or vectors."""
     op, modifier = str(node.op), node.modifier or promql_parser.BinModifier(_CARD.OneToOne, False)
     if modifier.fill_values.lhs is not None or modifier.fill_values.rhs is not None:
         raise BadData("fill is not supported")
@@ -88,7 +88,7 @@ def _of_sets(op: str, own: Vector, signatures: list[bytes], other: Vector, partn
     marked = both.relabelled(
         [key + b"\xfd\xff" * drop for key, drop in zip(both.keys, both.nameless.tolist(), strict=True)]
     )
-    return marked._replace(keys=[key.removesuffix(b"\xfd\xff") for key in marked.keys])  # x and rate(x) stay two
+    return marked._replace(keys=[key.removesuffix(b"\xfd\xff") for key in marked.keys])  # keep x and rate(x) separate
 
 
 def _check_unique(groups: dict[bytes, list[int]], present: Array, why: str) -> None:

@@ -1,4 +1,4 @@
-"""An instant vector at all steps: a row for each series, a column for each step."""
+"""Instant vectors at all steps of a query, stored as matrices."""
 
 import math
 from collections.abc import Iterable
@@ -15,9 +15,10 @@ without_name: Final = projection([NAME, "__type__", "__unit__"], keep=False)
 
 
 class Vector(NamedTuple):
-    """``values`` mean nothing where ``present`` is false: NaN is a value like any other.
+    """An instant vector with one row per series and one column per step.
 
-    ``nameless``: rows that lose their name in the end; until then it tells them apart.
+    ``values`` is meaningful only where ``present`` is true, since NaN is an ordinary value. ``nameless`` marks the rows
+    whose metric name is dropped from the final result; until then the name keeps them distinct.
     """
 
     keys: list[bytes]
@@ -26,23 +27,26 @@ class Vector(NamedTuple):
     nameless: Array
 
     def take(self, rows: Array) -> "Vector":
-        """These, in this order."""
+        """Return the given rows in the given order."""
         return Vector(
             [self.keys[row] for row in rows.tolist()], self.values[rows], self.present[rows], self.nameless[rows]
         )
 
     def only(self, present: Array) -> "Vector":
-        """Where this holds too, and without rows that are left empty."""
+        """Keep only the cells where ``present`` is true, and drop the rows that become empty."""
         found = self._replace(present=self.present & present)
         filled = found.present.any(axis=1)
         return found if filled.all() else found.take(np.flatnonzero(filled))
 
     def computed(self, values: Array) -> "Vector":
-        """With other values, which its names no longer describe."""
+        """Return a vector with new values, whose metric names will be dropped."""
         return self._replace(values=values, nameless=np.ones(len(self.keys), bool))
 
     def relabelled(self, keys: list[bytes]) -> "Vector":
-        """Rows with the same labels become one, if they are never there together."""
+        """Replace the keys, merging rows with equal labels.
+
+        It is an error if such rows are present at the same step.
+        """
         groups = group_rows(keys)
         if len(groups) == len(keys):
             return self._replace(keys=keys)
@@ -56,30 +60,30 @@ class Vector(NamedTuple):
         return merged
 
     def finished(self) -> "Vector":
-        """As it is answered."""
+        """Return the final result, with the marked metric names dropped."""
         keys = [without_name(key) if drop else key for key, drop in zip(self.keys, self.nameless.tolist(), strict=True)]
         return self.relabelled(keys)
 
 
 def new_vector(keys: list[bytes], steps: int) -> Vector:
-    """With nothing present. Raises `TooMuch`."""
+    """Allocate a vector with no values present. Raises `TooMuch` if it would exceed the sample limit."""
     check_size(len(keys), steps)
     return Vector(keys, np.zeros((len(keys), steps)), np.zeros((len(keys), steps), bool), np.zeros(len(keys), bool))
 
 
 def single(values: Array, key: bytes = b"") -> Vector:
-    """One row, always present."""
+    """Return a vector with one row that is present at every step."""
     return Vector([key], values[None], np.ones((1, len(values)), bool), np.zeros(1, bool))
 
 
 def check_size(rows: int, steps: int) -> None:
-    """Before memory is taken."""
+    """Raise `TooMuch` if a matrix of this size would exceed the sample limit. Call this before allocating."""
     if rows * steps > MOST_SAMPLES:
         raise TooMuch(MOST_SAMPLES)
 
 
 def group_rows(keys: Iterable[bytes]) -> dict[bytes, list[int]]:
-    """Where each one is."""
+    """Map each distinct key to the indexes at which it occurs."""
     groups: dict[bytes, list[int]] = {}
     for row, key in enumerate(keys):
         groups.setdefault(key, []).append(row)
@@ -87,7 +91,7 @@ def group_rows(keys: Iterable[bytes]) -> dict[bytes, list[int]]:
 
 
 def format_value(value: float) -> str:
-    """As Go does."""
+    """Format a sample value as Prometheus does."""
     if math.isfinite(value):
         return np.format_float_positional(value, trim="-")
     return "NaN" if math.isnan(value) else "+Inf" if value > 0 else "-Inf"

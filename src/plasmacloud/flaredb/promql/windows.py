@@ -1,4 +1,4 @@
-"""Functions over a range of samples, compiled. A window has its end and not its start."""
+"""Compiled PromQL functions on range vectors. A window includes its end and excludes its start."""
 
 import math
 from typing import Final
@@ -37,7 +37,7 @@ FUNCTIONS: Final = {
 
 @helper
 def _total(values: Array, lo: int, hi: int, scale: float) -> float:
-    """Neumaier's compensated sum."""
+    """Return the sum of a scaled slice, using Neumaier's compensated summation."""
     total = lost = 0.0
     for at in range(lo, hi):
         value = values[at] * scale
@@ -86,8 +86,11 @@ def _lost_in_resets(values: Array, lo: int, hi: int) -> float:
 
 @helper
 def _extrapolated(code: int, times: Array, values: Array, lo: int, hi: int, end: int, width: int) -> float:
-    """The rise, stretched to the edges of the window; by half an interval only where the series begins or ends in it,
-    and never to where a counter would have been negative."""
+    """Return the increase, rate or delta, extrapolated to the edges of the window.
+
+    If the series begins or ends inside the window, it is extrapolated by only half a sample interval. A counter is
+    never extrapolated below zero.
+    """
     first, last = np.uint64(lo), np.uint64(hi - 1)
     rise: float = values[last] - values[first]
     if code != DELTA:
@@ -105,7 +108,7 @@ def _extrapolated(code: int, times: Array, values: Array, lo: int, hi: int, end:
 
 @helper
 def _line(code: int, times: Array, values: Array, lo: int, hi: int, at_ms: float) -> float:
-    """Least squares: the slope in a second, or the value at a time."""
+    """Fit a least-squares line and return its slope per second, or its value at ``at_ms``."""
     mean_x = mean_y = xx = xy = 0.0
     for at in range(lo, hi):
         mean_x += (times[at] - times[lo]) / 1000
@@ -120,7 +123,7 @@ def _line(code: int, times: Array, values: Array, lo: int, hi: int, at_ms: float
 
 @helper
 def _behind(times: Array, at: int, last: int, time: int, stride: int) -> int:
-    """The first sample after a time. Mostly that is as far from ``at`` as it was a step before."""
+    """Return the index of the first sample after ``time``. ``stride``, the previous advance, is the first guess."""
     if at + stride <= last and times[np.uint64(at + stride - 1)] <= time:
         at += stride
     while at < last and times[np.uint64(at)] <= time:
@@ -140,7 +143,10 @@ def slide(
     results: Array,
     present: Array,
 ) -> None:
-    """For every series and every end, which do not fall. ``at_ms``: for each end, what time is predicted."""
+    """Evaluate a range function for every series and window.
+
+    ``ends`` must be non-decreasing. ``at_ms`` holds each window's target time for ``predict_linear``.
+    """
     for row in range(len(offsets) - 1):
         lo = hi = offsets[row]
         last, stride = offsets[row + 1], 1
@@ -178,7 +184,10 @@ def across(
     results: Array,
     present: Array,
 ) -> None:
-    """COUNT to STDDEV across the series of each group, at every step. ``offsets``: of the groups in ``rows``."""
+    """Aggregate (COUNT to STDDEV) the series of each group at every step.
+
+    ``offsets`` delimits the groups in ``rows``.
+    """
     for group in range(len(offsets) - 1):
         for step in range(steps):
             size, place = 0, group * steps + step
@@ -194,7 +203,7 @@ def across(
 def sum_across(
     offsets: Array, rows: Array, values: Array, there: Array, lost: Array, results: Array, present: Array
 ) -> None:
-    """`across` for SUM, in the order of the memory. ``lost``: room for a number at each step."""
+    """Compute `across` for SUM in memory order. ``lost`` is scratch space with one number per step."""
     steps = len(lost)
     for group in range(len(offsets) - 1):
         lost[:] = 0.0

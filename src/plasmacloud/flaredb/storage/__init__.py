@@ -1,1 +1,1 @@
-"""The samples of one replica: in memory, then in Parquet."""
+"""The storage engine of one replica: recent samples in memory, older samples in Parquet blocks."""

@@ -1,7 +1,6 @@
-"""Sealed samples: Parquet files that never change, in the order of series and time, with a checksum on every page.
+"""Sample blocks: immutable Parquet files sorted by series and time, with a checksum on every page.
 
-A value is in the column ``whole`` if it is a whole number, as most are, which delta encoding makes tiny; else in
-``other``.
+Most values are integers and go in the column ``whole``, where delta encoding makes them tiny. The rest go in ``other``.
 """
 
 import functools
@@ -28,31 +27,32 @@ _SCHEMA: Final = pa.schema([pa.field(name, kind, nullable=False) for name, kind 
 
 
 class DamagedReplica(StorageError):
-    """One of its files is not as it was written."""
+    """A file of the replica is corrupt or unreadable."""
 
 
 class StoredFile(msgspec.Struct, frozen=True):
-    """Its name is random."""
+    """A replica file with a random name, and its size and CRC-32."""
 
     name: str
     size: int
     checksum: int
 
     def read(self, directory: Path) -> bytes:
-        """Raises `DamagedReplica`."""
+        """Read the file and verify its checksum, raising `DamagedReplica` on failure."""
         try:
             data = (directory / self.name).read_bytes()
         except OSError as error:
             raise DamagedReplica(f"{directory / self.name}: {error.strerror}") from error
         if crc32(data) != self.checksum:
-            raise DamagedReplica(f"{directory / self.name} is not as it was written")
+            raise DamagedReplica(f"{directory / self.name} is corrupt: checksum mismatch")
         return data
 
 
 class BlockInfo(msgspec.Struct, frozen=True):
-    """``written``, ``as_of``: indexes of the log; no sample in it is of a later one, and no deletion up to that is due.
+    """The metadata of a block.
 
-    ``groups``: the first and last series of each row group.
+    ``written`` and ``as_of`` are log indexes: no sample was written after ``written``, and all deletions up to
+    ``as_of`` are applied. ``groups`` holds the first and last series ID of each row group.
     """
 
     file: StoredFile
@@ -65,7 +65,10 @@ class BlockInfo(msgspec.Struct, frozen=True):
 
 
 class SampleBlock:
-    """Its file stays open while anybody has it, so a query outlives a compaction. Raises `DamagedReplica`."""
+    """An open block. The file stays open while referenced, so a query survives a compaction.
+
+    Read errors raise `DamagedReplica`.
+    """
 
     def __init__(self, directory: Path, info: BlockInfo) -> None:
         self.info = info
@@ -78,21 +81,24 @@ class SampleBlock:
             raise DamagedReplica(f"{self.path}: {error}") from error
 
     def runs(self, wanted: Array | None) -> Iterator[SampleRun]:
-        """The row groups that may have one of these IDs, which are in order. None: all, and past the cache."""
+        """Yield the row groups that may contain the sorted IDs in ``wanted``.
+
+        None yields all and bypasses the cache.
+        """
         if wanted is None:
             return map(self.read_group, range(len(self.info.groups)))
         numbers = np.flatnonzero(wanted.searchsorted(self._firsts) < wanted.searchsorted(self._lasts, "right"))
         return (_cached(self, number) for number in numbers.tolist())
 
     def read_group(self, number: int) -> SampleRun:
-        """From the disk."""
+        """Read one row group from disk."""
         try:
             file = pq.ParquetFile(self._file, metadata=self._metadata, page_checksum_verification=True)
             ids, times, whole, other = (each.to_numpy() for each in file.read_row_group(number, use_threads=False))
         except (OSError, ValueError) as error:
             raise DamagedReplica(f"{self.path}: {error}") from error
         if not len(ids) or (ids.min(), ids.max()) != self.info.groups[number]:  # the kernels rely on it
-            raise DamagedReplica(f"{self.path} has other series than it should")
+            raise DamagedReplica(f"{self.path} contains series that do not match its metadata")
         return OrderedRun(ids, times, np.where(whole != 0, whole, other))
 
 
@@ -100,7 +106,7 @@ _cached = functools.lru_cache(_CACHED_GROUPS)(SampleBlock.read_group)
 
 
 def write_table(directory: Path, table: pa.Table, **options: object) -> StoredFile:
-    """Durably. Raises `OSError`."""
+    """Durably write a table to a new Parquet file."""
     sink = pa.BufferOutputStream()
     pq.write_table(table, sink, compression="zstd", use_dictionary=False, write_page_checksum=True, **options)
     name, data = f"{secrets.token_hex(8)}.parquet", memoryview(sink.getvalue())
@@ -109,7 +115,7 @@ def write_table(directory: Path, table: pa.Table, **options: object) -> StoredFi
 
 
 def write_block(directory: Path, run: SampleRun, *, written: int, as_of: int) -> SampleBlock:
-    """Of a run that is in order, and not empty. Its values are used up."""
+    """Write a sorted, non-empty run as a block. This overwrites the run's values."""
     whole = large_array(len(run.ids), np.int64)
     move_whole(run.values, whole)
     table = pa.table([run.ids, run.times, whole, run.values], schema=_SCHEMA)

@@ -1,9 +1,9 @@
-"""The directory of a replica. Blocking; raises `OSError` and `DamagedReplica`.
+"""The checkpoint files of a replica. All functions block, and may raise `OSError` or `DamagedReplica`.
 
 ::
 
-    checkpoint   CRC-32 (4 bytes), then `RegionCheckpoint` in MessagePack; replaced as a whole, and last
-    *.parquet    blocks; the keys of the series, by ID; the time of their last samples
+    checkpoint   CRC-32 (4 bytes), then `RegionCheckpoint` in MessagePack; replaced atomically, after the other files
+    *.parquet    sample blocks; the series keys by ID; the timestamp of each series' last sample
 """
 
 import math
@@ -38,7 +38,7 @@ _LARGEST_SAMPLES: Final = 20_000_000
 
 
 class RegionCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """A replica as of ``group.applied``."""
+    """The state of a replica as of log index ``group.applied``."""
 
     group: GroupState
     keys: StoredFile | None = None
@@ -49,26 +49,26 @@ class RegionCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
     frozen: bool = False
 
     def files(self) -> list[StoredFile]:
-        """All that it needs, those that change least first."""
+        """Return all files of the checkpoint, those that change least often first."""
         return [*(block.file for block in self.blocks), *filter(None, (self.keys, self.newest))]
 
 
 def write_checkpoint(directory: Path, checkpoint: RegionCheckpoint) -> None:
-    """Its files are there."""
+    """Durably write the checkpoint file. The files that it refers to must already exist."""
     data = msgspec.msgpack.encode(checkpoint)
     write_durably(directory / _NAME, crc32(data).to_bytes(4) + data)
 
 
 def read_checkpoint(directory: Path) -> RegionCheckpoint:
-    """Without its files."""
+    """Read and verify the checkpoint file, but not the files that it refers to."""
     data = (directory / _NAME).read_bytes()
     if len(data) <= 4 or crc32(data[4:]) != int.from_bytes(data[:4]):
-        raise DamagedReplica(f"{directory / _NAME} is not as it was written")
+        raise DamagedReplica(f"{directory / _NAME} is corrupt: checksum mismatch")
     return msgspec.msgpack.decode(data[4:], type=RegionCheckpoint)
 
 
 def remove_others(directory: Path) -> None:
-    """Files that the checkpoint there does not need."""
+    """Delete the files that the directory's checkpoint does not refer to."""
     needed = {_NAME, *(file.name for file in read_checkpoint(directory).files())}
     for path in directory.iterdir():
         if path.name not in needed:
@@ -76,7 +76,7 @@ def remove_others(directory: Path) -> None:
 
 
 def load(directory: Path, checkpoint: RegionCheckpoint) -> RegionData:
-    """The series into memory; the blocks are only opened."""
+    """Load a checkpoint's series into memory and open its blocks."""
     keys, newest = (
         pa.array([], pa.int64()) if file is None else pq.ParquetFile(pa.BufferReader(file.read(directory))).read()[0]
         for file in (checkpoint.keys, checkpoint.newest)
@@ -88,7 +88,7 @@ def load(directory: Path, checkpoint: RegionCheckpoint) -> RegionData:
 
 
 def due_blocks(blocks: Iterable[SampleBlock], tombstones: Iterable[Tombstone], floor_ms: int) -> list[SampleBlock]:
-    """To be written anew as one: a block with what is deleted or expired, or four of one day and of like size."""
+    """Return the blocks to compact next: one with deleted or expired samples, or four of similar size from one day."""
     alike = defaultdict(list)
     for block in blocks:
         info = block.info
@@ -101,9 +101,9 @@ def due_blocks(blocks: Iterable[SampleBlock], tombstones: Iterable[Tombstone], f
 
 
 class Sealing:
-    """One new checkpoint: begun and finished on the thread of ``data``, written on another.
+    """One checkpoint in progress. Create and finish it on the thread that owns ``data``, and write it on another.
 
-    ``keys``: their file, if they are as it has them.
+    ``keys`` is the existing file of series keys, if they have not changed since it was written.
     """
 
     def __init__(self, data: RegionData, group: GroupState, keys: StoredFile | None) -> None:
@@ -114,7 +114,9 @@ class Sealing:
         self._blocks: list[SampleBlock] = []
 
     def write(self, directory: Path, *, compact: bool = True) -> RegionCheckpoint:
-        """The head becomes a block; with ``compact``, so do the blocks that are due."""
+        """Write the in-memory samples as a block, optionally compact the blocks that are due, and write the
+        checkpoint.
+        """
         view = self._view
         due = due_blocks(view.blocks, view.tombstones, view.floor_ms) if compact else []
         blocks = [block for block in view.blocks if block not in due]
@@ -123,7 +125,7 @@ class Sealing:
         self._blocks = sorted(blocks, key=lambda block: block.info.start)
         infos = [block.info for block in self._blocks]
         if self._keys is None:
-            known = view.columns.keys[: len(view.slots)]  # in parts, between which the loop gets the GIL
+            known = view.columns.keys[: len(view.slots)]  # convert in parts, so the event loop can get the GIL
             parts = [pa.array(known[at : at + 5000], pa.large_binary()) for at in range(0, len(known), 5000)]
             keys = pa.chunked_array(parts, pa.large_binary())
             self._keys = write_table(directory, pa.table({"key": keys}))
@@ -140,7 +142,7 @@ class Sealing:
         return checkpoint
 
     def finish(self, checkpoint: RegionCheckpoint) -> None:
-        """Queries use the new blocks."""
+        """Switch queries over to the new blocks."""
         self._data.blocks = self._blocks
         del self._data.chunks[: len(self._view.chunks)]
         self._data.tombstones[: len(self._view.tombstones)] = checkpoint.tombstones

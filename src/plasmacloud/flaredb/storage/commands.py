@@ -1,4 +1,4 @@
-"""What a region's log has, and what a region is asked: arrays in MessagePack. Every command may be repeated."""
+"""The commands in a region's Raft log, and its read requests, as MessagePack arrays. Every command is idempotent."""
 
 from typing import Final
 
@@ -7,11 +7,14 @@ import msgspec
 from plasmacloud.flaredb.labels import SLOTS, LabelMatcher
 
 OUTDATED: Final = b"?"
-"""The result of a command whose sender has to look again at the regions, and at the IDs of his series."""
+"""The result that tells a command's sender to refresh its cached regions and series IDs."""
 
 
 class RegisterSeries(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The result has an int32 for each key: its ID, or -1 where the ``slots`` would have more than ``most`` series."""
+    """Command that assigns IDs to series.
+
+    The result has one int32 per key: its ID, or -1 if ``slots`` would exceed ``most`` series.
+    """
 
     keys: list[bytes]
     at_ms: int
@@ -20,13 +23,13 @@ class RegisterSeries(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class AppendSamples(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """See `samples.pack_run`. The result is the time before which all has expired, if there is one."""
+    """Command that appends samples encoded by `samples.pack_run`. The result is the expiry floor, if there is one."""
 
     run: bytes
 
 
 class DeleteSamples(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Those that are there by now. A series that is left with none for certain goes, too."""
+    """Command that deletes existing samples in a time range. A series that is certainly left empty is removed too."""
 
     keys: list[bytes]
     start: int
@@ -34,17 +37,17 @@ class DeleteSamples(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class ExpireSamples(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """There is nothing before this time any more."""
+    """Command that expires all samples before ``floor_ms``."""
 
     floor_ms: int
 
 
 class FreezeRegion(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """It takes no more samples, and can be copied to the end."""
+    """Command that makes a region read-only, so that it can be copied completely."""
 
 
 class Selection(msgspec.Struct, frozen=True, array_like=True):
-    """The series that fit one of the selectors and have samples from ``start`` to ``end``, both included."""
+    """A read request for the series that match any selector and have samples from ``start`` to ``end`` inclusive."""
 
     selectors: list[list[LabelMatcher]]
     start: int

@@ -1,4 +1,4 @@
-"""Loops over samples, compiled by numba when they are imported. They hold no GIL, and check no bounds."""
+"""Loops over samples that numba compiles at import time. They release the GIL and do no bounds checking."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
@@ -10,14 +10,17 @@ from numpy.typing import NDArray
 Array = NDArray[Any]
 F = TypeVar("F", bound=Callable[..., Any])
 _OPTIONS: dict[str, Any] = {"nogil": True, "error_model": "numpy", "_nrt": False}
-"""They allocate nothing, and so need not count references, which would cost more than their work."""
+"""Numba options. Kernels allocate nothing, so reference counting, which would dominate their cost, is disabled."""
 STALE_BITS = 0x7FF0000000000002
-"""The NaN by which Prometheus says that a series has ended."""
+"""The bit pattern of the NaN that Prometheus uses as its stale marker."""
 DISORDERED = 2**63 - 1
 
 
 def kernel(*arguments: str) -> Callable[[F], F]:
-    """``int64`` is a number, ``int64[]`` an array that is read, ``int64[]!`` one that is written."""
+    """Return a decorator that compiles a kernel for the given argument types.
+
+    ``int64`` is a scalar, ``int64[]`` a read-only array and ``int64[]!`` a writable array.
+    """
 
     def kind(text: str) -> Any:
         element = getattr(numba.types, text.partition("[")[0])
@@ -27,25 +30,25 @@ def kernel(*arguments: str) -> Callable[[F], F]:
         signature = [tuple(map(kind, arguments))]
         try:
             return cast(F, numba.njit(signature, **_OPTIONS, cache=True)(function))
-        except (RuntimeError, OSError):  # there is no place for a cache
+        except (RuntimeError, OSError):  # no writable cache directory
             return cast(F, numba.njit(signature, **_OPTIONS)(function))
 
     return build
 
 
 def helper(function: F) -> F:
-    """A part of the kernels of its own file: their cache knows of no change in another."""
+    """Compile an inlined helper. Use it only in its own file, since the kernel cache misses changes in other files."""
     return cast(F, numba.njit(**_OPTIONS, forceinline=True)(function))
 
 
 def unordered_helper(function: F) -> F:
-    """One whose sums may be made in any order, and so several terms at a time."""
+    """Compile a helper whose sums may be reordered, which allows vectorization."""
     return cast(F, numba.njit(**_OPTIONS, forceinline=True, fastmath={"reassoc"})(function))
 
 
 @helper
 def _above(rising: Array, lo: int, hi: int, value: int) -> int:
-    """The first place with more than this, or ``hi``. Quick where that is near ``lo``."""
+    """Return the first index whose element exceeds ``value``, or ``hi``. This is fastest near ``lo``."""
     if lo == hi or rising[hi - 1] <= value:
         return hi
     step = 1
@@ -60,7 +63,10 @@ def _above(rising: Array, lo: int, hi: int, value: int) -> int:
 
 @helper
 def _end_of_series(ids: Array, at: int, guess: int) -> int:
-    """Most are as long as the one before."""
+    """Return the end of the series that starts at ``at``.
+
+    ``guess`` is the previous series' length, and usually right.
+    """
     if at + guess < len(ids) and ids[at + guess - 1] == ids[at] != ids[at + guess]:
         return at + guess
     return _above(ids, at, len(ids), ids[at])
@@ -68,7 +74,7 @@ def _end_of_series(ids: Array, at: int, guess: int) -> int:
 
 @kernel("int32[]", "int64[]", "boolean", "int32[]", "int64", "int64", "int64[]!")
 def count_rows(ids: Array, times: Array, ordered: bool, row_of: Array, start: int, end: int, counts: Array) -> int:
-    """Add up the samples of each row, and of all. ``row_of``: by ID; -1 for those that are not wanted."""
+    """Add each row's sample count to ``counts`` and return the total. ``row_of`` maps IDs to rows, or to -1 to skip."""
     total, at, length = 0, 0, 1
     while ordered and at < len(ids):
         row, behind = row_of[ids[at]], _end_of_series(ids, at, length)
@@ -112,8 +118,10 @@ def scatter(
     to_times: Array,
     to_values: Array,
 ) -> None:
-    """Copy what `count_rows` has counted. Of each row, ``free``: its next place; ``newest``: its last time, or
-    `DISORDERED`."""
+    """Copy the samples that `count_rows` counted into the output arrays.
+
+    For each row, ``free`` is the next output position, and ``newest`` is the last timestamp or `DISORDERED`.
+    """
     at, length = 0, 1
     while ordered and at < len(ids):
         row, behind = row_of[ids[at]], _end_of_series(ids, at, length)
@@ -137,7 +145,10 @@ def scatter(
 
 @kernel("int32[]", "int64[]", "int64", "int64[]!", "int32[]!", "int64[]!")
 def take_in(id_steps: Array, time_steps: Array, gone: int, newest: Array, ids: Array, times: Array) -> bool:
-    """Add the steps up, and note each series' ``newest`` time. False, and nothing noted: one is unknown, or gone."""
+    """Decode delta-encoded IDs and timestamps, and update the ``newest`` timestamp of each series.
+
+    Return False, leaving ``newest`` unchanged, if a series is unknown or was removed.
+    """
     number = time = 0
     for at in range(len(id_steps)):
         number, time = number + id_steps[at], time + time_steps[at]
@@ -151,7 +162,7 @@ def take_in(id_steps: Array, time_steps: Array, gone: int, newest: Array, ids: A
 
 @kernel("float64[]!", "int64[]!")
 def move_whole(values: Array, whole: Array) -> None:
-    """Whole numbers but zero go over, and leave a zero behind."""
+    """Move the non-zero integers from ``values`` to ``whole``, leaving zeros behind."""
     for at in range(len(values)):
         number = int(values[at]) if abs(values[at]) < 2.0**62 else 0
         is_whole = number != 0 and number == values[at]

@@ -1,6 +1,6 @@
-"""From texts to numbers, for thousands at a time and without an object for any: a compiled hash table.
+"""A compiled hash table from byte strings to integers, for bulk lookups without a Python object per key.
 
-The hash is NH (RFC 4418) with a random key, so senders cannot make texts collide; and what it finds is compared.
+The hash is NH (RFC 4418) with a random key, so senders cannot provoke collisions. Matches are also compared in full.
 """
 
 import os
@@ -20,14 +20,17 @@ _HEAD_WORDS: Final = 2
 
 
 class PackedKeys:
-    """Keys as spans of one text. ``spans``: start and end of each. ``read``: makes a key of a span, or raises."""
+    """Keys stored as spans of one buffer.
+
+    ``spans`` holds the start and end of each key. ``read`` converts a span into a key and may raise.
+    """
 
     def __init__(self, text: Array, spans: Array, read: Callable[[Array], bytes] = np.ndarray.tobytes) -> None:
         self.text, self.spans, self._read = text, spans, read
 
     @classmethod
     def of(cls, keys: "Sequence[bytes] | PackedKeys") -> "PackedKeys":
-        """Unless they are."""
+        """Pack a sequence of keys. Keys that are already packed are returned unchanged."""
         if isinstance(keys, PackedKeys):
             return keys
         edges = np.cumsum([0, *map(len, keys)], dtype=np.int64)
@@ -41,27 +44,31 @@ class PackedKeys:
 
 
 class KeyIndex:
-    """Of spans as they are. An entry is its number, its length and its words; a slot, a hash and where its entry is."""
+    """A hash table keyed by the raw bytes of spans.
+
+    An entry consists of its number, its length and the key's words. A slot consists of a hash and the position of its
+    entry.
+    """
 
     def __init__(self) -> None:
         self.count = 0
         self._slots = np.zeros(16, np.int64)
         self._entries = np.zeros(1, np.int64)
-        self._used = 1  # 0 is for slots that are free
+        self._used = 1  # position 0 marks a free slot
 
     @property
     def size_bytes(self) -> int:
-        """Of its entries."""
+        """The memory used by the entries."""
         return 8 * self._used
 
     def find(self, keys: PackedKeys) -> Array:
-        """The number of each, or -1."""
+        """Return the number stored for each key, or -1 if the key is missing."""
         found = np.empty(len(keys), np.int64)
         _find(keys.text, keys.spans, _SECRET, self._slots, self._entries, found)
         return found
 
     def add(self, keys: PackedKeys, places: Array, numbers: Array) -> None:
-        """Those at these places."""
+        """Store ``numbers`` for the keys at the indexes ``places``."""
         spans = keys.spans.reshape(-1, 2)[places]
         words = self._used + int((np.diff(spans) // 8 + 1 + _HEAD_WORDS).sum())
         if words > len(self._entries):
@@ -75,7 +82,7 @@ class KeyIndex:
 
 
 def _word(text: Array, at: int) -> Any:
-    """Eight bytes, wherever they begin."""
+    """Load eight bytes from a possibly unaligned offset."""
     return text[at : at + 8].view(np.int64)[0]
 
 
@@ -94,7 +101,7 @@ overload(_word, strict=False, jit_options=_OPTIONS)(lambda text, at: lambda text
 
 @helper
 def _tail(text: Array, first: int, end: int) -> Any:
-    """A word that has the bytes behind the last whole one."""
+    """Return a word that contains the bytes after the span's last whole word."""
     if end - first >= 8:
         return _word(text, end - 8)
     word = np.int64(0)
@@ -118,7 +125,7 @@ def _hash(text: Array, first: int, end: int, secret: Array) -> Any:
 
 @helper
 def _slot(text: Array, first: int, end: int, hashed: int, slots: Array, entries: Array) -> int:
-    """The one that has this span, or is free for it."""
+    """Return the slot that holds this span, or the free slot where it belongs."""
     words, tail, mask = (end - first) >> 3, _tail(text, first, end), len(slots) - 2
     slot = hashed & mask
     while slots[slot + 1] != 0:
@@ -135,7 +142,10 @@ def _slot(text: Array, first: int, end: int, hashed: int, slots: Array, entries:
 
 @kernel("uint8[]", "int64[]", "int64[]", "int64[]", "int64[]", "int64[]!")
 def _find(text: Array, spans: Array, secret: Array, slots: Array, entries: Array, found: Array) -> int:
-    """The result means nothing: a loop that only reads the slots has many on their way from memory at a time."""
+    """Look up all spans and write their numbers to ``found``.
+
+    The return value is meaningless. It comes from a loop that prefetches many slots from memory in parallel.
+    """
     fetched = 0
     for place in range(len(found)):
         found[place] = _hash(text, spans[2 * place], spans[2 * place + 1], secret)

@@ -1,4 +1,4 @@
-"""Kernels hold no GIL, so a large query can have several cores."""
+"""Parallel execution of kernels. They release the GIL, so a large query can use several cores."""
 
 import os
 from collections.abc import Callable
@@ -16,7 +16,7 @@ _threads: Final = ThreadPoolExecutor(CORES, "kernels")
 
 
 def in_parts(work: Callable[[int, int], None], offsets: Array, most: int = 1000) -> None:
-    """``work`` gets first and end of some rows, side by side with others. All parts have about as many samples."""
+    """Call ``work(first, end)`` in parallel on row ranges that have roughly equal numbers of samples."""
     parts, rows = min(most, offsets[-1] // PART_SAMPLES), len(offsets) - 1
     if parts < 2:
         work(0, rows)

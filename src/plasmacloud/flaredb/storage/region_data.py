@@ -1,4 +1,4 @@
-"""A region's state machine. All replicas have the same samples; how they lie in files is each one's own matter."""
+"""A region's replicated state machine. All replicas have the same samples, but each chooses its own file layout."""
 
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
@@ -16,11 +16,11 @@ from plasmacloud.flaredb.storage.series_table import GONE, LabelColumns, SeriesT
 
 _CHUNK_SAMPLES: Final = 1 << 18
 _SERIES_AS_SAMPLES: Final = 20
-"""What the labels of a series count as in the limit of a query."""
+"""How many samples the labels of one series count as towards a query's limit."""
 
 
 class Tombstone(msgspec.Struct, frozen=True):
-    """A deletion at an index of the log, until no chunk and no block is older. ``ids``: int32."""
+    """A deletion at a log index, kept until no chunk or block predates it. ``ids`` holds int32 series IDs."""
 
     index: int
     ids: bytes
@@ -28,12 +28,12 @@ class Tombstone(msgspec.Struct, frozen=True):
     end: int
 
     def hits(self, as_of: int, start: int, end: int) -> bool:
-        """Whether samples of that index and time may be meant."""
+        """Return whether the deletion may affect data as of log index ``as_of`` in the given time range."""
         return as_of < self.index and start <= self.end and self.start <= end
 
 
 class HeadChunk(NamedTuple):
-    """Samples as they came, none after the index ``as_of``."""
+    """In-memory samples in arrival order, all written at or before log index ``as_of``."""
 
     run: SampleRun
     as_of: int
@@ -42,7 +42,7 @@ class HeadChunk(NamedTuple):
 
 
 class RegionView(NamedTuple):
-    """A region at one moment, for another thread."""
+    """A snapshot of a region that another thread can read."""
 
     columns: LabelColumns
     slots: Array
@@ -52,7 +52,7 @@ class RegionView(NamedTuple):
     floor_ms: int
 
     def select(self, selection: Selection) -> SeriesSet:
-        """Raises `TooMuch`, `BadData` and `DamagedReplica`."""
+        """Return the selected series. May raise `TooMuch`, `BadData` or `DamagedReplica`."""
         first, end = selection.slots
         fits = self.columns.match(selection.selectors, len(self.slots)) & (self.slots >= first) & (self.slots < end)
         wanted, row_of = np.flatnonzero(fits), np.full(len(fits), -1, np.int32)
@@ -70,7 +70,7 @@ class RegionView(NamedTuple):
         return SeriesSet([self.columns.keys[each] for each in found.tolist()], offsets, times, values)
 
     def runs(self, span: tuple[int, int], wanted: Array | None = None) -> Iterator[SampleRun]:
-        """All that may have samples of this time and these IDs, without what is deleted."""
+        """Yield the runs that may contain samples of this time span and these IDs, with deletions applied."""
         if wanted is not None and not len(wanted):
             return
         for block in self.blocks:
@@ -81,7 +81,7 @@ class RegionView(NamedTuple):
                 yield from self._living([chunk.run], chunk.as_of, span)
 
     def oldest_since(self, index: int) -> int | None:
-        """A time that no sample is before which was written after this index; None: there is none such."""
+        """Return a lower bound on the timestamps written after a log index, or None if nothing was written."""
         starts = [block.info.start for block in self.blocks if block.info.written > index]
         return min(starts + [chunk.start for chunk in self.chunks if chunk.as_of > index], default=None)
 
@@ -95,7 +95,7 @@ class RegionView(NamedTuple):
 
 
 class RegionData:
-    """For one thread."""
+    """The mutable state of a region. It is not thread-safe; other threads use a `view`."""
 
     def __init__(self, series: SeriesTable) -> None:
         self.series = series
@@ -104,16 +104,16 @@ class RegionData:
         self.tombstones: list[Tombstone] = []
         self.floor_ms = 0
         self.frozen = False
-        self._open = _room(0)  # what views have of it never changes
+        self._open = _empty_run(0)  # the part visible to views never changes
         self._open_samples = self._written = 0
 
     @property
     def head_samples(self) -> int:
-        """Those that are in no block yet."""
+        """The number of samples that are not yet in a block."""
         return self._open_samples + sum(len(chunk.run.ids) for chunk in self.chunks)
 
     def apply(self, index: int, data: bytes) -> bytes:
-        """A command of the log, and its result."""
+        """Apply a command from the Raft log and return its result."""
         series = self.series
         if self.frozen:
             return OUTDATED
@@ -136,14 +136,14 @@ class RegionData:
         return b""
 
     def view(self) -> RegionView:
-        """As it is now."""
+        """Return a snapshot of the current state."""
         slots, chunks = self.series.slots[: len(self.series.keys)].copy(), (*self.chunks, *self._open_chunk())
         return RegionView(self.series.columns, slots, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms)
 
     def close_chunk(self) -> None:
-        """What comes from now on is in another one."""
+        """Close the current chunk, so that later samples go into a new one."""
         self.chunks += self._open_chunk()
-        self._open, self._open_samples = _room(0), 0
+        self._open, self._open_samples = _empty_run(0), 0
 
     def _open_chunk(self) -> list[HeadChunk]:
         run = self._open.take(slice(self._open_samples))
@@ -153,7 +153,7 @@ class RegionData:
         if self._open_samples + len(steps.ids) > len(self._open.ids):
             size = max(len(steps.ids), min(_CHUNK_SAMPLES, 4 * len(self._open.ids) + 256))
             self.close_chunk()
-            self._open = _room(size)
+            self._open = _empty_run(size)
         ids, times, values = self._open.take(slice(self._open_samples, self._open_samples + len(steps.ids)))
         if not take_in(steps.ids, steps.times, GONE, self.series.newest, ids, times):
             return OUTDATED
@@ -172,5 +172,5 @@ class RegionData:
         return np.array(ids, np.int32).tobytes()
 
 
-def _room(size: int) -> SampleRun:
+def _empty_run(size: int) -> SampleRun:
     return SampleRun(np.empty(size, np.int32), np.empty(size, np.int64), np.empty(size))

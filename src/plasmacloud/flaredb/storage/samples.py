@@ -1,4 +1,4 @@
-"""Samples as columns: in any order (`SampleRun`), or series by series (`SeriesSet`)."""
+"""Columnar sample containers: unordered (`SampleRun`) or grouped by series (`SeriesSet`)."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
@@ -18,37 +18,37 @@ STALE: Final = float(np.array([STALE_BITS]).view(np.float64)[0])
 
 
 class SampleRun(NamedTuple):
-    """int32, milliseconds as int64, and float64."""
+    """Samples as three columns: series IDs (int32), timestamps in milliseconds (int64) and values (float64)."""
 
     ids: Array
     times: Array
     values: Array
 
     def take(self, which: Array | slice) -> "SampleRun":
-        """Some of its samples, in their order."""
+        """Return the samples selected by an index array, mask or slice."""
         return type(self)(self.ids[which], self.times[which], self.values[which])
 
 
 class OrderedRun(SampleRun):
-    """By ID and time, each sample once. It is read series by series, not sample by sample."""
+    """A run sorted by ID and time, without duplicates, so that kernels can read it one series at a time."""
 
 
 class SampleBatch(NamedTuple):
-    """What is written. The IDs of ``run`` are places in ``keys``, which need not be checked or different."""
+    """Samples to write. The IDs in ``run`` are indexes into ``keys``, which may be unvalidated or repeated."""
 
     keys: list[bytes]
     run: SampleRun
 
 
 class PackedBatch(NamedTuple):
-    """A `SampleBatch` without an object for each key."""
+    """A `SampleBatch` without a Python object for each key."""
 
     keys: PackedKeys
     run: SampleRun
 
 
 class SeriesSet(NamedTuple):
-    """What is read. The samples of ``keys[n]`` are those from ``offsets[n]`` to ``offsets[n + 1]``, in rising time."""
+    """The result of a read. The samples of ``keys[n]`` are at ``offsets[n]:offsets[n + 1]``, in time order."""
 
     keys: list[bytes]
     offsets: Array
@@ -56,29 +56,29 @@ class SeriesSet(NamedTuple):
     values: Array
 
     def as_batch(self) -> SampleBatch:
-        """To be written elsewhere."""
+        """Convert the series into a batch that can be written."""
         return SampleBatch(self.keys, SampleRun(rows_of(self.offsets), self.times, self.values))
 
     def each(self) -> Iterator[tuple[bytes, Array, Array]]:
-        """Key, times and values of those that have samples."""
+        """Yield the key, timestamps and values of each non-empty series."""
         for key, first, end in zip(self.keys, self.offsets.tolist(), self.offsets[1:].tolist(), strict=False):
             if first < end:
                 yield key, self.times[first:end], self.values[first:end]
 
     def rows(self, first: int, end: int) -> "SeriesSet":
-        """Some of its series, without a copy of their samples."""
+        """Return a range of the series without copying their samples."""
         offsets = self.offsets[first : end + 1]
         samples = slice(offsets[0], offsets[-1])
         return SeriesSet(self.keys[first:end], offsets - offsets[0], self.times[samples], self.values[samples])
 
     def without_stale(self) -> "SeriesSet":
-        """Ranges do not see the markers."""
+        """Return the series without stale markers, as range selectors see them."""
         gone = np.flatnonzero(self.values.view(np.int64) == STALE_BITS)
         return SeriesSet(self.keys, *_without(gone, self.offsets, self.times, self.values))
 
 
 def make_batch(samples: Iterable[tuple[bytes, int, float]]) -> SampleBatch:
-    """Of key, time and value. Times that no int64 holds become ones that are refused."""
+    """Build a batch from (key, timestamp, value) tuples. Out-of-range timestamps are clamped, and rejected later."""
     keys, times, values = [], [], []
     for key, at_ms, value in samples:
         keys.append(key)
@@ -90,22 +90,24 @@ def make_batch(samples: Iterable[tuple[bytes, int, float]]) -> SampleBatch:
 
 
 def large_array(size: int, kind: type[np.int64 | np.float64]) -> Array:
-    """Not filled. Arrow's allocator keeps its pages for a moment, where the kernel would zero new ones each time."""
+    """Allocate an uninitialized array with Arrow's allocator, which reuses pages instead of having them zeroed
+    again.
+    """
     return np.frombuffer(pa.allocate_buffer(8 * size), kind)
 
 
 def rows_of(offsets: Array) -> Array:
-    """Of each sample."""
+    """Return the row index of each sample."""
     return np.repeat(np.arange(len(offsets) - 1, dtype=np.int32), np.diff(offsets))
 
 
 def offsets_of(counts: Array) -> Array:
-    """Of rows with so many samples."""
+    """Return the offsets of rows with the given sample counts."""
     return np.concatenate([[0], np.cumsum(counts, dtype=np.int64)])
 
 
 def count(runs: Iterable[SampleRun], row_of: Array, span: tuple[int, int], most: int = FOR_EVER) -> Array:
-    """The samples of each row; ``span`` has both its ends. Raises `TooMuch`."""
+    """Count each row's samples within the inclusive ``span``. More than ``most`` in total raises `TooMuch`."""
     counts, total = np.zeros(row_of.max(initial=-1) + 1, np.int64), 0
     for run in runs:
         total += kernels.count_rows(run.ids, run.times, isinstance(run, OrderedRun), row_of, *span, counts)
@@ -122,8 +124,10 @@ def gather(
     *,
     cores: int = CORES,
 ) -> tuple[Array, Array, Array]:
-    """Offsets, times and values, each sample once. ``runs`` gets IDs, and must give the same samples of them each
-    time."""
+    """Collect samples by row, and return the offsets, timestamps and values, sorted and without duplicates.
+
+    ``runs`` receives series IDs. It is called more than once and must return the same samples for them each time.
+    """
     offsets = offsets_of(count(runs(np.flatnonzero(row_of >= 0)), row_of, span, most))
     times, values, free = large_array(offsets[-1], np.int64), large_array(offsets[-1], np.float64), offsets[:-1].copy()
     newest = np.full(len(free), -FOR_EVER)
@@ -149,13 +153,13 @@ def gather(
 
 
 def ordered(runs: Sequence[SampleRun], series: int, start: int = 0) -> SampleRun:
-    """By ID and time, each sample once. ``series``: more than any ID."""
+    """Merge runs into one, sorted by ID and time and without duplicates. ``series`` must exceed every ID."""
     offsets, times, values = gather(lambda _: runs, np.arange(series, dtype=np.int32), (start, FOR_EVER), cores=1)
     return SampleRun(rows_of(offsets), times, values)
 
 
 def union(batches: Sequence[SampleBatch]) -> SeriesSet:
-    """Each series and each sample once."""
+    """Merge batches into one set without duplicate series or samples."""
     rows: dict[bytes, int] = {}
     runs = []
     for keys, run in batches:
@@ -165,7 +169,7 @@ def union(batches: Sequence[SampleBatch]) -> SeriesSet:
 
 
 def pack_run(run: SampleRun) -> bytes:
-    """For the log: values, steps of time, steps of ID; little endian, in one block of LZ4."""
+    """Encode a run for the log: values, timestamp deltas and ID deltas, little endian, in one LZ4 block."""
     times, ids = run.times.copy(), run.ids.copy()
     times[1:] -= run.times[:-1]
     ids[1:] -= run.ids[:-1]
@@ -173,13 +177,13 @@ def pack_run(run: SampleRun) -> bytes:
 
 
 def unpack_run(data: bytes) -> SampleRun:
-    """What `pack_run` has made."""
+    """Decode a run encoded by `pack_run`."""
     ids, times, values = unpack_steps(data)
     return SampleRun(ids.cumsum(dtype=np.int32), times.cumsum(), values)
 
 
 def unpack_steps(data: bytes) -> SampleRun:
-    """The same, with IDs and times still as steps."""
+    """Decode a run encoded by `pack_run`, but leave IDs and timestamps as deltas."""
     plain = bytes(cramjam.lz4.decompress_block(data))
     size = len(plain) // 20
     ids, times = np.frombuffer(plain, np.int32, size, 16 * size), np.frombuffer(plain, np.int64, size, 8 * size)
@@ -193,7 +197,7 @@ def _without(gone: Array, offsets: Array, times: Array, values: Array) -> tuple[
 
 
 def _rank(values: Array) -> Array:
-    """A total order, with NaN below all numbers and the stale marker below that."""
+    """Return sort keys for a total order in which NaN is below all numbers and the stale marker is lowest."""
     bits, lowest = values.view(np.int64), np.iinfo(np.int64).min
     nan = np.where(bits == STALE_BITS, lowest, lowest + (bits & (2**52 - 1)))
     return np.where(np.isnan(values), nan, np.where(bits < 0, bits ^ (2**63 - 1), bits))

@@ -1,7 +1,7 @@
-"""The series of a region by their IDs, which are never used again, and which of them fit some matchers.
+"""The series of a region by ID, and label matching over them. IDs are never reused.
 
-There is no index to keep up: the first query that names a label makes a column of it. A matcher is judged once for each
-value that there is, and then looked up for all series at once.
+There is no index to maintain: the first query that uses a label builds a column for it. A matcher is evaluated once per
+distinct value, and the result is then looked up for all series at once.
 """
 
 import threading
@@ -21,9 +21,10 @@ _COLUMNS: Final = 64
 
 
 class SeriesTable:
-    """``newest``: by ID, the time of its last sample, or `GONE`; like ``slots`` it has room to spare.
+    """The table of a region's series.
 
-    ``changes``: counts those of ``keys``. That list only grows or is replaced, so other threads may read it.
+    ``newest`` holds each ID's last timestamp, or `GONE`; like ``slots``, it has spare capacity. ``changes`` counts the
+    changes to ``keys``. That list is only appended to or replaced, so other threads may read it.
     """
 
     def __init__(self, keys: list[bytes], newest: Array) -> None:
@@ -35,7 +36,7 @@ class SeriesTable:
         self.changes = 0
 
     def add(self, key: bytes, at_ms: int) -> int:
-        """Returns its ID."""
+        """Add a series and return its ID."""
         number = self.ids[key] = len(self.keys)
         if number == len(self.slots):
             self.newest, self.slots = (
@@ -47,7 +48,7 @@ class SeriesTable:
         return number
 
     def remove(self, numbers: Array) -> None:
-        """Of series that are there."""
+        """Remove series by ID. They must exist."""
         if len(numbers):
             self.keys = self.keys.copy()
             for number in numbers.tolist():
@@ -58,12 +59,12 @@ class SeriesTable:
             self.changes += 1
 
     def count(self, first: int, end: int) -> int:
-        """Of these slots."""
+        """Return the number of series in a range of slots."""
         return int(np.count_nonzero((self.slots >= first) & (self.slots < end)))
 
 
 class LabelColumns:
-    """For any thread. ``size``: so many series are looked at."""
+    """A thread-safe cache of dictionary-encoded label columns."""
 
     def __init__(self, keys: list[bytes]) -> None:
         self.keys = keys
@@ -71,7 +72,7 @@ class LabelColumns:
         self._lock = threading.Lock()
 
     def match(self, selectors: Iterable[Sequence[LabelMatcher]], size: int) -> Array:
-        """For each series whether it fits all matchers of one selector."""
+        """Return, for each of the first ``size`` series, whether it satisfies all matchers of any selector."""
         found = np.zeros(size, bool)
         with self._lock:
             for matchers in selectors:
@@ -98,7 +99,7 @@ class LabelColumns:
 
 
 def matching(pattern: str, texts: list[bytes]) -> Array:
-    """Which of them the pattern is all of, by RE2 as in Prometheus. Raises `BadData`."""
+    """Return which texts fully match an RE2 pattern, as in Prometheus. An invalid pattern raises `BadData`."""
     try:
         found = pc.match_substring_regex(pa.array(texts, pa.large_string()), f"^(?s:{pattern})$")
     except pa.ArrowInvalid as error:
