@@ -48,10 +48,10 @@ def test_in_words() -> None:
         "    [0.000 .. 1.000] client 0: write <old>                           then <old>",
         "    [2.000 .. 3.000] client 1: write new                             then new",
         "",
-        "  neither it nor any other order has a place for:",
+        "  no valid order has a place for:",
         "    [4.000 .. 5.000] client 2: read -> <old>",
         "",
-        "  open then, of no help wherever they are put:",
+        "  operations with unknown outcome, which do not help at any position:",
         "    [2.500 .. ?] client 3: cas new other -> ?",
     ]
 

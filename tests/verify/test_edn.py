@@ -36,7 +36,7 @@ def test_forms_know_their_lines() -> None:
     [
         ("1\n[2", "line 2: \\[ has no \\]"),
         ("(1]", "line 1: \\( has no \\)"),
-        ("1 }", "line 1: } closes nothing"),
+        ("1 }", "line 1: unmatched }"),
         ('"abc', "line 1: cannot read"),
         ("{:a}", "line 1: a map has a key without a value"),
         ("[" * 200, "more than 100 brackets"),

@@ -157,7 +157,7 @@ def test_the_model_follows_from_the_operations(name: str, reads: str) -> None:
 
 
 def test_an_operation_of_another_model_is_refused() -> None:
-    with pytest.raises(UnreadableHistory, match="line 1: :add is no operation of the model register"):
+    with pytest.raises(UnreadableHistory, match="line 1: :add is not an operation of the model register"):
         read_history(["{:process 0, :type :invoke, :f :add, :value 1}"], Register())
 
 
@@ -174,15 +174,15 @@ def test_what_failed_did_not_happen() -> None:
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
-        (["nothing of the kind"], "line 1: 'nothing of the kind' is no event"),
+        (["nothing of the kind"], "line 1: 'nothing of the kind' is not a history event"),
         ([], "no operations"),
-        (["", "0 :invoke :write 1", "0 ok"], "line 3: '0 ok' is no event"),
-        (["[{:process 0, :type :invoke, :f :read}", "7]"], "line 2: 7 is no operation"),
-        (["{:process 0, :type :done, :f :read}"], "line 1: a map without :process, or without a :type"),
+        (["", "0 :invoke :write 1", "0 ok"], "line 3: '0 ok' is not a history event"),
+        (["[{:process 0, :type :invoke, :f :read}", "7]"], "line 2: 7 is not an operation"),
+        (["{:process 0, :type :done, :f :read}"], "line 1: the map has no :process or no known :type"),
         (["{:process 0, :type :invoke, :f :cas, :value 1}"], "line 1: :cas needs two values, not 1"),
-        (["{:process 0, :type :invoke, :f :fly, :value nil}"], "line 1: there is no operation :fly"),
-        (["{:process 0, :type :invoke, :f :read}"] * 2, "line 2: process 0 already has an operation under way"),
-        (["{:process 0, :type :invoke, :f :cas, :value [1 2}"], "has no ]"),
+        (["{:process 0, :type :invoke, :f :fly, :value nil}"], "line 1: there is not an operation :fly"),
+        (["{:process 0, :type :invoke, :f :read}"] * 2, "line 2: process 0 already has an operation in progress"),
+        (["{:process 0, :type :invoke, :f :cas, :value [1 2}"], "has no closing ]"),
     ],
 )
 def test_what_cannot_be_read_is_refused(lines: list[str], message: str) -> None:

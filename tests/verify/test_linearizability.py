@@ -237,7 +237,7 @@ def test_a_violation_on_one_key_outweighs_an_unknown_on_another() -> None:
 
 
 def test_an_operation_without_a_return_has_no_output() -> None:
-    with pytest.raises(ValueError, match="without a return there is no output"):
+    with pytest.raises(ValueError, match="an output requires a return time"):
         Operation(0, "k", 0, None, Read(), 5)
     with pytest.raises(ValueError, match="before it was invoked"):
         Operation(0, "k", 5, 4, Read(), 5)

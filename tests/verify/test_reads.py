@@ -59,7 +59,7 @@ def test_unacknowledged_writes_and_refused_reads_prove_nothing() -> None:
 
 
 def test_a_read_has_no_unknown_outcome() -> None:
-    with pytest.raises(ValueError, match="no unknown outcome"):
+    with pytest.raises(ValueError, match="cannot have an unknown outcome"):
         ReadOp(1, 0, 1, "n1", "a", 2, 3, Outcome.INFO)
     with pytest.raises(ValueError, match="before it was invoked"):
         ReadOp(1, 0, 1, "n1", "a", 4, 3, Outcome.FAIL)

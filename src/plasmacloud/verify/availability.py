@@ -1,15 +1,14 @@
-"""Availability: how long could nobody write?
+"""Write availability: how long no client could write.
 
-The recovery time (RTO) of a fault is the longest time without an acknowledged write that overlaps the fault's window.
-It is counted from the last acknowledgement before to the first one after, across all clients, so it contains
-everything a user waits for: detection, election, and the service accepting writes again. Status answers of the
-surviving nodes split it:
+The recovery time (RTO) of a fault is the longest gap between acknowledged writes that overlaps the fault's window. It
+runs from the last acknowledgement before the outage to the first one after it, across all clients, so it includes
+everything that a user waits for. Status responses of the surviving nodes split it into three phases:
 
-- detect: until a survivor no longer follows the dead leader (it names none, another, or a higher term);
-- elect: from there until a survivor names a new leader;
-- serve: from there until the first acknowledged write.
+- detect: until a survivor stops following the dead leader (it reports no leader, another leader or a higher term);
+- elect: from then until a survivor reports a new leader;
+- serve: from then until the first acknowledged write.
 
-The split is as fine as the status polling was; the RTO itself is as fine as the writes were frequent.
+The resolution of the phases is the status polling interval. The resolution of the RTO is the interval between writes.
 """
 
 from bisect import bisect_left, bisect_right
@@ -25,7 +24,7 @@ NS_PER_MS = 1e6
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """A time without an acknowledged write. ``open``: the history ended before one came; the gap is at least this."""
+    """A period without an acknowledged write. If ``open``, the history ended first, so the length is a lower bound."""
 
     begin_ns: int
     end_ns: int
@@ -37,15 +36,15 @@ class Gap(msgspec.Struct, frozen=True):
 
 
 def acknowledgement_times(history: Iterable[Op]) -> list[int]:
-    """When writes were acknowledged, ascending."""
+    """Return the acknowledgement times of all writes in ascending order."""
     return sorted(op.return_ns for op in acknowledged(history))
 
 
 def longest_gap(ack_ns: Sequence[int], begin_ns: int, end_ns: int) -> Gap:
-    """The longest gap between neighbouring acknowledgements that overlaps [begin_ns, end_ns].
+    """Return the longest gap between consecutive acknowledgements that overlaps [begin_ns, end_ns].
 
-    ``ack_ns`` is ascending and covers the whole history. Before the first acknowledgement the gap begins at
-    ``begin_ns``; after the last one it is open and ends at ``end_ns``.
+    ``ack_ns`` is ascending and covers the whole history. A gap before the first acknowledgement starts at ``begin_ns``.
+    A gap after the last one is open and ends at ``end_ns``.
     """
     assert begin_ns <= end_ns
     # The last acknowledgement at or before the window opens, and the first at or after it closes, bound the search.
@@ -63,7 +62,7 @@ def longest_gap(ack_ns: Sequence[int], begin_ns: int, end_ns: int) -> Gap:
 
 
 class Split(msgspec.Struct, frozen=True):
-    """Where the time went, in milliseconds; None where no status answer showed it."""
+    """The phases of an outage in milliseconds. A phase is None if no status response showed it."""
 
     detect_ms: float | None
     elect_ms: float | None
@@ -73,12 +72,12 @@ class Split(msgspec.Struct, frozen=True):
 def split_outage(
     fault_ns: int, gap: Gap, old_leader: int, old_term: int, statuses: Iterable[StatusSample], survivors: set[str]
 ) -> Split:
-    """Split the outage ``gap`` after a fault on leader ``old_leader`` (member id) of ``old_term``.
+    """Split the outage ``gap`` into phases, after a fault on ``old_leader`` (a member ID) in ``old_term``.
 
-    The parts add up to no more than the gap: moments before its begin or behind its end are cut to it, since writes can
-    be acknowledged for a while after the fault, and again before the poll sees the new leader.
+    The phases add up to at most the gap. Times outside it are clamped, because writes can still be acknowledged for a
+    while after the fault, and again before polling sees the new leader.
 
-    A gap that began only after the loss of the leader had been noticed has another cause, and no split.
+    A gap that began after the loss of the leader was detected has another cause and is not split.
     """
     detected: int | None = None
     elected: int | None = None
@@ -103,7 +102,9 @@ def split_outage(
 
 
 def cadence_ms(ack_ns: Sequence[int], begin_ns: int, end_ns: int) -> float | None:
-    """The longest gap in undisturbed traffic within the window: what the measurement cannot resolve. None if idle."""
+    """Return the longest gap in a window of undisturbed traffic, which is the measurement's resolution; None if
+    idle.
+    """
     inside = ack_ns[bisect_left(ack_ns, begin_ns) : bisect_right(ack_ns, end_ns)]
     if len(inside) < 2:
         return None
@@ -111,7 +112,7 @@ def cadence_ms(ack_ns: Sequence[int], begin_ns: int, end_ns: int) -> float | Non
 
 
 class TrafficGate(msgspec.Struct, frozen=True):
-    """Acknowledged writes in a window against the minimum without which the experiment says nothing."""
+    """The number of acknowledged writes in a window, and the minimum for a valid experiment."""
 
     acknowledged: int
     required: int

@@ -1,11 +1,11 @@
-"""Verdicts: what a check can say, and how many checks add up to one answer.
+"""Check verdicts, and how several of them combine into one.
 
-``PASS``          the property held, and everything needed to judge it was observed;
-``PARTIAL``       of a suite whose own rule says so: what it demands held, something beside it did not;
-``INCONCLUSIVE``  no violation seen, but the evidence does not prove the property (the fault did not land, a node
-                  could not be read);
-``VOID``          the experiment itself was worthless (too little traffic before the fault);
-``FAIL``          a violation was observed. A violation counts whatever else went wrong.
+``PASS``          the property held, and everything needed to check it was observed;
+``PARTIAL``       the mandatory checks of a suite passed but another did not (only if the suite defines this);
+``INCONCLUSIVE``  no violation was seen, but the evidence does not prove the property (the fault did not take effect,
+                  or a node could not be read);
+``VOID``          the experiment was invalid (too little traffic before the fault);
+``FAIL``          a violation was observed. This takes precedence over every other verdict.
 """
 
 from collections.abc import Iterable
@@ -15,7 +15,7 @@ import msgspec
 
 
 class Verdict(Enum):
-    """The answer of a check, a scenario or a run; in the order of severity. Only PASS is success."""
+    """The result of a check, scenario or run, in order of severity. Only PASS is a success."""
 
     PASS = "PASS"
     PARTIAL = "PARTIAL"
@@ -28,7 +28,7 @@ _SEVERITY = {verdict: severity for severity, verdict in enumerate(Verdict)}
 
 
 def combine(verdicts: Iterable[Verdict]) -> Verdict:
-    """The worst of them; nothing checked is VOID, never PASS."""
+    """Return the most severe verdict. If there are none, return VOID rather than PASS."""
     found = list(verdicts)
     if not found:
         return Verdict.VOID
@@ -36,7 +36,7 @@ def combine(verdicts: Iterable[Verdict]) -> Verdict:
 
 
 class Check(msgspec.Struct, frozen=True):
-    """One judged property: what was measured against which threshold, and the findings behind a bad verdict."""
+    """The result of checking one property: its verdict, measurement, threshold and findings."""
 
     name: str
     verdict: Verdict
@@ -49,7 +49,7 @@ MAX_FINDINGS = 20
 
 
 def shorten(findings: Iterable[str], limit: int = MAX_FINDINGS) -> tuple[str, ...]:
-    """The first ``limit`` findings and a line that says how many more there are."""
+    """Return the first ``limit`` findings, followed by a line that counts any others."""
     every = list(findings)
     if len(every) <= limit:
         return tuple(every)

@@ -1,4 +1,4 @@
-"""Counterexamples in words: what was seen, how far an order of it goes, and what has no place in it."""
+"""Text rendering of linearizability counterexamples: the longest valid order, and the operations that do not fit."""
 
 from collections.abc import Sequence
 
@@ -7,12 +7,12 @@ from plasmacloud.verify.model import describe
 from plasmacloud.verify.operations import Operation
 
 SHOWN = 12
-"""How many operations of the order are shown: the last ones, where it breaks off."""
+"""The number of operations shown from the end of the order, where it breaks off."""
 NS_PER_MS = 1e6
 
 
 def text(example: Counterexample) -> str:
-    """The whole story, times in milliseconds since the first invocation."""
+    """Return the full description of a counterexample, with times in milliseconds since the first invocation."""
     zero_ns = begin_ns(example)
     shown = len(example.order[-SHOWN:])
     lines = [headline(example), ""]
@@ -21,17 +21,17 @@ def text(example: Counterexample) -> str:
     states = example.states[-shown:] if shown else ()
     for op, state in zip(example.order[-shown:] if shown else (), states, strict=True):
         lines.append(f"    {_line(op, zero_ns):<64} then {state}")
-    lines += ["", "  neither it nor any other order has a place for:"]
+    lines += ["", "  no valid order has a place for:"]
     lines += [f"    {_line(op, zero_ns)}" for op in example.stuck]
     opened = [op for op in example.prefix if not op.known]
     if opened:
-        lines += ["", "  open then, of no help wherever they are put:"]
+        lines += ["", "  operations with unknown outcome, which do not help at any position:"]
         lines += [f"    {_line(op, zero_ns)}" for op in opened[-SHOWN:]]
     return "\n".join(lines) + "\n"
 
 
 def headline(example: Counterexample) -> str:
-    """One sentence."""
+    """Return a one-line description of a counterexample."""
     until_ms = (example.until_ns - begin_ns(example)) / NS_PER_MS
     size = "smallest prefix" if example.minimal else "prefix (there may be a smaller one)"
     return (
@@ -41,7 +41,7 @@ def headline(example: Counterexample) -> str:
 
 
 def summary(example: Counterexample) -> list[str]:
-    """A few lines for a report: the headline, the state reached, and what does not fit."""
+    """Return a few lines for a report: the headline, the state reached and the operations that do not fit."""
     zero_ns = begin_ns(example)
     lines = [headline(example)]
     if example.order and example.states:
@@ -51,12 +51,12 @@ def summary(example: Counterexample) -> list[str]:
 
 
 def begin_ns(example: Counterexample) -> int:
-    """The first invocation."""
+    """Return the time of the first invocation."""
     return min(op.invoke_ns for op in example.prefix)
 
 
 def recent(example: Counterexample, count: int) -> Sequence[Operation]:
-    """The operations of the prefix that were under way last, those that do not fit among them, by invocation."""
+    """Return the prefix's last ``count`` operations, preferring those that do not fit, in invocation order."""
     chosen = sorted(
         example.prefix, key=lambda op: (op in example.stuck, op.known, op.return_ns or op.invoke_ns), reverse=True
     )[:count]

@@ -1,4 +1,4 @@
-"""Delta debugging (Zeller and Hildebrandt, 2002): the fewest parts of a failing whole with which it still fails."""
+"""Delta debugging (Zeller and Hildebrandt, 2002): reduce a failing input to a minimal one that still fails."""
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -7,9 +7,9 @@ T = TypeVar("T")
 
 
 def fewest(items: Sequence[T], still_fails: Callable[[Sequence[T]], bool]) -> Sequence[T]:
-    """Leave parts out, halves first, then quarters, and so on down to single items, and keep what still fails.
+    """Return a minimal failing subsequence by removing halves, then quarters, and so on down to single items.
 
-    ``items`` are known to fail. None that is left could be left out alone, as far as ``still_fails`` is right.
+    ``items`` must be known to fail. If ``still_fails`` is reliable, no single item can be removed from the result.
     """
     parts = 2
     while items:

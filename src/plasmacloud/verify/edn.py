@@ -1,8 +1,8 @@
-"""A reader for EDN, the notation of Clojure's data, as far as recorded histories use it (https://github.com/edn-format/edn).
+"""A reader for the subset of EDN (https://github.com/edn-format/edn) that recorded histories use.
 
-A file is a sequence of forms, each anywhere on any number of lines. What comes out is hashable: maps and sets are
-frozen, vectors and lists are tuples, keywords and symbols are `Keyword`. Tags are skipped, what they stand before is
-kept: a tagged record is a map.
+A file is a sequence of forms, each of which may span several lines. All results are hashable: maps and sets are frozen,
+vectors and lists become tuples, and keywords and symbols become `Keyword`. Tags are skipped and the tagged value is
+kept, so a tagged record becomes a map.
 """
 
 import re
@@ -33,43 +33,46 @@ _NUMBER = re.compile(r"[+-]?\d+(\.\d*)?([eE][+-]?\d+)?M?")
 
 
 class BadEdn(PlasmaError):
-    """The text is not EDN. The message names the line."""
+    """The text is not valid EDN. The message includes the line number."""
 
 
 class Keyword(str):
-    """``:name`` without its colon, or a symbol. Equal to the same text."""
+    """A keyword without its colon, or a symbol. It compares equal to the same string."""
 
     __slots__ = ()
 
 
 class Map(tuple[tuple[Hashable, Hashable], ...]):
-    """The pairs of a map, in their order."""
+    """An EDN map, as a tuple of its key-value pairs in order."""
 
     __slots__ = ()
 
     def get(self, name: str) -> Hashable:
-        """The value of a key; None when there is none."""
+        """Return the value for a key, or None if it is missing."""
         return next((value for key, value in self if key == name), None)
 
 
 class Form(NamedTuple):
-    """A value, and the line on which it begins."""
+    """A parsed value and the line on which it starts."""
 
     line: int
     value: Hashable
 
 
 class _Open(NamedTuple):
-    """A collection that has begun."""
+    """A collection whose closing bracket has not been read yet."""
 
     token: str
     line: int
     items: list[Form]
-    discards: list[int]  # of the items: those before which there was a ``#_``
+    discards: list[int]  # indexes of the items that follow a ``#_``
 
 
 def read_forms(text: str, *, spliced: bool = False) -> Iterator[Form]:
-    """The top-level forms, in order. ``spliced``: of a vector or a list its items instead. Raises `BadEdn`."""
+    """Yield the top-level forms in order, or raise `BadEdn`.
+
+    With ``spliced``, the items of a top-level vector or list are yielded instead of the collection.
+    """
     stack = [_Open("", 1, [], [])]
     line, at = 1, 0
     while at < len(text):
@@ -87,12 +90,12 @@ def read_forms(text: str, *, spliced: bool = False) -> Iterator[Form]:
             continue
         if kind == "open":
             if len(stack) > MAX_DEPTH:
-                raise BadEdn(f"line {began}: more than {MAX_DEPTH} brackets are open")
+                raise BadEdn(f"line {began}: brackets are nested more than {MAX_DEPTH} deep")
             stack.append(_Open(token, began, [], []))
             continue
         if kind == "close":
             if _CLOSES.get(inner.token) != token:
-                raise BadEdn(f"line {began}: {token} closes nothing" if not inner.token else _unclosed(inner))
+                raise BadEdn(f"line {began}: unmatched {token}" if not inner.token else _unclosed(inner))
             stack.pop()
             if spliced and len(stack) == 1 and token in "])":
                 continue
@@ -109,11 +112,11 @@ def read_forms(text: str, *, spliced: bool = False) -> Iterator[Form]:
 
 
 def _unclosed(opened: _Open) -> str:
-    return f"line {opened.line}: {opened.token} has no {_CLOSES[opened.token]}"
+    return f"line {opened.line}: {opened.token} has no closing {_CLOSES[opened.token]}"
 
 
 def _kept(opened: _Open) -> list[Form]:
-    """The items that no ``#_`` takes away: each takes the next one that is left."""
+    """Return the items that are not discarded. Each ``#_`` discards the next remaining item."""
     if not opened.discards:
         return list(opened.items)
     kept, waiting = [], sorted(opened.discards)
@@ -143,7 +146,7 @@ def _atom(token: str, kind: str, line: int) -> Hashable:
     if kind == "character":
         return _CHARACTERS.get(token[1:]) or _unescape(token) if len(token) > 2 else token[1:]
     if token.startswith('"'):
-        raise BadEdn(f"line {line}: a string has no end")
+        raise BadEdn(f"line {line}: unterminated string")
     if token in ("nil", "true", "false"):
         return None if token == "nil" else token == "true"
     if _INTEGER.fullmatch(token):

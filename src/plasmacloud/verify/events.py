@@ -1,7 +1,7 @@
-"""What the lab itself did, and when: the time axis on which everything else is judged.
+"""The lab's own events, which form the timeline against which all other observations are checked.
 
-One struct per kind of event; the ``event`` field of the JSON line names the kind. Times are CLOCK_MONOTONIC
-nanoseconds of the lab process; ``trial`` 0 is the time outside of any trial.
+Each kind of event is a struct, named by the ``event`` field of its JSON line. Times are CLOCK_MONOTONIC nanoseconds of
+the lab process. ``trial`` is 0 outside any trial.
 """
 
 from typing import Literal
@@ -10,14 +10,14 @@ import msgspec
 
 
 class Event(msgspec.Struct, frozen=True, tag_field="event", kw_only=True):
-    """Base of all events."""
+    """Base class of all events."""
 
     at_ns: int
     trial: int = 0
 
 
 class NodeStarted(Event, frozen=True, tag="node-started"):
-    """A server process exists."""
+    """A server process was started."""
 
     node: str
     pid: int
@@ -33,7 +33,7 @@ class LeaderSeen(Event, frozen=True, tag="leader-seen"):
 
 
 class TrialBegan(Event, frozen=True, tag="trial-began"):
-    """Stable leader, everyone caught up; traffic from here on counts for this trial."""
+    """A trial began with a stable leader and all nodes caught up. Later traffic counts towards this trial."""
 
     leader: str
     leader_member: int
@@ -41,14 +41,14 @@ class TrialBegan(Event, frozen=True, tag="trial-began"):
 
 
 class FaultInjected(Event, frozen=True, tag="fault-injected"):
-    """Taken immediately before the fault was applied. ``nodes`` are the victims."""
+    """A fault is being applied to ``nodes``. The timestamp is taken immediately before."""
 
     fault: str
     nodes: tuple[str, ...]
 
 
 class FaultProof(Event, frozen=True, tag="fault-proof"):
-    """Whether the fault landed, and how the lab knows."""
+    """The evidence of whether a fault took effect."""
 
     fault: str
     landed: bool
@@ -56,7 +56,7 @@ class FaultProof(Event, frozen=True, tag="fault-proof"):
 
 
 class ProcessEnded(Event, frozen=True, tag="process-ended"):
-    """A server process was reaped. ``status`` as of waitpid: negative is the signal that ended it."""
+    """A server process was reaped. A negative ``status`` is the signal that ended it."""
 
     node: str
     pid: int
@@ -64,10 +64,10 @@ class ProcessEnded(Event, frozen=True, tag="process-ended"):
 
 
 class UnsyncedDropped(Event, frozen=True, tag="unsynced-dropped"):
-    """A power cut rolled ``files`` files of a node back to their last sync, which dropped ``dropped_bytes``.
+    """A simulated power cut rolled ``files`` files of a node back to their last sync, dropping ``dropped_bytes``.
 
-    ``untracked`` names the files that were left alone, each with the reason. ``problem`` says why all files were left
-    alone, so that only processes were killed.
+    ``untracked`` lists the files that were skipped, each with the reason. If ``problem`` is set, it says why all files
+    were skipped, so that the fault only killed processes.
     """
 
     node: str
@@ -78,18 +78,18 @@ class UnsyncedDropped(Event, frozen=True, tag="unsynced-dropped"):
 
 
 class ServiceResumed(Event, frozen=True, tag="service-resumed"):
-    """A write that was sent after the fault was acknowledged; or, with ``ok`` false, none was within the deadline."""
+    """A write sent after the fault was acknowledged. If ``ok`` is false, none was acknowledged by the deadline."""
 
     ok: bool
     waited_ms: float
 
 
 class WindowClosed(Event, frozen=True, tag="window-closed"):
-    """The end of the time in which an interruption of service is put down to the fault."""
+    """The window in which outages are attributed to the fault has ended."""
 
 
 class NodeRestarted(Event, frozen=True, tag="node-restarted"):
-    """A victim runs again, as a new process."""
+    """A node was restarted as a new process after a fault."""
 
     node: str
     old_pid: int
@@ -97,8 +97,10 @@ class NodeRestarted(Event, frozen=True, tag="node-restarted"):
 
 
 class NodeThawed(Event, frozen=True, tag="node-thawed"):
-    """A frozen process was told to go on; taken immediately before. The states are those of all its threads, from
-    /proc, just before and just after."""
+    """A frozen process is being resumed. The timestamp is taken immediately before.
+
+    The states are those of all its threads, read from /proc just before and just after.
+    """
 
     node: str
     pid: int
@@ -108,7 +110,7 @@ class NodeThawed(Event, frozen=True, tag="node-thawed"):
 
 
 class MembershipChanged(Event, frozen=True, tag="membership-changed"):
-    """A change of membership that the lab asked for has happened, as a linearizable member list shows."""
+    """A membership change that the lab requested was confirmed by a linearizable member list."""
 
     change: Literal["added", "promoted", "removed"]
     node: str
@@ -118,8 +120,10 @@ class MembershipChanged(Event, frozen=True, tag="membership-changed"):
 
 
 class RemovedEnded(Event, frozen=True, tag="removed-ended"):
-    """What became of the process of a member that was removed while it ran. ``status`` as of waitpid; None: it went on
-    for so long that the lab ended it."""
+    """The process of a member that was removed while running has ended.
+
+    ``status`` is its exit status, or None if it kept running until the lab stopped it.
+    """
 
     node: str
     pid: int
@@ -127,8 +131,11 @@ class RemovedEnded(Event, frozen=True, tag="removed-ended"):
 
 
 class Recovered(Event, frozen=True, tag="recovered"):
-    """A survivor of the loss of the majority serves alone. ``revision``: of a linearizable read, before any new write;
-    what was acknowledged at a higher revision could be missing. ``told``: what the recovery itself said."""
+    """A surviving node serves alone after a loss of quorum.
+
+    ``revision`` comes from a linearizable read before any new write; writes acknowledged at a higher revision may be
+    missing. ``told`` is the output of the recovery.
+    """
 
     node: str
     command: str
@@ -138,7 +145,7 @@ class Recovered(Event, frozen=True, tag="recovered"):
 
 
 class VersionSeen(Event, frozen=True, tag="version-seen"):
-    """A node says which release it runs, and which version its cluster has: recorded whenever one of them changes."""
+    """A node reported a change of its release or of the cluster version."""
 
     node: str
     program: str
@@ -146,8 +153,10 @@ class VersionSeen(Event, frozen=True, tag="version-seen"):
 
 
 class LeaseTried(Event, frozen=True, tag="lease-tried"):
-    """A short lease was granted by a node and given a key. ``problem``: what did not work; empty: the key went with the
-    lease."""
+    """A node was tested with a short lease and an attached key.
+
+    ``problem`` says what failed, and is empty if the key was deleted when the lease ended.
+    """
 
     node: str
     took_ms: float
@@ -155,13 +164,16 @@ class LeaseTried(Event, frozen=True, tag="lease-tried"):
 
 
 class Compacted(Event, frozen=True, tag="compacted"):
-    """History was compacted. ``revision``: the oldest that is left."""
+    """The history was compacted. ``revision`` is the oldest remaining revision."""
 
     revision: int
 
 
 class WatcherStarted(Event, frozen=True, tag="watcher-started"):
-    """A client begins to watch. ``sleeps``: it stays away on purpose until its past is compacted."""
+    """A client started watching.
+
+    With ``sleeps``, it deliberately stays disconnected until its revision is compacted.
+    """
 
     watcher: int
     node: str
@@ -169,7 +181,7 @@ class WatcherStarted(Event, frozen=True, tag="watcher-started"):
 
 
 class CaughtUp(Event, frozen=True, tag="caught-up"):
-    """Every running node has applied at least ``revision``; or, with ``ok`` false, did not within the deadline."""
+    """Every running node has applied at least ``revision``. If ``ok`` is false, some missed the deadline."""
 
     ok: bool
     revision: int
@@ -178,7 +190,7 @@ class CaughtUp(Event, frozen=True, tag="caught-up"):
 
 
 class CutEnded(Event, frozen=True, tag="cut-ended"):
-    """What a fault had cut between a node and others is open again."""
+    """A network partition between a node and others was healed."""
 
     node: str
     fault: str
@@ -186,28 +198,28 @@ class CutEnded(Event, frozen=True, tag="cut-ended"):
 
 
 class MemoryUsed(Event, frozen=True, tag="memory-used"):
-    """What the processes of a node had in memory."""
+    """The resident memory of a node's processes was measured."""
 
     node: str
     resident_kib: int
 
 
 class HoldBegan(Event, frozen=True, tag="hold-began"):
-    """From here on nothing may change."""
+    """A period began in which nothing may change."""
 
 
 class HoldEnded(Event, frozen=True, tag="hold-ended"):
-    """Until here nothing may have changed."""
+    """The period in which nothing may change has ended."""
 
 
 class LoopStall(Event, frozen=True, tag="loop-stall"):
-    """The lab's own event loop was late by this much: a limit of what it could measure just then."""
+    """The lab's own event loop stalled, which limits the accuracy of its measurements at that time."""
 
     late_ms: float
 
 
 class UnexpectedExit(Event, frozen=True, tag="unexpected-exit"):
-    """A server ended although nobody had told it to. ``words``: the last that it printed."""
+    """A server exited unexpectedly. ``words`` is its last output."""
 
     node: str
     pid: int
@@ -216,15 +228,17 @@ class UnexpectedExit(Event, frozen=True, tag="unexpected-exit"):
 
 
 class Stopped(Event, frozen=True, tag="stopped"):
-    """The scenario ended before its plan was done. ``cause``: the target did not get into a state it had to reach,
-    the user interrupted, or the lab itself failed."""
+    """The scenario stopped early.
+
+    ``cause`` says whether the target failed to reach a required state, the user interrupted, or the lab itself failed.
+    """
 
     cause: Literal["target", "user", "lab"]
     reason: str
 
 
 class Observed(Event, frozen=True, tag="observed"):
-    """Something that only one scenario looks at. ``what``: the check that it counts for."""
+    """A scenario-specific observation. ``what`` names the check that it counts towards."""
 
     what: str
     ok: bool
@@ -232,7 +246,7 @@ class Observed(Event, frozen=True, tag="observed"):
 
 
 class Note(Event, frozen=True, tag="note"):
-    """Anything a reader of the evidence should know."""
+    """A free-text note for readers of the evidence."""
 
     text: str
 

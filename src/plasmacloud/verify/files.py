@@ -1,7 +1,7 @@
-"""JSON lines on disk: the one format of everything the lab observes.
+"""Reading and writing of JSON Lines, the file format of all lab observations.
 
-A line is one observation; a file is append-only, readable with ``less`` and ``jq``, and decodes into typed structs.
-A half-written last line (the lab was killed while writing) is reported, not guessed at.
+Each line is one observation. A file is append-only, readable with ``less`` and ``jq``, and decodes into typed structs.
+A partial last line, left if the lab was killed while writing, is reported as an error.
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,11 +16,11 @@ T = TypeVar("T")
 
 
 class UnreadableEvidence(PlasmaError):
-    """A file of the evidence is missing, cut short or not what its name says."""
+    """An evidence file is missing, truncated or malformed."""
 
 
 def encode_lines(items: Iterable[object]) -> bytes:
-    """One JSON document per line, in order."""
+    """Encode items as JSON Lines."""
     encoder = msgspec.json.Encoder()
     return encoder.encode_lines(list(items))
 
@@ -36,12 +36,12 @@ def decode_lines(data: bytes, kind: type[T] | object, *, source: str) -> Iterato
         except msgspec.DecodeError as error:
             raise UnreadableEvidence(
                 f"{source} line {number} cannot be read: {error}",
-                hint="the file was cut short or altered; run the scenario again",
+                hint="the file was truncated or altered; run the scenario again",
             ) from error
 
 
 def read_lines(path: Path, kind: type[T] | object) -> list[T]:
-    """All observations of one file; an absent file raises `UnreadableEvidence`."""
+    """Read all observations in a file. A missing or malformed file raises `UnreadableEvidence`."""
     try:
         data = path.read_bytes()
     except OSError as error:

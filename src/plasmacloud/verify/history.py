@@ -1,12 +1,12 @@
-"""The history: every write the lab's clients tried, with what they know about it.
+"""The write history: every write that the lab's clients attempted, and its outcome.
 
-Three outcomes are kept strictly apart, because everything else follows from them:
+All checks depend on a strict distinction between three outcomes:
 
-``ok``    the system acknowledged the write: it must be there, on every node, for ever;
-``fail``  the client knows that the write was *not* executed: it must never appear;
-``info``  nobody knows (connection died, deadline passed): it stays open for ever and may appear at any time.
+``ok``    the system acknowledged the write, so it must be on every node permanently;
+``fail``  the client knows that the write was *not* executed, so it must never appear;
+``info``  the outcome is unknown (lost connection or timeout), so the write may appear at any later time.
 
-Every write has its own key and its own value, so that a key found in a store names exactly one attempt.
+Every write has a unique key and value, so a key found in a store identifies exactly one attempt.
 """
 
 from collections.abc import Iterable
@@ -16,11 +16,11 @@ from typing import Final
 import msgspec
 
 NO_REVISION: Final = 1
-"""What writes and records carry where a store has no revisions. Where it has, the first write gets a higher one."""
+"""The revision recorded for stores that have no revisions. In stores that do, the first write gets a higher one."""
 
 
 class Outcome(Enum):
-    """What the client knows about one operation."""
+    """The outcome of an operation, as far as the client knows."""
 
     OK = "ok"
     FAIL = "fail"
@@ -28,12 +28,12 @@ class Outcome(Enum):
 
 
 class Op(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One put. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
+    """One put in the history. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
 
-    ``return_ns`` is when the client stopped waiting; for ``info`` this says nothing about the effect.
-    ``revision`` is the one the acknowledgement carried, 0 otherwise. ``answered``: the outcome is the node's own word,
-    not a connection that failed or a deadline that passed. ``attempts``: more than one only where the write was made
-    in a way that is safe to repeat; the outcome is that of all attempts together.
+    ``return_ns`` is when the client stopped waiting; for ``info`` it says nothing about when the write took effect.
+    ``revision`` comes from the acknowledgement and is otherwise 0. ``answered`` is true if the node itself reported the
+    outcome, rather than a connection failure or timeout. ``attempts`` exceeds one only for writes that are safe to
+    retry, and the outcome then covers all attempts.
     """
 
     trial: int
@@ -58,12 +58,12 @@ class Op(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def acknowledged(history: Iterable[Op]) -> list[Op]:
-    """The writes that must be in the store."""
+    """Return the acknowledged writes, which must be in the store."""
     return [op for op in history if op.outcome is Outcome.OK]
 
 
 class OutcomeCounts(msgspec.Struct, frozen=True):
-    """How many operations ended in which way."""
+    """The number of operations with each outcome."""
 
     ok: int
     fail: int
@@ -83,7 +83,7 @@ def count_outcomes(history: Iterable[Op]) -> OutcomeCounts:
 
 
 def broken_assumptions(history: Iterable[Op]) -> list[str]:
-    """What the checkers take for granted, checked: sequential clients, unique keys. Empty when all hold."""
+    """Return the violations of the checkers' assumptions, which are sequential clients and unique keys."""
     problems: list[str] = []
     seen: set[str] = set()
     last_return: dict[int, int] = {}

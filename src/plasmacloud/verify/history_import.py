@@ -1,22 +1,20 @@
-"""Histories that others have recorded, as operations: Jepsen's logs and histories, and what looks like them.
+"""Import of histories recorded by other tools, such as Jepsen logs and history files.
 
-Three forms are read. What is in none of them is refused, with its line::
+Three formats are supported. Any other input is rejected with its line number::
 
-    INFO  jepsen.util - 3 :invoke :cas [1 2]                       a Jepsen log, among whatever else it says
+    INFO  jepsen.util - 3 :invoke :cas [1 2]                       a Jepsen log; other log lines are ignored
     3 :invoke :cas [1 2]                                           Jepsen's history.txt
     {:process 3, :type :invoke, :f :append, :key "0", :value "x"}  EDN: history.edn, histories of porcupine's tests
 
-EDN is read in whole forms: maps one after the other, or in a vector or a list, on any number of lines, tagged as
-records or not. Where every value is a pair of a key and what was asked of it, as `jepsen.independent` writes them, the
-history is that of many keys.
+EDN maps may be at the top level or inside a vector or list, may span several lines, and may be tagged as records. If
+every value is a pair of a key and an argument, as `jepsen.independent` writes them, the history has many keys.
 
-Lines are the only clock: an event's time is the number of its line, in milliseconds, which is what a counterexample
-then shows.
+Line numbers are the only clock: an event's time in milliseconds is its line number, and counterexamples show it so.
 
-What an end means follows Jepsen: ``:ok`` is an answer; ``:info``, and no end at all, are unknown outcomes; ``:fail``
-says that the operation did not happen. Two exceptions: a compare-and-set that fails with its own arguments and no
-``:error`` was answered (the comparison was false); and a ``:fail`` that has something else in the place of the value,
-such as ``:timed-out`` in old logs, is taken as unknown.
+Completions follow Jepsen: ``:ok`` is a response, ``:info`` or no completion is an unknown outcome, and ``:fail`` means
+that the operation did not happen. There are two exceptions. A compare-and-set that fails with its own arguments and no
+``:error`` counts as answered (the comparison was false). A ``:fail`` with something else in place of the value, such as
+``:timed-out`` in old logs, counts as unknown.
 """
 
 import re
@@ -41,7 +39,7 @@ _EDN_BEGINS = ("{", "[", "(", "#", ";")
 
 
 class UnreadableHistory(PlasmaError):
-    """A file is not a history in a form that is known, or not one of the model that was named."""
+    """The file is not a history in a supported format, or does not fit the chosen model."""
 
     exit_code = ExitCode.UNREADABLE
 
@@ -68,14 +66,14 @@ class _Event(msgspec.Struct, frozen=True):
 
 
 def read_history(lines: Iterable[str], model: Model) -> list[Operation]:
-    """The operations of a recorded history, for a model. Raises `UnreadableHistory`."""
+    """Parse a recorded history into operations of a model. Invalid input raises `UnreadableHistory`."""
     under_way: dict[int, tuple[_Event, Hashable]] = {}
     operations: list[Operation] = []
     for event in _keyed(list(_events(list(lines)))):
         if event.type is _Type.INVOKE:
             if event.process in under_way:
                 raise UnreadableHistory(
-                    f"line {event.line}: process {event.process} already has an operation under way"
+                    f"line {event.line}: process {event.process} already has an operation in progress"
                 )
             under_way[event.process] = event, _input_for(model, event)
             continue
@@ -89,14 +87,14 @@ def read_history(lines: Iterable[str], model: Model) -> list[Operation]:
     operations += [_operation(begun, input, None, None) for begun, input in under_way.values()]
     if not operations:
         raise UnreadableHistory(
-            "there are no operations in it", hint="a line looks like {:process 0, :type :invoke, ...}"
+            "the history contains no operations", hint="a line looks like {:process 0, :type :invoke, ...}"
         )
     return sorted(operations, key=lambda op: op.invoke_ns)
 
 
 def _did_not_happen(begun: _Event, input: Hashable, end: _Event) -> bool:
     if isinstance(input, Read):
-        return True  # whether or not: nobody has seen anything
+        return True  # either way, a failed read observed nothing
     if isinstance(input, Cas) and end.value == begun.value:
         return end.error
     return end.value in (begun.value, None)
@@ -114,20 +112,20 @@ def _operation(begun: _Event, input: Hashable, returned_ns: int | None, output: 
 
 
 def _input_for(model: Model, event: _Event) -> Hashable:
-    """What was asked, of an object of that kind."""
+    """Return an event's input after checking that the model supports it."""
     input = _input(event, model)
     try:
         model.step(model.init(), input, UNKNOWN)
     except TypeError:
         raise UnreadableHistory(
-            f"line {event.line}: :{event.function} is no operation of the model {model.name}",
-            hint="--model names another one: register, versioned, counter, list, set or text",
+            f"line {event.line}: :{event.function} is not an operation of the model {model.name}",
+            hint="choose another --model: register, versioned, counter, list, set or text",
         ) from None
     return input
 
 
 def guess_model(text: str) -> str:
-    """The name of the model that fits what a history does."""
+    """Guess the name of the model from the operations in a history's text."""
     if ":append" in text:
         return "text"
     if _ADDS.search(text):
@@ -155,8 +153,8 @@ def _input(event: _Event, model: Model) -> Hashable:
             raise UnreadableHistory(f"line {event.line}: :cas needs two values, not {value!r}")
         case function, _:
             raise UnreadableHistory(
-                f"line {event.line}: there is no operation :{function}",
-                hint="known are read, write, cas, delete, append, add and insert",
+                f"line {event.line}: unknown operation :{function}",
+                hint="the supported operations are read, write, cas, delete, append, add and insert",
             )
 
 
@@ -178,7 +176,7 @@ def _output(input: Hashable, event: _Event, model: Model) -> Hashable:
 
 
 def _events(lines: Sequence[str]) -> Iterator[_Event]:
-    """What the clients of the test began and ended; faults and the like are left out."""
+    """Yield the clients' invocations and completions, skipping other events such as faults."""
     begins = next((line.lstrip()[0] for line in lines if line.strip()), "")
     try:
         if begins in _EDN_BEGINS:
@@ -194,10 +192,12 @@ def _events_of_maps(forms: Iterator[Form]) -> Iterator[_Event]:
     for line, item in forms:
         count, last = (count + 1 if line == last else 0), line
         if not isinstance(item, Map):
-            raise UnreadableHistory(f"line {line}: {item!r} is no operation: that is a map with :process and :type")
+            raise UnreadableHistory(
+                f"line {line}: {item!r} is not an operation: expected a map with :process and :type"
+            )
         process, kind = item.get("process"), item.get("type")
         if process is None or kind not in _TYPES:
-            raise UnreadableHistory(f"line {line}: a map without :process, or without a :type that is known")
+            raise UnreadableHistory(f"line {line}: the map has no :process or no known :type")
         if isinstance(process, int):
             key = item.get("key")
             yield _Event(
@@ -213,7 +213,7 @@ def _events_of_maps(forms: Iterator[Form]) -> Iterator[_Event]:
 
 
 def _events_of_lines(lines: Sequence[str]) -> Iterator[_Event]:
-    """Of a log, whose other lines are somebody else's; or of a history.txt, in which there are no others."""
+    """Yield the events of a Jepsen log, whose other lines are ignored, or of a history.txt, which has no others."""
     is_log = any(map(_LOGGED.search, lines))
     for number, line in enumerate(lines, start=1):
         begins = _LOGGED.search(line)
@@ -222,8 +222,8 @@ def _events_of_lines(lines: Sequence[str]) -> Iterator[_Event]:
         match = _EVENT.match(line, begins.end() if begins else 0)
         if match is None:
             raise UnreadableHistory(
-                f"line {number}: {line.strip()[:60]!r} is no event of a history",
-                hint="known are Jepsen's logs, its history.txt and history.edn, and registers.jsonl of this lab",
+                f"line {number}: {line.strip()[:60]!r} is not a history event",
+                hint="supported formats: Jepsen's logs, history.txt and history.edn, and the lab's registers.jsonl",
             )
         process, kind, function, rest = match.groups()
         if not process.isdecimal():
@@ -245,16 +245,16 @@ def _events_of_lines(lines: Sequence[str]) -> Iterator[_Event]:
 
 
 def _keyed(events: list[_Event]) -> list[_Event]:
-    """Events whose values are pairs of a key and a value get that key."""
+    """Split each event's value into a key and a value, if the whole history consists of such pairs."""
     begun = [event for event in events if event.type is _Type.INVOKE]
-    telling = [event for event in begun if event.function in ("read", "get", "cas")]
-    if not telling or any(event.key for event in begun) or not all(map(_has_key, begun)):
+    revealing = [event for event in begun if event.function in ("read", "get", "cas")]
+    if not revealing or any(event.key for event in begun) or not all(map(_has_key, begun)):
         return events
     return [_split(event) for event in events]
 
 
 def _has_key(event: _Event) -> bool:
-    """Whether the value of an invocation can be a key with a value: a read that asks for nothing else says so."""
+    """Return whether an invocation's value can be a (key, value) pair. For a read, the value must be nil."""
     match event.function, event.value:
         case (("read" | "get"), (_, None)):
             return True
@@ -272,4 +272,4 @@ def _split(event: _Event) -> _Event:
     if isinstance(event.value, tuple) and len(event.value) == 2:
         key, value = event.value
         return msgspec.structs.replace(event, key=str(key), value=value)
-    return event  # an end that says nothing but its error: its beginning has the key
+    return event  # a completion with only an error; its invocation has the key

@@ -1,12 +1,12 @@
-"""Leadership: at most one leader per term, judged from what the nodes say about themselves.
+"""The election safety check: at most one leader per term, based on the nodes' status responses.
 
-Raft's election safety, seen from outside: whenever nodes name a leader for a term, they name the same one.
+Whenever nodes report a leader for a term, they must all report the same one.
 
-Some systems answer Status from two counters that do not move together: etcd reports the term of the last *applied*
-entry beside the leader it follows *now*, so for a moment after an election, or after its own start, a node names the
-new leader with the old term. For such a system (``term_lags``) a leader first named under an inherited term counts
-only once the node has had ``settle_ns`` and has applied something since: the first entry that it can apply from a new
-leader is of the new term. What was set aside is counted, and said.
+Some systems build the Status response from two values that do not change together. etcd reports the term of the last
+*applied* entry with the leader that it follows *now*, so just after an election or a restart, a node reports the new
+leader with the old term. For such systems (``term_lags``), a leader first reported under an inherited term counts only
+after ``settle_ns`` has passed and the node has applied something, because the first entry from a new leader has the new
+term. The excluded samples are counted and reported.
 """
 
 from collections import defaultdict
@@ -21,7 +21,7 @@ SETTLE_NS = 250_000_000
 
 
 class LeadershipResult(msgspec.Struct, frozen=True):
-    """Leaders by term, violations, and how many samples of a lagging term were excused."""
+    """The leaders of each term, the violations, and the number of samples excused because the term lagged."""
 
     samples: int
     leaders: dict[int, list[int]]
@@ -36,23 +36,23 @@ class LeadershipResult(msgspec.Struct, frozen=True):
 def check_leadership(
     statuses: Iterable[StatusSample], *, term_lags: bool = False, settle_ns: int = SETTLE_NS
 ) -> LeadershipResult:
-    """Every term has one leader, and no node's term goes back while it runs."""
-    lives: dict[tuple[str, int], list[StatusSample]] = defaultdict(list)
+    """Check that every term has at most one leader, and that no running node's term decreases."""
+    by_incarnation: dict[tuple[str, int], list[StatusSample]] = defaultdict(list)
     samples = 0
     for sample in statuses:
         if sample.answered:
-            lives[sample.node, sample.incarnation].append(sample)
+            by_incarnation[sample.node, sample.incarnation].append(sample)
             samples += 1
     witnesses: dict[int, dict[int, StatusSample]] = defaultdict(dict)
     findings: list[str] = []
     excused = 0
-    for (node, _), life in sorted(lives.items()):
-        life.sort(key=lambda sample: sample.at_ns)
-        for earlier, later in pairwise(life):
+    for (node, _), run in sorted(by_incarnation.items()):
+        run.sort(key=lambda sample: sample.at_ns)
+        for earlier, later in pairwise(run):
             if later.term < earlier.term and later.sent_ns >= earlier.at_ns:
                 findings.append(f"{node} went back from term {earlier.term} to {later.term}")
-        credible = _settled(life, settle_ns) if term_lags else life
-        excused += len(life) - len(credible)
+        credible = _settled(run, settle_ns) if term_lags else run
+        excused += len(run) - len(credible)
         for sample in credible:
             if sample.leader:
                 witnesses[sample.term].setdefault(sample.leader, sample)
@@ -63,13 +63,13 @@ def check_leadership(
     return LeadershipResult(samples, {term: sorted(claims) for term, claims in witnesses.items()}, excused, findings)
 
 
-def _settled(life: list[StatusSample], settle_ns: int) -> list[StatusSample]:
-    """Leave out samples that may name a new leader under the term of the one before."""
+def _settled(run: list[StatusSample], settle_ns: int) -> list[StatusSample]:
+    """Return the samples except those that may report a new leader with the previous leader's term."""
     kept: list[StatusSample] = []
-    first = life[0]  # the sample in which the present leader was named first
-    term, inherited = life[0].term, True
+    first = run[0]  # the first sample that reported the current leader
+    term, inherited = run[0].term, True
     leader = 0
-    for sample in life:
+    for sample in run:
         if sample.leader == 0:
             kept.append(sample)
             continue
@@ -84,5 +84,5 @@ def _settled(life: list[StatusSample], settle_ns: int) -> list[StatusSample]:
 
 
 def elections_between(statuses: Iterable[StatusSample], begin_ns: int, end_ns: int) -> set[tuple[int, int]]:
-    """All (term, leader) pairs that any node reported in the window, leaderless answers as leader 0."""
+    """Return all (term, leader) pairs reported in a time window. Leader 0 means no leader."""
     return {(s.term, s.leader) for s in statuses if s.answered and begin_ns <= s.at_ns <= end_ns}

@@ -1,12 +1,12 @@
-"""Leases: does a key stay until its lease can be over, do the keys of one lease go together, and do they go at all?
+"""Lease checks: keys must not expire early, the keys of one lease must expire together, and they must expire.
 
-The store counts a lease from the moment at which it has *processed* a grant or a renewal. The client only knows that
-this was between sending and answer, so there are two bounds:
+The store times a lease from when it *processed* a grant or renewal. The client only knows that this was between its
+request and the response, which gives two bounds:
 
-- the lease certainly lasts until its time after *sending* the last call that was answered well: a key that is gone by
-  then went too early, whatever happened to the store;
-- it can last until its time after the *end* of the last call that may have been executed, or after a new leader has
-  taken over, who gives every lease its whole time again. What goes later than that is late.
+- The lease lasts at least its TTL after the last successful call was *sent*. A key that disappears earlier is a
+  violation, whatever happened to the store.
+- The lease may last its TTL after the *end* of the last call that may have been executed, or after a new leader took
+  over, since that resets every lease. A key that disappears after that is late.
 """
 
 from collections import defaultdict
@@ -21,14 +21,14 @@ from plasmacloud.verify.watches import Said, WatchMessage
 
 PREFIX = "lab-lease/"
 KEYS = 3
-"""Of each lease."""
+"""The number of keys attached to each lease."""
 LOCK = "lab-lock"
-"""Whoever has a lease may put this key under it if it is not there, and then has the lock."""
+"""The lock key. A lease holder acquires the lock by creating this key under its lease."""
 _NS = 1_000_000_000
 
 
 class Step(Enum):
-    """What a holder asked for."""
+    """The kind of call that a lease holder made."""
 
     GRANT = "grant"
     PUT = "put"
@@ -37,10 +37,10 @@ class Step(Enum):
 
 
 class LeaseCall(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One call of one holder, which has one lease. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
+    """One call by a client that holds one lease. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
 
-    ``ttl_s`` as the answer said it. ``over``: the answer was that there is no such lease. ``token``: the revision at
-    which the holder got the lock; 0: somebody else has it.
+    ``ttl_s`` is the TTL in the response. ``over`` means that the lease was not found. ``token`` is the revision at
+    which the client acquired the lock, or 0 if another client held it.
     """
 
     trial: int
@@ -57,12 +57,12 @@ class LeaseCall(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def keys_of(holder: int) -> tuple[str, ...]:
-    """The keys that go with the lease of a holder."""
+    """Return the keys attached to a holder's lease."""
     return tuple(f"{PREFIX}{holder:04d}/{number}" for number in range(KEYS))
 
 
 class LeaseFault(Enum):
-    """What can be wrong with the end of a lease."""
+    """The ways in which a lease can expire incorrectly."""
 
     EARLY = "early"
     APART = "apart"
@@ -70,7 +70,7 @@ class LeaseFault(Enum):
 
 
 class LeaseFinding(msgspec.Struct, frozen=True):
-    """One fault of one lease."""
+    """One violation by one lease."""
 
     fault: LeaseFault
     holder: int
@@ -82,9 +82,12 @@ class LeaseFinding(msgspec.Struct, frozen=True):
 
 
 class LeaseResult(msgspec.Struct, frozen=True):
-    """``held``: leases that had keys; ``ended``: those whose keys were seen to go; ``renewed``: renewals that were
-    answered well. ``late_ms``: by how much each lease outlasted what was possible (0: it did not); ``overtime_ms``: by
-    how much its time after the last renewal, whoever led. Both by trial."""
+    """The result of the lease check.
+
+    ``held`` counts the leases with keys, ``ended`` those whose keys were seen to expire, and ``renewed`` the successful
+    renewals. ``late_ms`` is how far each lease exceeded its latest permitted expiry (0 if it did not), and
+    ``overtime_ms`` is the same without the allowance for leader changes. Both are (trial, milliseconds) pairs.
+    """
 
     held: int
     ended: int
@@ -94,7 +97,7 @@ class LeaseResult(msgspec.Struct, frozen=True):
     findings: list[LeaseFinding]
 
     def of_kind(self, fault: LeaseFault) -> list[LeaseFinding]:
-        """The findings of one kind."""
+        """Return the findings of one kind."""
         return [finding for finding in self.findings if finding.fault is fault]
 
 
@@ -105,8 +108,11 @@ def check_leases(
     *,
     finished: bool = True,
 ) -> LeaseResult:
-    """Compare what holders did with what watchers heard. ``takeovers_ns``: when a new leader served at the latest;
-    ``finished``: every holder had stopped, and everything had had the time to go."""
+    """Compare the holders' calls with the deletions that watchers received.
+
+    ``takeovers_ns`` are the latest times at which new leaders began to serve. ``finished`` means that all holders had
+    stopped and every lease had time to expire.
+    """
     by_holder: dict[int, list[LeaseCall]] = defaultdict(list)
     for call in calls:
         by_holder[call.client].append(call)
@@ -130,7 +136,7 @@ def check_leases(
 
 
 def check_lock(calls: Iterable[LeaseCall]) -> tuple[int, list[str]]:
-    """How often the lock was taken, and who got it while somebody else certainly had it."""
+    """Return how often the lock was acquired, and the cases in which another client certainly still held it."""
     every = list(calls)
     taken = sorted((call for call in every if call.token), key=lambda call: call.token)
     until_ns: dict[int, int] = defaultdict(int)  # by holder
@@ -144,7 +150,7 @@ def check_lock(calls: Iterable[LeaseCall]) -> tuple[int, list[str]]:
         elif two.return_ns < until_ns[one.client]:
             left_ms = (until_ns[one.client] - two.return_ns) / 1e6
             findings.append(
-                f"lease {two.client} got the lock at least {left_ms:.0f} ms before lease {one.client} was over"
+                f"lease {two.client} got the lock at least {left_ms:.0f} ms before lease {one.client} expired"
             )
     return len(taken), findings
 
@@ -160,23 +166,23 @@ def _judge(
     certain_ns = max((call.invoke_ns + call.ttl_s * _NS for call in made if call.ttl_s), default=0)
     if ends and min(at_ns for at_ns, _ in ends) < certain_ns:
         early_ms = (certain_ns - min(at_ns for at_ns, _ in ends)) / 1e6
-        wrong(LeaseFault.EARLY, f"its keys went at least {early_ms:.0f} ms before its time")
+        wrong(LeaseFault.EARLY, f"its keys were deleted at least {early_ms:.0f} ms early")
     for call in made:
         before = [each.invoke_ns + each.ttl_s * _NS for each in made if each.ttl_s and each.return_ns <= call.invoke_ns]
         if call.over and before and call.return_ns < max(before):
             left_ms = (max(before) - call.return_ns) / 1e6
-            wrong(LeaseFault.EARLY, f"said to be over, at least {left_ms:.0f} ms before its time")
+            wrong(LeaseFault.EARLY, f"reported as expired at least {left_ms:.0f} ms early")
             break
     if ends and (len(ends) < KEYS or len({revision for _, revision in ends}) > 1):
         revisions = ", ".join(str(revision) for _, revision in ends)
-        wrong(LeaseFault.APART, f"{len(ends)} of {KEYS} keys went, at revisions {revisions}")
+        wrong(LeaseFault.APART, f"{len(ends)} of {KEYS} keys were deleted, at revisions {revisions}")
     if finished and not ends:
-        wrong(LeaseFault.NEVER, "its keys were never seen to go")
+        wrong(LeaseFault.NEVER, "no watcher saw its keys expire")
     return findings
 
 
 def _can_last_until(made: Iterable[LeaseCall], heard_ns: int, takeovers_ns: Sequence[int]) -> int:
-    """Until when the keys may rightly be there."""
+    """Return the latest time at which the lease's keys may still exist."""
     ttl_ns = max(call.ttl_s for call in made) * _NS
     renewals = [call for call in made if call.step in (Step.GRANT, Step.RENEW)]
     asked = [call.return_ns for call in renewals if call.outcome is not Outcome.FAIL and not call.over]
@@ -184,7 +190,7 @@ def _can_last_until(made: Iterable[LeaseCall], heard_ns: int, takeovers_ns: Sequ
 
 
 def _deletions(messages: Iterable[WatchMessage]) -> dict[str, tuple[int, int]]:
-    """When the end of a key was first heard of, and its revision."""
+    """Map each deleted key to the time at which its deletion was first received, and to its revision."""
     found: dict[str, tuple[int, int]] = {}
     for message in messages:
         if message.said is Said.EVENTS:

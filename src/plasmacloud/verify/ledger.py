@@ -1,16 +1,16 @@
-"""The ledger: is everything that was acknowledged there, and nothing that was not?
+"""The ledger check: every acknowledged write must be stored, and no rejected write may be.
 
-The history says what clients were told; readings say what every node holds. Because each write has its own key, the
-comparison is a table join, and each disagreement has one name:
+The history records what clients were told, and readings record what each node holds. Each write has a unique key, so
+the comparison is a table join. It finds these kinds of disagreement:
 
-- LOST: acknowledged, and missing on some node. The recovery point objective is zero, so one is too many.
-- ALTERED: acknowledged, and a node holds another value.
-- MOVED: acknowledged at one revision, stored at another.
-- TWICE: applied more than once (a retry inside the system executed a write again).
-- GHOST: the client was told that the write was *not* executed, and it is there.
-- UNKNOWN KEY: nobody wrote it.
+- LOST: an acknowledged write is missing on a node. The recovery point objective is zero, so any loss is a failure.
+- ALTERED: a node holds a different value than was written.
+- MOVED: a write was acknowledged at one revision and stored at another.
+- TWICE: a write was applied more than once (the system retried it internally).
+- GHOST: a write is stored although the client was told that it was *not* executed.
+- UNKNOWN KEY: no client wrote the key.
 
-Writes with an unknown outcome may be there or not: both are right.
+A write with an unknown outcome may be either present or absent.
 """
 
 from collections.abc import Iterable, Mapping
@@ -34,7 +34,7 @@ class Disagreement(Enum):
 
 
 class LedgerFinding(msgspec.Struct, frozen=True):
-    """One disagreement. ``trial`` is 0 when no operation is behind it."""
+    """One disagreement between the history and a node. ``trial`` is 0 if no operation wrote the key."""
 
     kind: Disagreement
     key: str
@@ -47,7 +47,7 @@ class LedgerFinding(msgspec.Struct, frozen=True):
 
 
 class LedgerResult(msgspec.Struct, frozen=True):
-    """The outcome of the join. ``unread`` is empty when every node was read in every reading."""
+    """The result of the ledger check. ``unread`` is empty if every node was read in every reading."""
 
     acknowledged: int
     verified: int
@@ -57,11 +57,11 @@ class LedgerResult(msgspec.Struct, frozen=True):
     unread: list[str]
 
     def lost_keys(self) -> set[str]:
-        """Acknowledged writes missing on at least one node: the RPO, counted."""
+        """Return the keys of acknowledged writes that are missing on at least one node. Their number is the RPO."""
         return {finding.key for finding in self.findings if finding.kind is Disagreement.LOST}
 
     def of_kind(self, *kinds: Disagreement) -> list[LedgerFinding]:
-        """The findings of the given kinds."""
+        """Return the findings of the given kinds."""
         return [finding for finding in self.findings if finding.kind in kinds]
 
 

@@ -1,13 +1,13 @@
-"""Linearizability: is there one order of all operations that explains every answer and respects real time?
+"""The linearizability checker: it searches for one order of all operations that fits every response and real time.
 
     result = check(history, Register())
-    result.answer                # OK, VIOLATION, or UNKNOWN when the budget was not enough
-    result.violations()          # for people: `plasmacloud.verify.counterexample`, and as HTML beside it
+    result.answer                # OK, VIOLATION, or UNKNOWN if the budget ran out
+    result.violations()          # render with `plasmacloud.verify.counterexample` or `linearizability_html`
 
-The history is split as the model says (by key), and each part is searched on its own (`plasmacloud.verify.search`).
-Running out of the budget is UNKNOWN, never OK. A violation comes with a counterexample that people can read: the
-smallest prefix of the history that cannot be explained, an order of everything in it but what returned last, and that
-for which there is no place in any such order.
+The model partitions the history (by key), and each part is searched separately (`plasmacloud.verify.search`). An
+exhausted budget gives UNKNOWN, never OK. A violation comes with a readable counterexample: the smallest prefix of the
+history that is not linearizable, a valid order of everything before its last return, and the operations that fit in no
+such order.
 """
 
 from bisect import bisect_left
@@ -20,21 +20,20 @@ from plasmacloud.verify.operations import Operation, prefix_until
 from plasmacloud.verify.search import Answer, Budget, Finding, search
 
 MAX_STEPS = 5_000_000
-"""Enough for a minute of pure Python; a history that needs more is better recorded with more keys."""
+"""The default step budget, about a minute of pure Python. A history that needs more should use more keys."""
 
 
 MAX_STATES = 40
-"""How many states a counterexample describes."""
+"""The maximum number of states that a counterexample describes."""
 
 
 class Counterexample(msgspec.Struct, frozen=True):
-    """Why a part of a history is not linearizable.
+    """The evidence that a part of a history is not linearizable.
 
-    ``prefix``: the operations seen by ``until_ns``, those under way then being open; one return earlier everything
-    could still be explained. ``order``: how, a linearization of everything that had returned before. ``stuck``: what
-    returned then, mostly one operation, for which neither this order nor any other one has a place. ``states``
-    describes the state after each of the last operations of the order. ``minimal`` is False when the budget ended the
-    search for a smaller prefix.
+    ``prefix`` holds the operations seen by ``until_ns``, with those still in progress left open. One return earlier,
+    the history was still linearizable, and ``order`` is a linearization of it. ``stuck`` holds the operations that
+    returned at ``until_ns`` (usually one), which fit in no order. ``states`` describes the state after each of the last
+    operations in ``order``. ``minimal`` is False if the budget ran out during the search for a smaller prefix.
     """
 
     key: str
@@ -47,7 +46,7 @@ class Counterexample(msgspec.Struct, frozen=True):
 
 
 class PartResult(msgspec.Struct, frozen=True):
-    """The answer for one key. ``order``: a linearization when it is OK. ``reason``: why it is unknown."""
+    """The result for one key. ``order`` is a linearization if it is OK; ``reason`` explains an unknown result."""
 
     key: str
     answer: Answer
@@ -58,7 +57,7 @@ class PartResult(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True):
-    """The answer for a whole history: a violation anywhere is a violation; OK needs every part to be OK."""
+    """The result for a whole history. It is a violation if any part is one, and OK only if every part is OK."""
 
     model: str
     parts: tuple[PartResult, ...]
@@ -74,7 +73,7 @@ class Result(msgspec.Struct, frozen=True):
         return sum(part.operations for part in self.parts)
 
     def violations(self) -> list[Counterexample]:
-        """One for each part that is not linearizable."""
+        """Return one counterexample for each part that is not linearizable."""
         return [part.counterexample for part in self.parts if part.counterexample is not None]
 
 
@@ -86,12 +85,12 @@ def check(
     time_limit: float | None = None,
     clock: Callable[[], float] | None = None,
 ) -> Result:
-    """Judge a history. Pure and deterministic, but for the time limit.
+    """Check whether a history is linearizable under a model. Without a time limit, the result is deterministic.
 
-    ``max_steps`` bounds the search of each part, and once more the search for its smallest counterexample.
-    ``time_limit`` bounds everything together, on ``clock`` and in its unit (seconds with `time.monotonic`). Each part
-    has an equal share of what is left, so that an easy violation is found beside a hard key; those that needed more
-    are searched again with the time that the others did not use.
+    ``max_steps`` limits the search of each part and, separately, the search for its smallest counterexample.
+    ``time_limit`` limits the whole check; it requires ``clock`` and uses its unit (seconds for `time.monotonic`). Each
+    part gets an equal share of the remaining time, so that a hard key cannot hide an easy violation. Parts that run out
+    of time are searched again with the time that the others left unused.
     """
     if time_limit is not None and clock is None:
         raise ValueError("a time limit needs a clock")
@@ -109,7 +108,7 @@ def check(
             if parts[key].answer is Answer.UNKNOWN and spent.steps <= max_steps:
                 late.append(key)
         if len(late) == len(waiting):
-            break  # nobody has left any time to the others
+            break  # no part left any time unused
         waiting = late
     return Result(model.name, tuple(parts[key] for key in split), steps)
 
@@ -134,10 +133,10 @@ def _check_part(
 def smallest_counterexample(
     key: str, model: Model, operations: Sequence[Operation], whole: Finding, budget: Budget
 ) -> Counterexample:
-    """The smallest prefix that is not linearizable, given that the whole is not (``whole``).
+    """Find the smallest prefix that is not linearizable, given the failed search of the ``whole`` part.
 
-    A prefix of a linearizable history is linearizable, so the returns are searched like an ordered list. The search of
-    the whole has explained everything before ``whole.blocked_ns``, and may suspect an operation.
+    Every prefix of a linearizable history is linearizable, so the return times can be searched like a sorted list. The
+    search of the whole part has already explained everything before ``whole.blocked_ns``, and may have named a suspect.
     """
     assert whole.answer is Answer.VIOLATION
     returns = sorted({op.return_ns for op in operations if op.return_ns is not None})
@@ -149,7 +148,7 @@ def smallest_counterexample(
     explained: tuple[int, Finding] = (-1, Finding(Answer.OK, ()))
     minimal, stride = True, 1
     while low < high:
-        # Guesses first; then steps that double; then halves.
+        # Try the guesses first, then an exponential search, then bisection.
         guess = guesses.pop() if guesses else min(low + stride, (low + high) // 2)
         stride *= 2
         at = min(max(low, guess), high - 1)

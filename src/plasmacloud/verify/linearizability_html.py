@@ -1,8 +1,8 @@
-"""Counterexamples as pictures: who did what when, in an SVG that explains itself beside the words.
+"""HTML rendering of linearizability counterexamples, as an SVG timeline and a table.
 
-`fragment` gives a ``<section>`` for somebody else's page, `style` the CSS that it needs once, `page` a whole file.
-Nothing is loaded from anywhere and there is no script: what matters is text and shapes, with the details in the
-tooltips that SVG titles are. Colours follow the reader's light or dark mode; on paper, bars are told by their borders.
+`fragment` returns a ``<section>`` to embed in another page, `style` the CSS that it needs, and `page` a complete
+document. There are no scripts or external resources; details are in SVG title tooltips. Colours follow the reader's
+light or dark mode, and in print the bars differ by their borders.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from plasmacloud.verify.operations import Operation
 from plasmacloud.verify.search import Answer
 
 SHOWN = 48
-"""How many operations a picture has room for; the last ones before the prefix ends."""
+"""The maximum number of operations in a timeline, taken from the end of the prefix."""
 _WIDTH = 960
 _LEFT = 84
 _RIGHT = 20
@@ -49,12 +49,12 @@ _STYLE = """
 
 
 def style() -> str:
-    """The rules for `fragment`, without the ``<style>`` around them; every class begins with ``lin``."""
+    """Return the CSS for `fragment`, without the ``<style>`` element. All class names start with ``lin``."""
     return _STYLE
 
 
 def fragment(result: Result, title: str = "Linearizability") -> str:
-    """A ``<section class="lin">``: the verdict, and for each violation a picture and a table."""
+    """Return a ``<section class="lin">`` with the verdict, and a timeline and a table for each violation."""
     unknown = [part for part in result.parts if part.answer is Answer.UNKNOWN]
     words = [
         f"Objects ({escape(result.model)}): {len(result.parts)}. Operations: {result.operations}. Together they are "
@@ -67,7 +67,7 @@ def fragment(result: Result, title: str = "Linearizability") -> str:
 
 
 def page(result: Result, title: str = "Linearizability") -> str:
-    """A complete HTML document."""
+    """Return a complete HTML document for a result."""
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1"><meta name="color-scheme" '
@@ -83,8 +83,8 @@ def _violation(example: Counterexample) -> str:
     note = f"The picture shows the last {len(shown)} operations; {left} earlier ones are left out. " if left else ""
     return (
         f"<h3>{escape(headline(example))}</h3>"
-        f'<p class="lin-note">{note}Numbers are places in an order that explains everything but the last return; '
-        "what has a bold border has no place in any order; dashed bars were still open.</p>"
+        f'<p class="lin-note">{note}Numbers are positions in an order that explains everything but the last return; '
+        "bars with a bold border fit in no order; dashed bars had not returned.</p>"
         f'<div class="lin-scroll">{_picture(example, shown)}</div>{_table(example)}'
     )
 
@@ -115,7 +115,7 @@ def _picture(example: Counterexample, shown: Sequence[Operation]) -> str:
 
 
 def _in_prefix(example: Counterexample) -> list[Operation]:
-    """The order, with the very objects of the prefix where they are the same operation."""
+    """Return the counterexample's order using the prefix's own objects, so that they can be matched by identity."""
     same = {op: op for op in example.prefix}
     return [same.get(op, op) for op in example.order]
 
@@ -135,7 +135,7 @@ def _axis(begin: int, span: int, zero_ns: int, scale: float, height: int) -> lis
 def _bar(
     op: Operation, x: float, right: float, y: int, zero_ns: int, example: Counterexample, place: int | None
 ) -> str:
-    # A client may go on while an operation of its is open: those have a track of their own below.
+    # A client may continue while one of its operations is open, so open operations get their own track.
     track, tall = (y + _BAR + 4, _OPEN) if not op.known else (y, _BAR)
     kind = "lin-bad" if op in example.stuck else "lin-done" if op.known else "lin-open"
     width = max(_LEAST_BAR, right - x)

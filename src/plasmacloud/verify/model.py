@@ -1,10 +1,10 @@
-"""What a model of an object is, and the operations that all models share.
+"""The interface of an object model for the linearizability checker, and the inputs that all models share.
 
-A model is three functions, as in porcupine: ``init``, ``step`` and ``partition``. States are immutable and hashable.
-The rest of `Model` tells the search what it may exploit; the defaults promise nothing and are always right.
+As in porcupine, a model consists of ``init``, ``step`` and ``partition``. States are immutable and hashable. The other
+methods of `Model` are hints that speed up the search; their defaults promise nothing and are always correct.
 
-Inputs are small structs that all models share (`Read`, `Write`, ...). Outputs are plain values: what a read returned,
-None for an operation that answers nothing, and for a compare-and-set True, False, or ``Found(what was there instead)``.
+Inputs are small structs (`Read`, `Write`, ...). Outputs are plain values: the value that a read returned, None for an
+operation without a result, and True, False or ``Found(actual value)`` for a compare-and-set.
 """
 
 from abc import ABC, abstractmethod
@@ -20,70 +20,70 @@ State = Hashable
 
 
 class Mark(Enum):
-    """Answers of a model that are not states."""
+    """Special return values of a model's methods that are not states."""
 
     ILLEGAL = "illegal"
     ANY = "any"
 
 
 ILLEGAL = Mark.ILLEGAL
-"""No legal step: the object cannot answer that in this state."""
+"""The result of a step that is impossible: the object cannot give that output in that state."""
 ANY = Mark.ANY
-"""Not one particular state."""
+"""The placeholder for no particular state."""
 ABSENT = None
-"""The state of a register that nobody has written, or that was deleted."""
+"""The state of a register that was never written or was deleted."""
 
 Step = Callable[[State, Hashable, Hashable], State]
 
 
 class Read(msgspec.Struct, frozen=True):
-    """Ask for the state."""
+    """Operation that returns the object's state."""
 
 
 class Write(msgspec.Struct, frozen=True):
-    """Set a register."""
+    """Operation that sets a register to ``value``."""
 
     value: Hashable
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """Make a register absent."""
+    """Operation that makes a register absent."""
 
 
 class Cas(msgspec.Struct, frozen=True):
-    """Set a register to ``new`` if it holds ``expected``."""
+    """Compare-and-set operation, which sets a register to ``new`` if it holds ``expected``."""
 
     expected: Hashable
     new: Hashable
 
 
 class WriteAt(msgspec.Struct, frozen=True):
-    """Set a versioned register if its modification revision is ``revision`` (0: it is absent)."""
+    """Operation that sets a versioned register if its modification revision is ``revision`` (0 means absent)."""
 
     revision: int
     value: Hashable
 
 
 class Add(msgspec.Struct, frozen=True):
-    """Add to a counter."""
+    """Operation that adds ``amount`` to a counter."""
 
     amount: int
 
 
 class Append(msgspec.Struct, frozen=True):
-    """Append to a list or a text."""
+    """Operation that appends ``item`` to a list or a text."""
 
     item: Hashable
 
 
 class Insert(msgspec.Struct, frozen=True):
-    """Put into a set."""
+    """Operation that adds ``item`` to a set."""
 
     item: Hashable
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A compare-and-set did nothing, for it found this."""
+    """The output of a failed compare-and-set, with the value that it found instead."""
 
     value: Hashable
 
@@ -95,63 +95,65 @@ class Model(ABC):
 
     @abstractmethod
     def init(self) -> State:
-        """The state before the first operation."""
+        """Return the state before the first operation."""
 
     @abstractmethod
     def step(self, state: State, input: Hashable, output: Hashable) -> State:
-        """The state after ``input`` answered ``output`` in ``state``, or ILLEGAL.
+        """Return the state after ``input`` produced ``output`` in ``state``, or ILLEGAL if that is impossible.
 
         An UNKNOWN output is legal wherever any output would be.
         """
 
     def partition(self, history: Iterable[Operation]) -> dict[str, list[Operation]]:
-        """Parts that can be judged on their own, because each is an object of its own: by default one for each key."""
+        """Split a history into independent objects that can be checked separately, by default one per key."""
         parts: defaultdict[str, list[Operation]] = defaultdict(list)
         for operation in history:
             parts[operation.key].append(operation)
         return {key: parts[key] for key in sorted(parts)}
 
     def prepare(self, operations: Sequence[Operation]) -> Sequence[Operation]:
-        """The same operations, with what the answers of some prove about the unknown outputs of others."""
+        """Return the operations, annotated with what known responses imply about those with unknown outcomes."""
         return operations
 
     def reads_only(self, input: Hashable, output: Hashable) -> bool:
-        """Whether the operation, where it is legal, changes nothing that a later operation could see."""
+        """Return whether the operation, where legal, changes nothing that a later operation could observe."""
         return False
 
     def needs(self, input: Hashable, output: Hashable) -> State | Mark:
-        """The one state in which this operation is legal (with an UNKNOWN output: has an effect), or ANY."""
+        """Return the only state in which the operation is legal (or, with UNKNOWN output, has an effect), or ANY."""
         return ANY
 
     def gives(self, input: Hashable, output: Hashable) -> State | Mark:
-        """The one state that it leaves behind wherever it has an effect, or ANY when that depends on the state before.
+        """Return the state that the operation always leaves if it has an effect, or ANY if that varies.
 
-        An operation that gives a state and needs ANY must be legal everywhere.
+        An operation that gives a specific state and needs ANY must be legal in every state.
         """
         return ANY
 
     def grows(self, operations: Sequence[Operation]) -> bool:
-        """Whether no state can come back once it was left, whatever the order of these operations."""
+        """Return whether no state can recur after it was left, in any order of these operations."""
         return False
 
     def stepper(self, operations: Sequence[Operation]) -> Step:
-        """A step function for these operations only. It may refuse steps after which the known answers among them
-        could not all be given any more, and so spare the search dead ends."""
+        """Return a step function specialized for these operations.
+
+        To prune the search, it may reject steps that would make one of their known outputs impossible.
+        """
         return self.step
 
     def describe_state(self, state: State) -> str:
-        """A state in a few characters."""
+        """Return a short description of a state."""
         return describe_value(state)
 
 
 def describe(input: Hashable, output: Hashable) -> str:
-    """One operation in a few characters, such as ``write 3`` or ``read -> 3``."""
+    """Return a short description of an operation, such as ``write 3`` or ``read -> 3``."""
     answer = f" -> {describe_value(output)}" if isinstance(input, Read) else _answer(output)
     return clip(_call(input)) + clip(answer)
 
 
 def clip(text: str) -> str:
-    """At most 72 characters: beginning and end, where long values differ."""
+    """Shorten a text to 72 characters, keeping its start and end, where long values usually differ."""
     return text if len(text) <= 72 else f"{text[:24]} … {text[-45:]}"
 
 
@@ -182,7 +184,7 @@ def _answer(output: Hashable) -> str:
 
 
 def describe_value(value: object) -> str:
-    """A value or a state in a few characters."""
+    """Return a short description of a value or state."""
     match value:
         case None:
             return "nothing"

@@ -1,4 +1,4 @@
-"""The models: registers, a key of an etcd-like store, counters, lists, sets and texts."""
+"""Models for the linearizability checker: registers, etcd-style versioned keys, counters, lists, sets and texts."""
 
 from bisect import bisect_right
 from collections import Counter as Tally
@@ -58,7 +58,7 @@ __all__ = [
 
 
 class Register(Model):
-    """One value: read, write, delete, compare-and-set. ``initial``: ABSENT unless given."""
+    """A register that supports read, write, delete and compare-and-set. It is ABSENT unless ``initial`` is given."""
 
     name = "register"
 
@@ -112,7 +112,7 @@ class Register(Model):
 
 
 class VersionedState(msgspec.Struct, frozen=True):
-    """``exact``: the revision is known; otherwise it is known only that it is higher than ``revision``."""
+    """The state of a versioned register. Unless ``exact``, its revision is only known to exceed ``revision``."""
 
     value: Hashable
     revision: int
@@ -120,11 +120,11 @@ class VersionedState(msgspec.Struct, frozen=True):
 
 
 class VersionedRegister(Model):
-    """A key of an etcd-like store: a register whose every write has a revision, higher than any before.
+    """A key of an etcd-like store: a register in which every write gets a higher revision.
 
-    Outputs: of a write that was executed its revision (an int, or None where the client was not told); of a read
-    ``(value, mod_revision)`` or ABSENT; of a refused compare ``Found((value, mod_revision))``, ``Found(ABSENT)`` or
-    False. Revisions are those of the whole store, so between two writes of a key they may skip any number.
+    An executed write outputs its revision, or None if the client was not told. A read outputs ``(value, mod_revision)``
+    or ABSENT. A failed comparison outputs ``Found((value, mod_revision))``, ``Found(ABSENT)`` or False. Revisions are
+    global to the store, so those of one key may have gaps.
     """
 
     name = "versioned"
@@ -184,7 +184,7 @@ class VersionedRegister(Model):
         return f"{describe_value(state.value)} at {'' if state.exact else '> '}{state.revision}"
 
     def prepare(self, operations: Sequence[Operation]) -> Sequence[Operation]:
-        """A value that only one operation ever wrote was written at the revision at which it was seen."""
+        """Infer the revision of each unknown write whose unique value was later observed."""
         writers = Tally(value for op in operations if (value := _written_value(op.input)) is not ABSENT)
         seen: dict[Hashable, int] = {}
         for op in operations:
@@ -199,7 +199,7 @@ class VersionedRegister(Model):
         ]
 
     def stepper(self, operations: Sequence[Operation]) -> Step:
-        """Known revisions must be used in order: none may be skipped while its write is still to come."""
+        """Return a step function that never skips a known revision whose write is still to come."""
         revisions = sorted({op.output for op in operations if isinstance(op.output, int) and not _is_bool(op.output)})
 
         def step(state: State, input: Hashable, output: Hashable) -> State:
@@ -218,14 +218,14 @@ class VersionedRegister(Model):
 
 
 class Settled(msgspec.Struct, frozen=True):
-    """An operation that nobody saw return, but whose revision somebody saw, if it happened."""
+    """An operation with unknown outcome whose revision, if it happened, is known from another operation."""
 
     input: Hashable
     revision: int
 
 
 class Counter(Model):
-    """A number: add, read. An add may answer None or the value after it."""
+    """A counter that supports add and read. An add outputs None or the new value."""
 
     name = "counter"
 
@@ -262,7 +262,7 @@ class Counter(Model):
         return all(op.input.amount >= 0 for op in operations if isinstance(op.input, Add))
 
     def stepper(self, operations: Sequence[Operation]) -> Step:
-        """When nothing is subtracted, every value that was seen must be reached, none jumped over."""
+        """Return a step function that never skips an observed value, provided that nothing is subtracted."""
         if not self.grows(operations):
             return self.step
         needed = (self.needs(op.input, op.output) for op in operations)
@@ -280,7 +280,7 @@ class Counter(Model):
 
 
 class AppendList(Model):
-    """A list that only grows at its end: append, read (a tuple of everything)."""
+    """An append-only list. A read outputs all items as a tuple."""
 
     name = "list"
 
@@ -307,7 +307,7 @@ class AppendList(Model):
         return True
 
     def stepper(self, operations: Sequence[Operation]) -> Step:
-        """Every list that was ever there and the longest one that was read: one begins with the other."""
+        """Return a step function that only allows appends consistent with the longest list that was read."""
         reads = [op.output for op in operations if isinstance(op.input, Read) and isinstance(op.output, tuple)]
         longest = max(reads, key=len, default=())
 
@@ -322,15 +322,14 @@ class AppendList(Model):
 
 
 class Placed(msgspec.Struct, frozen=True):
-    """An append of an item that no other operation has: what every read that shows it shows before it, or None when
-    no read shows it."""
+    """An append of a unique item. ``before`` is the text that precedes it in reads, or None if no read shows it."""
 
     item: str
     before: str | None
 
 
 class Text(Model):
-    """A string: write, append, read. Empty before the first write."""
+    """A string that supports write, append and read. It is initially empty."""
 
     name = "text"
 
@@ -353,8 +352,10 @@ class Text(Model):
                 raise TypeError(f"a text has no operation {input!r}")
 
     def prepare(self, operations: Sequence[Operation]) -> Sequence[Operation]:
-        """Appends find their places by what reads show, where texts can be taken apart: all items begin with the same
-        character, have it nowhere else, and differ."""
+        """Infer the position of each append from the reads, if the texts can be split into items unambiguously.
+
+        That requires all items to be distinct and to start with the same character, which occurs nowhere else in them.
+        """
         items = [value for op in operations if isinstance(value := _item(op.input), str)]
         mark = items[0][:1] if items else ""
         if not mark or len(set(items)) < len(items) or any(item.rfind(mark) or len(item) < 1 for item in items):
@@ -387,7 +388,7 @@ class Text(Model):
             case Write(value):
                 return value
             case Placed(_, None):
-                return input  # some text that nobody ever reads; which one makes no difference to anybody
+                return input  # stands for any text that is never read
             case Placed(item, before):
                 return f"{before}{item}"
             case _:
@@ -395,7 +396,7 @@ class Text(Model):
 
 
 class GrowSet(Model):
-    """A set that only grows: insert, read (a frozenset of everything)."""
+    """A grow-only set that supports insert and read. A read outputs all items as a frozenset."""
 
     name = "set"
 
@@ -422,7 +423,10 @@ class GrowSet(Model):
         return True
 
     def stepper(self, operations: Sequence[Operation]) -> Step:
-        """Sets that were read contain one another, and an item waits until every smaller one of them is complete."""
+        """Return a step function that delays an insert until every smaller observed set is complete.
+
+        This is valid because the observed sets must form a chain under inclusion.
+        """
         reads = dict.fromkeys(op.output for op in operations if isinstance(op.input, Read))
         ordered = sorted((read for read in reads if isinstance(read, frozenset)), key=len)
         first: dict[Hashable, int] = {}

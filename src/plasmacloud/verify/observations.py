@@ -1,15 +1,15 @@
-"""What was seen from outside: status answers of the nodes, and the contents read back from them.
+"""External observations of a cluster: status responses, and the contents read back from each node.
 
-Both are taken through the public protocol only. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
+Both use only the public protocol. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
 """
 
 import msgspec
 
 
 class StatusSample(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One node's answer to Status, or the fact that it gave none (``error`` says why, the rest is 0).
+    """One node's response to a Status request. If there was none, ``error`` says why and the reported values are 0.
 
-    ``leader`` and ``member`` are member ids; leader 0 means that the node knows none.
+    ``leader`` and ``member`` are member IDs. Leader 0 means that the node knows no leader.
     """
 
     sent_ns: int
@@ -32,7 +32,7 @@ class StatusSample(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class KeyRecord(msgspec.Struct, frozen=True, array_like=True):
-    """One key as one node holds it."""
+    """A key-value pair and its revisions, as stored on one node."""
 
     key: str
     value: str
@@ -42,9 +42,9 @@ class KeyRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Reading(msgspec.Struct, frozen=True):
-    """What every node held under ``prefix``, after it had applied everything up to ``revision``.
+    """The contents of every node under ``prefix``, after it had applied everything up to ``revision``.
 
-    ``missing`` names nodes that could not be read: a reading with missing nodes proves nothing about them.
+    ``missing`` lists the nodes that could not be read. The reading proves nothing about those.
     """
 
     label: str
@@ -60,7 +60,7 @@ class Reading(msgspec.Struct, frozen=True):
 
 
 class MemberRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One member as the member list shows it. Without client URLs: it was added and has never started."""
+    """One entry of the member list. A member without client URLs was added but has never started."""
 
     id: int
     name: str = ""
@@ -73,12 +73,12 @@ class MemberRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return bool(self.client_urls)
 
     def reached_at(self, peer: str) -> bool:
-        """Whether ``peer`` (``host:port``) is an address of this member."""
+        """Return whether ``peer`` (``host:port``) is an address of this member."""
         return any(url.rstrip("/").endswith(f"//{peer}") or url == peer for url in self.peer_urls)
 
 
 class MembersSample(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A linearizable member list as one node gave it; recorded when it differs from the one before."""
+    """A linearizable member list from one node, recorded whenever it changes."""
 
     trial: int
     sent_ns: int
@@ -87,5 +87,5 @@ class MembersSample(msgspec.Struct, frozen=True, omit_defaults=True):
     members: tuple[MemberRecord, ...] = ()
 
     def voters(self) -> set[str]:
-        """Names of the members that have started and vote."""
+        """Return the names of the voting members that have started."""
         return {member.name for member in self.members if member.started and not member.learner}

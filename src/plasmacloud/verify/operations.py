@@ -1,8 +1,8 @@
-"""Operations on shared objects as their clients saw them: the input of the linearizability checker.
+"""The input of the linearizability checker: operations on shared objects, as their clients saw them.
 
-A history is a bag of operations; their times alone say what came before what. As everywhere, three outcomes are kept
-apart: an operation that returned has an output; one that certainly was not executed is left out of the history; one
-whose outcome nobody knows has no return time, stays open for ever, and may or may not have happened.
+A history is an unordered collection of operations; only their times define precedence. There are three outcomes. An
+operation that returned has an output. One that was certainly not executed is omitted. One with an unknown outcome has
+no return time and may take effect at any later time, or never.
 """
 
 from collections.abc import Hashable, Iterable
@@ -12,7 +12,7 @@ import msgspec
 
 
 class Unknown(Enum):
-    """The output that nobody saw."""
+    """The type of `UNKNOWN`, the output of an operation that never returned."""
 
     UNKNOWN = "unknown"
 
@@ -24,10 +24,10 @@ UNKNOWN = Unknown.UNKNOWN
 
 
 class Operation(msgspec.Struct, frozen=True):
-    """One operation of one client on one key. Times are nanoseconds of one monotonic clock.
+    """One operation of one client on one key. Times are nanoseconds of a single monotonic clock.
 
-    ``return_ns`` is None when the outcome is unknown; ``output`` is then UNKNOWN. ``input`` and ``output`` are those
-    of a model (see `plasmacloud.verify.models`), both hashable.
+    If the outcome is unknown, ``return_ns`` is None and ``output`` is UNKNOWN. ``input`` and ``output`` are hashable
+    values defined by a model (see `plasmacloud.verify.models`).
     """
 
     client: int
@@ -39,18 +39,18 @@ class Operation(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.return_ns is None and self.output is not UNKNOWN:
-            raise ValueError(f"operation on {self.key}: without a return there is no output")
+            raise ValueError(f"operation on {self.key}: an output requires a return time")
         if self.return_ns is not None and self.return_ns < self.invoke_ns:
             raise ValueError(f"operation on {self.key}: returned before it was invoked")
 
     @property
     def known(self) -> bool:
-        """Whether the client knows what became of it."""
+        """Whether the client knows the outcome."""
         return self.return_ns is not None
 
 
 def prefix_until(operations: Iterable[Operation], time_ns: int) -> list[Operation]:
-    """What an observer has seen at ``time_ns``: later invocations are not there, later returns are open."""
+    """Return the history as of ``time_ns``: later invocations are dropped, and later returns become unknown."""
     return [
         operation
         if operation.return_ns is None or operation.return_ns <= time_ns

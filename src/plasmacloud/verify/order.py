@@ -1,11 +1,11 @@
-"""Order: one sequence of writes, the same for every client and on every node.
+"""Ordering checks: all clients and nodes must see the same sequence of writes.
 
-A revision is the system's own claim about the position of a write. Three properties follow from "there is one order":
+A revision is the system's own claim about the position of a write. A single order implies three properties:
 
-- no two acknowledged writes have the same revision;
-- a write that was acknowledged before another was sent has the smaller revision (real time is respected; together
-  with unique keys this is linearizability of the writes);
-- after a barrier, all nodes hold the same keys with the same values *and* the same revisions.
+- No two acknowledged writes have the same revision.
+- A write that was acknowledged before another was sent has the smaller revision. Since keys are unique, this is
+  linearizability of the writes.
+- After a barrier, all nodes hold the same keys with the same values *and* the same revisions.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,14 +17,14 @@ from plasmacloud.verify.observations import KeyRecord, Reading
 
 
 class OrderResult(msgspec.Struct, frozen=True):
-    """How many writes (or readings) were compared, and what was wrong."""
+    """The number of writes or records compared, and the violations found."""
 
     compared: int
     findings: list[str]
 
 
 def check_real_time_order(history: Iterable[Op]) -> OrderResult:
-    """Revisions are unique and never contradict real time. O(n log n)."""
+    """Check that revisions are unique and consistent with real time, in O(n log n)."""
     acked = sorted(acknowledged(history), key=lambda op: op.invoke_ns)
     findings: list[str] = []
     by_revision: dict[int, Op] = {}
@@ -41,7 +41,7 @@ def check_real_time_order(history: Iterable[Op]) -> OrderResult:
 
 
 def backwards(acked: Iterable[Op]) -> Iterator[tuple[Op, Op]]:
-    """Acknowledged writes that go back behind a newer one: (the newest acknowledged before it was sent, the write)."""
+    """Yield ``(newer, op)`` for each write ``op`` with a lower revision than one acknowledged before it was sent."""
     by_invoke = sorted(acked, key=lambda op: op.invoke_ns)
     by_return = sorted(by_invoke, key=lambda op: op.return_ns)
     returned = 0
@@ -57,7 +57,7 @@ def backwards(acked: Iterable[Op]) -> Iterator[tuple[Op, Op]]:
 
 
 def check_same_everywhere(readings: Iterable[Reading]) -> OrderResult:
-    """In every reading all nodes hold the same records. ``compared`` counts records on the reference nodes."""
+    """Check that all nodes hold the same records in every reading. ``compared`` counts the reference nodes' records."""
     findings: list[str] = []
     compared = 0
     for reading in readings:

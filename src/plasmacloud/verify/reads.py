@@ -1,14 +1,13 @@
-"""Linearizable reads: did any of them show a state older than one that had been acknowledged before it was sent?
+"""The stale read check: a linearizable read must reflect everything that was acknowledged before it was sent.
 
-A read is sent to one node, asks for one key and carries back the node's revision. Three things are checked, all in
-real time as the lab saw it:
+Each read asks one node for one key and returns that node's revision. Three conditions are checked in the lab's time:
 
-- the revision is not below that of any write acknowledged before the read was sent;
-- nor below that of any linearizable read that had returned before;
-- a key whose write was acknowledged before the read was sent is there, with its value.
+- The revision is at least that of every write acknowledged before the read was sent.
+- The revision is at least that of every linearizable read that had returned by then.
+- A key whose write was acknowledged before the read was sent is present with its value.
 
-The first two catch a leader of yesterday that still answers; the third does not trust the node's own revision. A read
-that was refused, or that nobody answered, is never stale: refusing is what a node without a quorum must do.
+The first two catch a deposed leader that still answers; the third does not trust the node's own revision. A rejected or
+unanswered read is never stale, since a node without a quorum must reject reads.
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,10 +18,10 @@ from plasmacloud.verify.history import Op, Outcome, acknowledged
 
 
 class ReadOp(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One linearizable read of ``key`` at one node. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
+    """One linearizable read of ``key`` on one node. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
 
-    ``outcome`` is ok or fail: a read leaves nothing behind that could be unknown. ``value`` is None when the key was
-    not there. ``answered``: the outcome is the node's own word.
+    ``outcome`` is ok or fail, never unknown, because a read has no effect. ``value`` is None if the key was absent.
+    ``answered`` is true if the node itself reported the outcome.
     """
 
     trial: int
@@ -42,18 +41,18 @@ class ReadOp(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.return_ns < self.invoke_ns:
             raise ValueError(f"read of {self.key}: returned before it was invoked")
         if self.outcome is Outcome.INFO:
-            raise ValueError(f"read of {self.key}: a read has no unknown outcome")
+            raise ValueError(f"read of {self.key}: a read cannot have an unknown outcome")
 
 
 class ReadResult(msgspec.Struct, frozen=True):
-    """How many answered reads were compared, and the stale ones."""
+    """The number of successful reads compared, and the stale ones among them."""
 
     compared: int
     findings: list[str]
 
 
 def check_reads(history: Iterable[Op], reads: Iterable[ReadOp]) -> ReadResult:
-    """Every successful read against all writes and reads that were over when it was sent. O(n log n)."""
+    """Check every successful read against the writes and reads that completed before it was sent, in O(n log n)."""
     acked = acknowledged(history)
     by_key = {op.key: op for op in acked}
     good = sorted((read for read in reads if read.outcome is Outcome.OK), key=lambda read: read.invoke_ns)
@@ -80,7 +79,7 @@ def check_reads(history: Iterable[Op], reads: Iterable[ReadOp]) -> ReadResult:
 
 
 class _Floor:
-    """The highest revision seen so far, asked with ascending times."""
+    """A running maximum of observed revisions, which must be queried with ascending times."""
 
     def __init__(self, seen: Iterable[tuple[int, int, str]]) -> None:
         self._seen: Sequence[tuple[int, int, str]] = sorted(seen)
@@ -88,7 +87,7 @@ class _Floor:
         self._highest = (0, "")
 
     def before(self, time_ns: int) -> tuple[int, str]:
-        """The highest revision of anything that was over before ``time_ns``, and what it was."""
+        """Return the highest revision of any operation that completed before ``time_ns``, and its source."""
         while self._at < len(self._seen) and self._seen[self._at][0] < time_ns:
             _, revision, source = self._seen[self._at]
             if revision > self._highest[0]:

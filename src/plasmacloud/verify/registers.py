@@ -1,8 +1,8 @@
-"""Contended registers: a few keys that everybody reads, writes and compares-and-sets at the same time.
+"""Contended registers: a few keys that all clients read, write and compare-and-set concurrently.
 
-The unique keys of the history show loss and order; they cannot show that a compare was decided on old data, or that a
-read went back in time between two values. These keys can. An attempt that certainly was not executed says nothing; one
-whose outcome is unknown stays open for ever.
+The unique keys of the write history reveal loss and misordering, but not a comparison made on stale data or a read that
+goes back in time. Contended keys reveal those too. An attempt that was certainly not executed is ignored, and one with
+an unknown outcome stays open forever.
 """
 
 from collections.abc import Hashable, Iterable
@@ -17,7 +17,7 @@ from plasmacloud.verify.operations import UNKNOWN, Operation
 
 
 class Kind(Enum):
-    """What was attempted."""
+    """The kind of operation on a register."""
 
     READ = "read"
     WRITE = "write"
@@ -28,10 +28,10 @@ class Kind(Enum):
 class RegisterOp(msgspec.Struct, frozen=True, omit_defaults=True):
     """One attempt on a contended key. Times are CLOCK_MONOTONIC nanoseconds of the lab process.
 
-    ``value`` is what it writes. It is conditional on the key holding ``expected`` (`Kind.CAS`) or having been written
-    last at ``expected_revision`` (`Kind.WRITE_AT`; 0: absent). When the outcome is ok: ``executed`` says whether the
-    condition held, ``revision`` is that of the write, and otherwise ``seen`` at ``seen_revision`` is what was there
-    (None: nothing).
+    ``value`` is the value to write. The write is conditional on the key holding ``expected`` (`Kind.CAS`) or having the
+    modification revision ``expected_revision`` (`Kind.WRITE_AT`; 0 means absent). If the outcome is ok, ``executed``
+    says whether the condition held. If it did, ``revision`` is the write's revision; otherwise ``seen`` (None if
+    absent) and ``seen_revision`` are what the key held.
     """
 
     trial: int
@@ -55,7 +55,7 @@ class RegisterOp(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def operations(attempts: Iterable[RegisterOp], *, numbered: bool = True) -> list[Operation]:
-    """The history for the checker, under the model `VersionedRegister`; of a store without revisions, `Register`."""
+    """Convert attempts into a history for `VersionedRegister` or, without ``numbered``, for `Register`."""
     return [
         Operation(
             client=op.client,
@@ -71,9 +71,10 @@ def operations(attempts: Iterable[RegisterOp], *, numbered: bool = True) -> list
 
 
 def check_registers(attempts: Iterable[RegisterOp], *, max_steps: int, numbered: bool = True) -> Result:
-    """Whether the attempts on each key, with the revisions that were shown, are linearizable. Deterministic.
+    """Check that the attempts on each key are linearizable. The result is deterministic.
 
-    ``numbered``: there are revisions; otherwise only values are compared."""
+    With ``numbered``, revisions are checked too; otherwise only values are compared.
+    """
     model = VersionedRegister() if numbered else Register()
     return check(operations(attempts, numbered=numbered), model, max_steps=max_steps)
 

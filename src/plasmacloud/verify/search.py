@@ -1,25 +1,25 @@
 """The search for a linearization of one part of a history.
 
-Wing and Gong's algorithm with Lowe's cache ("Testing for linearizability", 2017), as in porcupine: take any operation
-that no other one precedes, if the model lets it answer what it answered; go on from there; step back at a dead end;
-never visit a configuration (the set of operations taken, and the state) twice. Operations not taken yet are a linked
-list from which one is lifted and put back in constant time.
+This is Wing and Gong's algorithm with Lowe's cache ("Testing for linearizability", 2017), as in porcupine. It takes any
+operation that no remaining operation precedes and whose output the model allows, continues from there, and backtracks
+at a dead end. It never visits a configuration (the set of operations taken, and the state) twice. The remaining
+operations are a linked list, so removing and restoring one takes constant time.
 
-What makes it fast enough for thousands of operations on one key are facts of the form "if there is a linearization
-from here at all, there is one that begins like this", so that nothing else needs to be tried:
+To handle thousands of operations on one key, the search prunes with rules of the form "if any linearization exists from
+here, then one exists that starts like this":
 
 - *Reads first.* An operation that changes nothing and is legal now can be taken now.
 - *Twins.* Of two operations with the same input and output, the one that must return first can go first.
-- *No way back.* A state that some operation still needs must not be left when nothing gives it again.
-- *Nothing left behind.* When every operation either needs one state or sets one, and a run of operations from one
-  state that nobody needs any more has led to another such state, with nothing in between that anybody still needs,
-  then that run could have come first in any linearization: the choices before it need not be made again.
-- *Unknown outcomes late.* An operation whose outcome is unknown is taken only right before one that it makes
-  possible, or whose effect it changes in a way that it would not have afterwards; and not at all, under the same
-  condition as in the rule before, when nobody needs the state that it gives.
+- *No way back.* A state that a remaining operation needs must not be left if no operation gives it again.
+- *Nothing left behind.* Suppose that every operation either needs one state or sets one, and that a run of operations
+  led from a state that is no longer needed to another such state, through no state that is still needed. That run
+  could come first in any linearization, so the choices before it need not be revisited.
+- *Unknown outcomes late.* An operation with unknown outcome is taken only immediately before an operation that it
+  enables, or whose effect it changes in a way that it could not afterwards. Under the condition of the previous rule,
+  it is not taken at all if no operation needs the state that it gives.
 
-A configuration is small: operations are sorted by invocation, so those taken are all before some position and a few
-behind it, which is an integer and a short bit set; states are interned.
+A configuration is small. Operations are sorted by invocation, so the set taken is a prefix plus a few more, which is
+stored as an integer and a short bit set. States are interned.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -35,7 +35,7 @@ _STEPS_PER_LOOK_AT_THE_CLOCK = 512
 
 
 class Answer(Enum):
-    """What the checker can say."""
+    """The verdict of the linearizability checker."""
 
     OK = "linearizable"
     VIOLATION = "not linearizable"
@@ -43,7 +43,7 @@ class Answer(Enum):
 
 
 class Budget:
-    """How much searching is allowed: steps of a model, and time on a clock of the caller's (any unit)."""
+    """The limits of a search: a number of model steps, and optionally a time on the caller's clock (in any unit)."""
 
     def __init__(
         self, max_steps: int, clock: Callable[[], float] | None = None, time_limit: float | None = None
@@ -57,7 +57,7 @@ class Budget:
         self.exhausted = ""
 
     def spend(self, steps: int) -> bool:
-        """Count steps; False, and a reason in ``exhausted``, when there is nothing left."""
+        """Count steps. Return False, with the reason in ``exhausted``, once the budget is used up."""
         looked = self.steps // _STEPS_PER_LOOK_AT_THE_CLOCK
         self.steps += steps
         if self.steps > self.max_steps:
@@ -70,12 +70,12 @@ class Budget:
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """Where a search ended.
+    """The result of a search.
 
-    ``order`` is a linearization, or the longest part of one that was seen. ``blocked_ns``: some operation that
-    returned then could never be taken along with everything before it (0 when the answer is OK). ``suspect_ns``: when
-    an operation returned that may be to blame, None when there is no suspicion: of those that held the search up by
-    needing a state that had to be left, the one furthest away.
+    ``order`` is a linearization, or the longest partial one found. ``blocked_ns`` is the return time of an operation
+    that could never be taken together with everything before it (0 if the answer is OK). ``suspect_ns`` is the return
+    time of a likely culprit, or None: the latest of the operations that blocked the search by needing a state that had
+    to be left.
     """
 
     answer: Answer
@@ -85,12 +85,12 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 def search(model: Model, operations: Sequence[Operation], budget: Budget) -> Finding:
-    """Look for a linearization of ``operations``, which all belong to one part. Deterministic."""
+    """Search deterministically for a linearization of ``operations``, which must all belong to one part."""
     return _Search(model, operations, budget).run()
 
 
 class _Frame:
-    """A configuration on the path, and what has not been tried from there."""
+    """A configuration on the search path, with the moves not yet tried from it."""
 
     __slots__ = ("base", "crossed", "enabled", "free_below", "limit", "mask", "moves", "state", "taken", "unknowns")
 
@@ -103,8 +103,8 @@ class _Frame:
         self.limit = 0
         self.enabled: list[int] = []
         self.moves: Iterator[tuple[tuple[int, ...], int, int]] = iter(())
-        self.free_below = -1  # the last frame, this one included, whose state nobody needs
-        self.crossed: tuple[int, ...] = ()  # states since then, each once: a few values come again and again
+        self.free_below = -1  # the last frame, possibly this one, whose state is no longer needed
+        self.crossed: tuple[int, ...] = ()  # the distinct states since that frame
 
 
 class _Search:
@@ -113,7 +113,7 @@ class _Search:
         pairs = list(zip(prepared, operations, strict=True))
         known = [pair for pair in pairs if pair[0].return_ns is not None]
         known.sort(key=lambda pair: (pair[0].invoke_ns, pair[0].return_ns))
-        # A read that nobody saw the answer of says nothing.
+        # A read without a response constrains nothing.
         unknown = [p for p in pairs if p[0].return_ns is None and not model.reads_only(p[0].input, p[0].output)]
         unknown.sort(key=lambda pair: pair[0].invoke_ns)
         self._budget = budget
@@ -156,11 +156,11 @@ class _Search:
         return number
 
     def _intern_operations(self) -> None:
-        """Twins share a number, and with it their place in the memory of steps."""
+        """Number the distinct (input, output) pairs, so that twins share their entries in the step cache."""
         numbers: dict[tuple[Hashable, Hashable, type], int] = {}
         self._twin: list[int] = []
         for op in self._all:
-            # The type is there because True equals 1, which is another answer.
+            # The type is part of the key because True == 1, although they are different outputs.
             self._twin.append(numbers.setdefault((op.input, op.output, type(op.output)), len(numbers)))
         self._calls = list(numbers)
         self._width = max(1, len(numbers))
@@ -201,7 +201,7 @@ class _Search:
             self._give[gives] += change
 
     def _after(self, state: int, twin: int) -> int:
-        """The state after a step, -1 when it is illegal."""
+        """Return the state after a step, or -1 if the step is illegal."""
         key = state * self._width + twin
         after = self._memory.get(key)
         if after is None:
@@ -238,7 +238,7 @@ class _Search:
             frame = following
 
     def _advance(self, frames: list[_Frame]) -> _Frame | None:
-        """Take the next move of the last frame that has one; None when all are exhausted."""
+        """Take the next move of the deepest frame that has one. Return None if all frames are exhausted."""
         while frames:
             frame = frames[-1]
             move = next(frame.moves, None)
@@ -263,7 +263,7 @@ class _Search:
         return None
 
     def _who_needs(self, state: int) -> int:
-        """The first return of an operation not taken that holds the search up, because it needs this state."""
+        """Return the earliest return time among the remaining operations that need this state."""
         return min((self._return[at] for at in self._needed_by[state] if not self._taken[at]), default=0)
 
     def _between(self, state: int, unknowns: tuple[int, ...]) -> tuple[int, ...]:
@@ -274,7 +274,7 @@ class _Search:
         return tuple(states)
 
     def _settle(self, frame: _Frame) -> None:
-        """Take all reads that can be taken; find what else can."""
+        """Take all reads that are legal now, and collect the other enabled operations."""
         following, invoke, returns, reads, twins = self._next, self._invoke, self._return, self._reads, self._twin
         state, base, mask, limit = frame.state, frame.base, frame.mask, _NEVER - 1
         enabled = []
@@ -293,7 +293,7 @@ class _Search:
         frame.limit, frame.enabled = limit, enabled
 
     def _look_back(self, frame: _Frame, frames: list[_Frame]) -> None:
-        """Nothing left behind: forget the choices that need not be made again."""
+        """Apply the "nothing left behind" rule: discard earlier choices that need not be revisited."""
         if not self._forgetful:
             return
         need, wish, state = self._need, self._wish, frame.state
@@ -306,7 +306,7 @@ class _Search:
         frame.free_below, frame.crossed = len(frames), ()
 
     def _moves(self, frame: _Frame) -> Iterator[tuple[tuple[int, ...], int, int]]:
-        """What can come next, most urgent first: operations of unknown outcome, one of known outcome, the state."""
+        """Yield the next moves, most urgent first, as (unknown operations, one known operation, resulting state)."""
         state, twins, needs = frame.state, self._twin, self._needs
         urgent: dict[int, int] = {}
         for at in frame.enabled:
@@ -324,7 +324,7 @@ class _Search:
             yield from self._detours(frame, choices)
 
     def _detours(self, frame: _Frame, choices: list[int]) -> Iterator[tuple[tuple[int, ...], int, int]]:
-        """Moves that begin with operations of unknown outcome, few of them first."""
+        """Yield the moves that start with operations of unknown outcome, shortest first."""
         twins, after = self._twin, self._after
         begin = (frame.state, frame.unknowns, (), -1, -1)
         queue: list[tuple[int, int, tuple[int, ...], int, int]] = [begin]
@@ -336,7 +336,7 @@ class _Search:
                 if then < 0 or then == state:
                     continue
                 if last >= 0:
-                    # The one before must matter to this one; of two whose order does not matter, take one order.
+                    # The previous operation must affect this one. If their order does not matter, try only one.
                     other = after(before, twin)
                     if other >= 0 and (other == then or (each < last and after(other, twins[last]) == then)):
                         continue
@@ -357,12 +357,12 @@ class _Search:
                 queue.append((then, key[1], (*taken, each), state, each))
 
     def _unused(self, used: int, limit: int) -> Iterator[int]:
-        """The first of each group of twins of unknown outcome that is not taken, if it was invoked early enough."""
+        """Yield the first untaken twin of each group with unknown outcome, if it was invoked by ``limit``."""
         need, wish, gives = self._need, self._wish, self._gives
         for group in self._unknown_groups:
             given = gives[group[0]]
             if self._forgetful and not (need[given] or wish[given]):
-                continue  # nobody would notice
+                continue  # no operation would observe it
             for at in group:
                 if not used >> (at - self._known) & 1:
                     if self._unknown_invoke[at] <= limit:
@@ -397,6 +397,6 @@ class _Search:
 
 
 def _joined(crossed: tuple[int, ...], states: tuple[int, ...]) -> tuple[int, ...]:
-    """``crossed`` and what is new in ``states``; the same object when nothing is, as there is one for each frame."""
+    """Return ``crossed`` plus any new ``states``. If there are none, reuse the tuple, since every frame holds one."""
     new = dict.fromkeys(state for state in states if state not in crossed)
     return (*crossed, *new) if new else crossed

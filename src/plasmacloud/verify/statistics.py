@@ -1,8 +1,8 @@
-"""Distributions of few values, stated honestly.
+"""Summary statistics for small samples.
 
-Twenty trials have no 99th percentile worth the name. Percentiles are nearest-rank (always a value that was measured,
-never an interpolation), the summary says when a percentile is merely the maximum, and `coverage` says what the
-maximum of n trials does prove: with 95 % confidence at least this share of all failovers is no slower.
+Twenty trials have no meaningful 99th percentile. Percentiles here are nearest-rank, so they are always measured values,
+and the summary says when a percentile is just the maximum. `coverage` states what the maximum of n trials does prove:
+with 95 % confidence, at least this fraction of all failovers is no slower.
 """
 
 import math
@@ -25,31 +25,31 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 def nearest_rank(sample: Sequence[float], fraction: float) -> float:
-    """The smallest measured value that at least ``fraction`` of the sample does not exceed."""
+    """Return the smallest measured value that at least ``fraction`` of the sample does not exceed."""
     assert 0.0 < fraction <= 1.0
     if not sample:
-        raise ValueError("no percentile of an empty sample")
+        raise ValueError("cannot compute a percentile of an empty sample")
     # The small term undoes binary rounding: 0.99 * 100 is 99.00000000000001.
     rank = max(1, math.ceil(fraction * len(sample) - 1e-9))
     return sorted(sample)[rank - 1]
 
 
 def trials_for(fraction: float) -> int:
-    """How many values it takes before the nearest-rank percentile is not just the maximum."""
+    """Return the sample size at which the nearest-rank percentile first differs from the maximum."""
     assert 0.0 < fraction < 1.0
     return math.ceil(1 / (1 - fraction) - 1e-9)
 
 
 def max_coverage(n: int, confidence: float = 0.95) -> float:
-    """Share of future values that the maximum of ``n`` values bounds, with the given confidence (distribution-free)."""
+    """Return the fraction of future values that the maximum of ``n`` values bounds, for any distribution."""
     assert n > 0
     return float((1 - confidence) ** (1 / n))
 
 
 def summarize(sample: Sequence[float]) -> Summary:
-    """Summary of a sample of at least one value."""
+    """Summarize a non-empty sample."""
     if not sample:
-        raise ValueError("no summary of an empty sample")
+        raise ValueError("cannot summarize an empty sample")
     p50, p99 = nearest_rank(sample, 0.50), nearest_rank(sample, 0.99)
     maximum = max(sample)
     assert min(sample) <= p50 <= p99 <= maximum

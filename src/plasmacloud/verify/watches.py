@@ -1,12 +1,12 @@
-"""Watches: does every watcher hear every event once, in order, and whole revisions?
+"""Watch checks: every watcher must receive every event exactly once, in order, and in whole revisions.
 
-What is watched is written by transactions that each put two keys of their own and delete the two of the same client's
-transaction before. So a revision is known to be whole or not, and a deletion can be missed as well as a put.
+Each watched transaction puts two unique keys and deletes the two keys of the same client's previous transaction. This
+reveals partial revisions, and missed deletions as well as missed puts.
 
-The truth has two sources. What clients were told: an acknowledged transaction is at its revision, for everybody, and
-one that was not executed is nowhere. And what watchers hear from each other: nobody hears anything else at the same
-revision. Watchers resume after interruptions; one that is told that its past is compacted reads the state and goes on
-behind it, and then the state has to account for what it missed.
+Events are compared with two sources. One is the clients' history: an acknowledged transaction must appear at its
+revision, and a rejected one must not appear. The other is the other watchers, which must receive the same events at
+each revision. Watchers resume after interruptions. A watcher whose revision was compacted reads the current state and
+continues from there, and that state must account for what it missed.
 """
 
 from collections import defaultdict
@@ -37,17 +37,17 @@ class WatchedTxn(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def value(self) -> str:
-        """Of both keys."""
+        """The value that the transaction writes to both keys."""
         return f"{self.client}.{self.seq}"
 
 
 def keys_of(client: int, seq: int) -> tuple[str, str]:
-    """The keys that a transaction puts, and the next one of that client deletes."""
+    """Return the keys that a transaction puts and that the client's next transaction deletes."""
     return f"{PREFIX}{client:02d}/{seq:06d}/a", f"{PREFIX}{client:02d}/{seq:06d}/b"
 
 
 class WatchEvent(msgspec.Struct, frozen=True, array_like=True):
-    """A key was put, or deleted (``value`` None), at a revision."""
+    """A put or a deletion (``value`` is None) of a key at a revision."""
 
     key: str
     value: str | None
@@ -55,7 +55,10 @@ class WatchEvent(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Said(Enum):
-    """What a watcher heard. ``LISTED`` is its own linearizable read of everything, after ``COMPACTED``."""
+    """The kind of a watch message.
+
+    ``LISTED`` is the watcher's own linearizable read of all keys after ``COMPACTED``.
+    """
 
     OPENED = "opened"
     EVENTS = "events"
@@ -65,10 +68,10 @@ class Said(Enum):
 
 
 class WatchMessage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One thing that a watcher heard, in the order in which it heard it.
+    """One message that a watcher received. Messages are recorded in the order of arrival.
 
-    ``revision``: of OPENED the first one that was asked for, of COMPACTED the oldest one left, of LISTED that of the
-    read. ``problem``: why a stream ended.
+    ``revision`` is the requested start revision for OPENED, the oldest remaining one for COMPACTED, and that of the
+    read for LISTED. ``problem`` says why a stream ended.
     """
 
     watcher: int
@@ -82,7 +85,7 @@ class WatchMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Fault(Enum):
-    """What can be wrong with what a watcher heard."""
+    """The kinds of violation in a watch stream."""
 
     MISSED = "missed"
     REPEATED = "repeated"
@@ -94,7 +97,7 @@ class Fault(Enum):
 
 
 class WatchFinding(msgspec.Struct, frozen=True):
-    """One fault of one watcher at one revision."""
+    """One violation seen by one watcher at one revision."""
 
     fault: Fault
     watcher: int
@@ -108,8 +111,11 @@ class WatchFinding(msgspec.Struct, frozen=True):
 
 
 class WatchResult(msgspec.Struct, frozen=True):
-    """``events``: heard by all watchers together; ``resumed``: streams after the first one of each watcher, of which
-    ``compacted`` were told so; ``behind``: watchers that never came to the last acknowledged revision."""
+    """The result of the watch check.
+
+    ``events`` is the total received by all watchers. ``resumed`` counts the reopened streams, and ``compacted`` those
+    that hit a compaction. ``behind`` lists the watchers that never reached the last acknowledged revision.
+    """
 
     watchers: int
     events: int
@@ -120,12 +126,12 @@ class WatchResult(msgspec.Struct, frozen=True):
 
 
 class _Heard:
-    """Everything that one watcher heard, put together."""
+    """The accumulated messages and violations of one watcher."""
 
     def __init__(self, watcher: int) -> None:
         self.watcher = watcher
-        self.first = 0  # the first revision that it had to hear of
-        self.last = 0  # it has heard of everything up to here
+        self.first = 0  # the first revision that it must receive
+        self.last = 0  # the last revision received
         self.node = ""
         self.at: dict[int, tuple[WatchEvent, ...]] = {}
         self.read: list[tuple[int, int]] = []  # (after, up to): covered by a read of the state
@@ -162,25 +168,27 @@ class _Heard:
         for revision, group in groupby(events, lambda event: event.revision):
             found = tuple(group)
             if revision < before:
-                self.wrong(Fault.DISORDERED, revision, f"behind {before} in one message")
+                self.wrong(Fault.DISORDERED, revision, f"after revision {before} in the same message")
             elif revision == self.last and not set(found) & set(self.at.get(revision, ())):
                 self.wrong(Fault.TORN, revision, "its events came in two messages")
             elif revision <= self.last:
-                self.wrong(Fault.REPEATED, revision, f"it had everything up to {self.last}")
+                self.wrong(Fault.REPEATED, revision, f"already received everything up to {self.last}")
             else:
                 self.at[revision] = found
                 self.last = revision
             before = max(before, revision)
 
     def had_to_hear(self, revision: int) -> bool:
-        """Whether events of that revision had to come as such."""
+        """Return whether the watcher had to receive this revision as events, rather than through a read of the
+        state.
+        """
         return self.first <= revision <= self.last and not any(low < revision <= high for low, high in self.read)
 
 
 def check_watches(
     transactions: Iterable[WatchedTxn], messages: Iterable[WatchMessage], *, finished: bool = True
 ) -> WatchResult:
-    """Compare what watchers heard with what was written. ``finished``: they had the time to hear everything."""
+    """Compare the watchers' messages with the transactions. ``finished`` means that they had time to catch up."""
     written = {(txn.client, txn.seq): txn for txn in transactions}
     heard: dict[int, _Heard] = {}
     for message in messages:
@@ -199,30 +207,30 @@ def check_watches(
         resumed=sum(max(0, each.streams - 1) for each in heard.values()),
         compacted=sum(each.compacted for each in heard.values()),
         findings=[finding for each in heard.values() for finding in each.findings],
-        behind=[f"watcher {w.watcher} at {w.node} heard of nothing after {w.last}, of {newest}" for w in late],
+        behind=[f"watcher {w.watcher} at {w.node} stopped at revision {w.last} of {newest}" for w in late],
     )
 
 
 def _compare_with_each_other(heard: Iterable[_Heard]) -> None:
-    """At one revision all hear the same, in the same order."""
+    """Check that all watchers received the same events in the same order at each revision."""
     first: dict[int, tuple[int, tuple[WatchEvent, ...]]] = {}
     everybody = list(heard)
     for each in everybody:
         for revision, events in each.at.items():
             other, wanted = first.setdefault(revision, (each.watcher, events))
             if events != wanted:
-                detail = f"{_words(events)}, and watcher {other} heard {_words(wanted)}"
+                detail = f"{_words(events)}, but watcher {other} received {_words(wanted)}"
                 each.wrong(Fault.DIFFERENT, revision, detail)
     for each in everybody:
         for revision, (other, _) in first.items():
             if revision not in each.at and each.had_to_hear(revision):
-                each.wrong(Fault.MISSED, revision, f"watcher {other} heard of it")
+                each.wrong(Fault.MISSED, revision, f"watcher {other} received it")
 
 
 def _compare_events(
     heard: _Heard, written: Mapping[tuple[int, int], WatchedTxn], by_revision: Mapping[int, WatchedTxn]
 ) -> None:
-    """Against what clients were told."""
+    """Check a watcher's events against the outcomes that the clients were told."""
     reported = {finding.revision for finding in heard.findings if finding.fault is Fault.MISSED}
     for revision, acknowledged in by_revision.items():
         if revision not in heard.at and revision not in reported and heard.had_to_hear(revision):
@@ -231,7 +239,7 @@ def _compare_events(
         puts = [event for event in events if event.value is not None]
         txn = written.get(_author(puts[0].key)) if puts else None
         if txn is None or txn.outcome is Outcome.FAIL:
-            why = f"reported as not executed ({txn.error})" if txn is not None else "nobody wrote it"
+            why = f"reported as not executed ({txn.error})" if txn is not None else "no client wrote it"
             heard.wrong(Fault.INVENTED, revision, f"{_words(events)}: {why}")
             continue
         if txn.outcome is Outcome.OK and txn.revision != revision:
@@ -245,12 +253,12 @@ def _compare_events(
         right = [wanted | gone] if must_be_gone else [wanted, wanted | gone] if may_be_gone else [wanted]
         if found not in right or len(found) != len(events):
             heard.wrong(
-                Fault.TORN, revision, f"only {_words(events)} of a transaction that changed more, or other keys"
+                Fault.TORN, revision, f"received {_words(events)}, but the transaction changed more or other keys"
             )
 
 
 def _compare_states(heard: _Heard, written: Mapping[tuple[int, int], WatchedTxn]) -> None:
-    """What was read after a compaction has everything that was there at its revision."""
+    """Check that each state read after a compaction contains everything that existed at its revision."""
     for revision, node, state in heard.states:
         for event in state.values():
             txn = written.get(_author(event.key))
@@ -266,7 +274,7 @@ def _compare_states(heard: _Heard, written: Mapping[tuple[int, int], WatchedTxn]
 
 
 def _author(key: str) -> tuple[int, int]:
-    """Client and number of the transaction that puts a key; (-1, -1) for one that nobody puts."""
+    """Return the client and sequence number of the transaction that puts a key, or (-1, -1) for a foreign key."""
     parts = key.removeprefix(PREFIX).split("/")
     if not key.startswith(PREFIX) or len(parts) != 3 or not (parts[0].isdigit() and parts[1].isdigit()):
         return -1, -1
@@ -280,8 +288,10 @@ def _words(events: Iterable[WatchEvent]) -> str:
 def longest_silence_ms(
     messages: Iterable[WatchMessage], begin_ns: int, end_ns: int, watchers: Iterable[int]
 ) -> dict[int, float]:
-    """For each watcher the longest time without an event that overlaps a window. Who heard nothing at all in it, and
-    nothing since, was without news until its end."""
+    """Return each watcher's longest gap between events that overlaps a time window.
+
+    If a watcher received no further event, its gap lasts until the end of the window.
+    """
     times: dict[int, list[int]] = defaultdict(list)
     for message in messages:
         if message.said in (Said.EVENTS, Said.LISTED):
