@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from contest import run, until
 
-from plasmacloud.election.candidate import Listener, SessionCandidate, Sighting
+from plasmacloud.election.candidate import Listener, ObservedLeader, SessionCandidate
 from plasmacloud.election.errors import ElectionUnavailable
 from plasmacloud.election.leadership import Epoch, Leadership
 from plasmacloud.election.timers import Timers
@@ -91,7 +91,7 @@ def test_a_newer_epoch_ends_the_leadership(capsys: pytest.CaptureFixture[str]) -
     async def main() -> None:
         stage = Stage()
         await until(lambda: stage.candidate.leadership.leads, "it leads")
-        stage.sessions[0].listener.seen(Sighting("b", Epoch(1, 2)))
+        stage.sessions[0].listener.seen(ObservedLeader("b", Epoch(1, 2)))
         assert not stage.candidate.leadership.leads
         assert stage.notes[-2:] == ["follower", "cut"]
         await stage.candidate.stop()

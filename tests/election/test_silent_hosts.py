@@ -56,7 +56,7 @@ def test_what_one_host_refuses_another_may_still_grant(server: PostgresServer) -
             await connect(f"{wrong},127.0.0.1:1/postgres", name="test", timeout_s=20.0)
         other = await asyncio.start_server(silent, "127.0.0.1", 0)
         port = other.sockets[0].getsockname()[1]
-        with pytest.raises(NoAnswer, match=r"password.*no answer"):
+        with pytest.raises(NoAnswer, match=r"password.*timed out"):
             await connect(f"{wrong},127.0.0.1:{port}/postgres", name="test", timeout_s=1.0)
         other.close()
 

@@ -34,17 +34,17 @@ def open_backend(
     timers = timers or Timers()
     opening: OpenSession
     if url.startswith(POSTGRES_SCHEMES):
-        from plasmacloud.election.postgres_session import PostgresPlace, PostgresSession
+        from plasmacloud.election.postgres_session import PostgresBackend, PostgresSession
 
-        place = PostgresPlace(url, election=election, node_id=node_id, timers=timers)
+        place = PostgresBackend(url, election=election, node_id=node_id, timers=timers)
         opening = partial(PostgresSession, place)
         return SessionCandidate(opening, node_id=node_id, timers=timers, on_change=on_change, on_keepalive=on_keepalive)
     if url.startswith(ETCD_SCHEME):
-        from plasmacloud.election.etcd_session import EtcdPlace, EtcdSession
+        from plasmacloud.election.etcd_session import EtcdBackend, EtcdSession
 
         if not timers.polls:
             timers = msgspec.structs.replace(timers, campaign=min(ETCD_CAMPAIGN_S, timers.demote_after / 2))
-        store = EtcdPlace(url, election=election, node_id=node_id, timers=timers)
+        store = EtcdBackend(url, election=election, node_id=node_id, timers=timers)
         opening = partial(EtcdSession, store)
         return SessionCandidate(opening, node_id=node_id, timers=timers, on_change=on_change, on_keepalive=on_keepalive)
     raise ConfigError(

@@ -27,7 +27,7 @@ _HINTS = {
 }
 
 
-class Sighting(NamedTuple):
+class ObservedLeader(NamedTuple):
     """The leader as observed in the backend. ``holder_id`` is empty if there is currently no leader."""
 
     holder_id: str
@@ -66,7 +66,7 @@ class Listener(NamedTuple):
     """Callbacks through which a session reports asynchronous events."""
 
     lost: Callable[[str], None]  # called with the reason when the session ends
-    seen: Callable[[Sighting], None]
+    seen: Callable[[ObservedLeader], None]
 
 
 OpenSession = Callable[[Listener], Session]
@@ -99,10 +99,10 @@ class SessionCandidate:
         self._on_keepalive = on_keepalive
         self._elector = Elector(timers, rng or random.Random())
         self._session: Session | None = None
-        self._sighting = Sighting("", None)
+        self._observed = ObservedLeader("", None)
         self._role = Role.STOPPED
         self._since = time.time()
-        self._told: Leadership | None = None
+        self._notified: Leadership | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
@@ -121,8 +121,8 @@ class SessionCandidate:
             if elector.leads(now):
                 return self._view(role, self.node_id, elector.epoch, elector.valid_until)
             role = Role.FOLLOWER
-        holder = self._sighting.holder_id
-        return self._view(role, "" if holder == self.node_id else holder, self._sighting.epoch, 0.0)
+        holder = self._observed.holder_id
+        return self._view(role, "" if holder == self.node_id else holder, self._observed.epoch, 0.0)
 
     @property
     def problem(self) -> str:
@@ -194,15 +194,15 @@ class SessionCandidate:
             self._releasing = held
             self._report_end(held)
         elif held is None and elector.epoch is not None:
-            self._sighting = Sighting(self.node_id, elector.epoch)
+            self._observed = ObservedLeader(self.node_id, elector.epoch)
             _log.info("acquired leadership", holder=self.node_id, epoch=str(elector.epoch))
         if elector.state is State.PAUSED and Action.CUT in actions and elector.why != Signal.RESIGN.value:
             self._note_problem(elector.why, _HINTS.get(elector.why))
         if elector.state in (State.PAUSED, State.CONNECTING, State.STOPPED):
-            self._sighting = Sighting("", self._sighting.epoch)
-        self._tell()
+            self._observed = ObservedLeader("", self._observed.epoch)
+        self._notify()
         for action in actions:
-            self._carry_out(action)
+            self._execute(action)
         self._changed.set()
         self._changed = asyncio.Event()
         if self._timer is not None:
@@ -220,12 +220,12 @@ class SessionCandidate:
             why = self._elector.why or "stopped"
             _log.warning("lost leadership", holder=self.node_id, epoch=str(held), why=why)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         role = _ROLES.get(self._elector.state, Role.FOLLOWER)
         if role is not self._role:
             self._role, self._since = role, time.time()
         view = self.leadership
-        told, self._told = self._told, view
+        told, self._notified = self._notified, view
         if told is not None and (told.role, told.leader_id, told.epoch) == (view.role, view.leader_id, view.epoch):
             return
         if self._on_change is not None:
@@ -246,7 +246,7 @@ class SessionCandidate:
 
     # -- effects ---------------------------------------------------------------------------------------------------
 
-    def _carry_out(self, action: Action) -> None:
+    def _execute(self, action: Action) -> None:
         if action is Action.CUT:
             self._cut()
             return
@@ -255,7 +255,7 @@ class SessionCandidate:
             self._session = self._open_session(
                 Listener(
                     lost=lambda why: self._lost(number, why),
-                    seen=lambda sighting: self._seen(number, sighting),
+                    seen=lambda observed: self._seen(number, observed),
                 )
             )
         assert self._session is not None, f"cannot {action.value} without a session"
@@ -333,17 +333,17 @@ class SessionCandidate:
         if self._is_current(number):
             self._feed(Signal.SESSION_LOST, session=number, why=why)
 
-    def _seen(self, number: int, sighting: Sighting) -> None:
+    def _seen(self, number: int, observed: ObservedLeader) -> None:
         if not self._is_current(number):
             return
         own = self._elector.epoch
         if own is not None:
-            if sighting.epoch is not None and sighting.epoch > own:
-                why = f"epoch {sighting.epoch} was committed by {sighting.holder_id or 'another node'}"
+            if observed.epoch is not None and observed.epoch > own:
+                why = f"epoch {observed.epoch} was committed by {observed.holder_id or 'another node'}"
                 self._feed(Signal.SUPERSEDED, session=number, why=why)
             return
-        self._sighting = sighting
-        self._tell()
+        self._observed = observed
+        self._notify()
 
     def _is_current(self, number: int) -> bool:
         return number == self._elector.session

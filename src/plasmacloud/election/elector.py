@@ -162,7 +162,7 @@ _ANSWERS = frozenset({Signal.GRANTED, Signal.DENIED, Signal.ACKED})
 """Signals that complete the in-flight request and prove that the session was alive when it was sent."""
 _WITHOUT_LOCK = frozenset({Signal.CONNECTED, Signal.CONNECTED_EARLY, Signal.RELEASED})
 """Signals from a live session that holds no lock, so there is no leadership that could expire."""
-_ORDERS = frozenset({Signal.START, Signal.STOP, Signal.RESIGN})
+_COMMANDS = frozenset({Signal.START, Signal.STOP, Signal.RESIGN})
 """Commands from the caller, which belong to no session."""
 
 
@@ -234,13 +234,13 @@ class Elector:
         accompanies EPOCH_COMMITTED and ``hold_off_s`` accompanies RESIGN. An illegal signal raises `IllegalSignal` and
         changes nothing.
         """
-        if signal not in _ORDERS and session != self.session:
+        if signal not in _COMMANDS and session != self.session:
             return []
         if (self.state, signal) not in TABLE:
             raise IllegalSignal(f"illegal signal {signal.value!r} in state {self.state.value!r}")
         before = self.session
         actions = self.tick(now)
-        overtaken = self.session != before and signal not in _ORDERS
+        overtaken = self.session != before and signal not in _COMMANDS
         if overtaken or (self.state, signal) not in TABLE:
             return actions  # an expired deadline has made the signal obsolete
         if signal is Signal.CONNECTED and now < self._hold_off_until:

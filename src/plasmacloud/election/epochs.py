@@ -107,7 +107,7 @@ async def close_epoch(connection: Any, election: str, epoch: Epoch, holder_id: s
     await connection.execute(_CLOSE, election, epoch.number, epoch.timeline, holder_id, note, channel(election))
 
 
-async def look(connection: Any, election: str) -> tuple[str, Epoch | None]:
+async def read_leader(connection: Any, election: str) -> tuple[str, Epoch | None]:
     """Return the current leader (empty unless it holds the lock) and the newest epoch (None if there is none)."""
     halves = lock_halves(lock_key(election))
     row = await connection.fetchrow(_LOOK, election, halves.high, halves.low)

@@ -28,7 +28,7 @@ from plasmacloud.client import (
     put,
 )
 from plasmacloud.client.types import KeyValue, RangeResult, TxnResult
-from plasmacloud.election.candidate import Listener, Sighting
+from plasmacloud.election.candidate import Listener, ObservedLeader
 from plasmacloud.election.errors import AccessDenied, ElectionUnavailable, EpochUncertain, NoLeases
 from plasmacloud.election.etcd_keys import TIMELINE, epoch_name, lock_name
 from plasmacloud.election.leadership import Epoch
@@ -47,7 +47,7 @@ class _Seen(NamedTuple):
     epoch: Epoch | None
 
 
-class EtcdPlace:
+class EtcdBackend:
     """The endpoints and settings of an election in etcd. An invalid URL raises `ConfigError`."""
 
     def __init__(self, url: str, *, election: str, node_id: str, timers: Timers) -> None:
@@ -65,7 +65,7 @@ class EtcdPlace:
 class EtcdSession:
     """A `plasmacloud.election.candidate.Session` on etcd or ChainFire."""
 
-    def __init__(self, place: EtcdPlace, listener: Listener) -> None:
+    def __init__(self, place: EtcdBackend, listener: Listener) -> None:
         self._place = place
         self._listener = listener
         self._client = Client(place.endpoints, timeout=place.timers.demote_after)
@@ -169,7 +169,9 @@ class EtcdSession:
 
     def _report(self, seen: _Seen) -> None:
         if not self._gone:
-            self._listener.seen(Sighting(seen.lock.value.decode(errors="replace") if seen.lock else "", seen.epoch))
+            self._listener.seen(
+                ObservedLeader(seen.lock.value.decode(errors="replace") if seen.lock else "", seen.epoch)
+            )
 
     @asynccontextmanager
     async def _translated(self) -> AsyncIterator[None]:

@@ -105,7 +105,7 @@ class Participant(msgspec.Struct, frozen=True):
         return self.alive(within_s) and self.role not in (STANDS_BACK, "leader")
 
 
-class Run(msgspec.Struct, frozen=True):
+class ServerIncarnation(msgspec.Struct, frozen=True):
     """One process incarnation of a server. ``joined`` is the time of its first heartbeat, or 0 if unknown."""
 
     instance: str
@@ -113,7 +113,7 @@ class Run(msgspec.Struct, frozen=True):
     joined: int
 
 
-class Presence:
+class DuplicateDetector:
     """Detector for duplicate node IDs, based on who overwrites this server's row. It does no I/O.
 
     Whatever the row contained before the first heartbeat belongs to an earlier incarnation. After that, only a server
@@ -124,10 +124,10 @@ class Presence:
     def __init__(self) -> None:
         self.instance = secrets.token_hex(8)
         self.joined = 0
-        self.twin: Run | None = None
+        self.twin: ServerIncarnation | None = None
         self._overwritten = 0
 
-    def wrote(self, before: Run | None, *, joined: int) -> None:
+    def wrote(self, before: ServerIncarnation | None, *, joined: int) -> None:
         """Record a heartbeat, given the row's previous content and the time at which this incarnation joined."""
         first, self.joined = self.joined == 0, joined
         if not first and before is not None and before.instance not in ("", self.instance):

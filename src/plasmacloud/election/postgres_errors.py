@@ -86,7 +86,9 @@ def diagnose(error: BaseException, where: str) -> ElectionError:
             return pooler_in_the_way(str(error).partition("\n")[0])
         return meaning.kind(f"{where}: {error}", hint=meaning.hint)
     if isinstance(error, exceptions.TargetServerAttributeNotMatched):
-        return NotPrimary(f"{where}: the server is a standby and does not accept writes", hint=MEANINGS["25006"].hint)
+        return NotPrimary(
+            f"{where}: the server is a standby, not a primary, and does not accept writes", hint=MEANINGS["25006"].hint
+        )
     if isinstance(error, ConnectionRefusedError):
         return ElectionUnavailable(f"{where}: connection refused", hint="start the server, or check host and port")
     if isinstance(error, TimeoutError):

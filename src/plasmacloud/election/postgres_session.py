@@ -17,8 +17,8 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.election.candidate import Listener, Sighting
-from plasmacloud.election.epochs import FAIR_AFTER_S, channel, close_epoch, look, raise_epoch, warm_up
+from plasmacloud.election.candidate import Listener, ObservedLeader
+from plasmacloud.election.epochs import FAIR_AFTER_S, channel, close_epoch, raise_epoch, read_leader, warm_up
 from plasmacloud.election.errors import ElectionError, ElectionUnavailable
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.lock_key import lock_halves, lock_key
@@ -45,7 +45,7 @@ Checking ``pg_locks`` here means that those tables need no upgrade.
 _log = get_logger("election")
 
 
-class PostgresPlace:
+class PostgresBackend:
     """The URL and settings of an election in PostgreSQL, and whether its tables are known to exist."""
 
     def __init__(self, url: str, *, election: str, node_id: str, timers: Timers) -> None:
@@ -79,7 +79,7 @@ class PostgresPlace:
 class PostgresSession:
     """A `plasmacloud.election.candidate.Session` on PostgreSQL."""
 
-    def __init__(self, place: PostgresPlace, listener: Listener) -> None:
+    def __init__(self, place: PostgresBackend, listener: Listener) -> None:
         self._place = place
         self._listener = listener
         self._lock: Any = None  # the connection that holds the lock
@@ -90,7 +90,7 @@ class PostgresSession:
         self._state_turn = asyncio.Lock()
         self._opening: set[asyncio.Task[Any]] = set()
         self._observer: asyncio.Task[None] | None = None
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._gone = False
 
     # -- Session interface -----------------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ class PostgresSession:
                 connection.terminate()
         for task in self._opening:
             task.cancel()
-        self._news.set()
+        self._changed.set()
 
     # -- opening ---------------------------------------------------------------------------------------------------
 
@@ -193,7 +193,7 @@ class PostgresSession:
     async def _open_state(self) -> Any:
         connection, _ = await self._open_one(self._place.state_settings(), "state")
         with _closed_on_failure(connection):
-            await connection.add_listener(channel(self._place.election), lambda *_: self._news.set())
+            await connection.add_listener(channel(self._place.election), lambda *_: self._changed.set())
         return connection
 
     async def _open_one(self, settings: dict[str, str], what: str) -> tuple[Any, str]:
@@ -260,24 +260,24 @@ class PostgresSession:
         """Read the current leader on each notification and keepalive interval. Errors are reported by other methods."""
         timers = self._place.timers
         while not self._gone:
-            self._news.clear()
+            self._changed.clear()
             looking = asyncio.get_running_loop().create_task(self._look())
             done, _ = await asyncio.wait({looking}, timeout=timers.epoch_timeout + timers.demote_after)
             if not done:
                 self._state.terminate()
                 await asyncio.wait({looking})
-            waking = asyncio.get_running_loop().create_task(self._news.wait())
+            waking = asyncio.get_running_loop().create_task(self._changed.wait())
             await asyncio.wait({waking}, timeout=timers.keepalive)
             waking.cancel()
 
     async def _look(self) -> None:
         try:
-            holder, epoch = await self._on_state(lambda state: look(state, self._place.election))
+            holder, epoch = await self._on_state(lambda state: read_leader(state, self._place.election))
         except ElectionError as problem:
             _log.debug("could not read the current leader", problem=str(problem))
             return
         if not self._gone:
-            self._listener.seen(Sighting(holder, epoch))
+            self._listener.seen(ObservedLeader(holder, epoch))
 
 
 def _ms(seconds: float) -> str:

@@ -9,7 +9,7 @@ import hashlib
 
 _FAMILY = "election "
 _SESSIONS = ("lock", "state")
-_ROOM_CHARS = 23  # "election state " and two parts with a space between fit into 63 bytes
+_PART_CHARS = 23  # "election state " and two parts with a space between fit into 63 bytes
 _DIGEST_CHARS = 8
 
 
@@ -30,8 +30,8 @@ def is_candidate(name: str) -> bool:
 
 
 def _short(text: str) -> str:
-    if text.isascii() and len(text) <= _ROOM_CHARS:
+    if text.isascii() and len(text) <= _PART_CHARS:
         return text
     digest = hashlib.sha256(text.encode()).hexdigest()[:_DIGEST_CHARS]
-    kept = text.encode("ascii", "replace").decode()[: _ROOM_CHARS - _DIGEST_CHARS - 1]
+    kept = text.encode("ascii", "replace").decode()[: _PART_CHARS - _DIGEST_CHARS - 1]
     return f"{kept}~{digest}"

@@ -10,33 +10,33 @@ from server_rig import Rig, eventually, new_name, running_rig
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.election.leadership import Epoch
-from plasmacloud.election.participants import DDL, Presence, Run, ensure_participant_schema
-from plasmacloud.election.server.split_brain import Claim, Sight, judge
+from plasmacloud.election.participants import DDL, DuplicateDetector, ServerIncarnation, ensure_participant_schema
+from plasmacloud.election.server.split_brain import Claim, ElectionSnapshot, judge
 from plasmacloud.election.session_names import is_candidate, session_name, session_names
 
-OTHER = Run("other", "http://other", 5)
+OTHER = ServerIncarnation("other", "http://other", 5)
 
 
 def test_what_an_earlier_run_left_is_no_twin() -> None:
-    own = Presence()
+    own = DuplicateDetector()
     own.wrote(OTHER, joined=7)
     for _ in range(5):
-        own.wrote(Run(own.instance, "http://own", 7), joined=7)
+        own.wrote(ServerIncarnation(own.instance, "http://own", 7), joined=7)
     assert own.twin is None
     assert not own.must_leave
 
 
 def test_the_last_word_of_an_earlier_run_that_arrives_late_is_no_twin() -> None:
-    own = Presence()
+    own = DuplicateDetector()
     own.wrote(OTHER, joined=7)
     own.wrote(OTHER, joined=7)
-    own.wrote(Run(own.instance, "http://own", 7), joined=7)
+    own.wrote(ServerIncarnation(own.instance, "http://own", 7), joined=7)
     assert own.twin is None
 
 
 @pytest.mark.parametrize(("joined", "leaves"), [(7, True), (3, False)])
 def test_the_later_one_leaves(joined: int, leaves: bool) -> None:
-    own = Presence()
+    own = DuplicateDetector()
     own.wrote(None, joined=joined)
     own.wrote(OTHER, joined=joined)
     own.wrote(OTHER, joined=joined)
@@ -45,19 +45,19 @@ def test_the_later_one_leaves(joined: int, leaves: bool) -> None:
 
 
 def test_of_two_exactly_one_leaves_also_when_they_joined_together() -> None:
-    one, two = Presence(), Presence()
-    before: Run | None = None
+    one, two = DuplicateDetector(), DuplicateDetector()
+    before: ServerIncarnation | None = None
     for _ in range(3):
         for each, url in ((one, "http://one"), (two, "http://two")):
             each.wrote(before, joined=9)
-            before = Run(each.instance, url, 9)
+            before = ServerIncarnation(each.instance, url, 9)
     assert one.must_leave is not two.must_leave
 
 
 def test_a_row_of_a_program_that_knows_no_instances_is_no_twin() -> None:
-    own = Presence()
+    own = DuplicateDetector()
     for _ in range(4):
-        own.wrote(Run("", "http://old", 0), joined=7)
+        own.wrote(ServerIncarnation("", "http://old", 0), joined=7)
     assert own.twin is None
 
 
@@ -67,10 +67,10 @@ def test_the_judge_names_them() -> None:
         Claim("n1", "http://b", False, Epoch(1, 1), "i2"),
         Claim("n2", "http://c", False, Epoch(1, 1), "i3"),
     )
-    (finding,) = judge(Sight("jobs", claims, ()))
+    (finding,) = judge(ElectionSnapshot("jobs", claims, ()))
     assert (finding.kind, finding.about) == ("duplicate-id", "n1")
     assert finding.evidence == {"http://a": "instance i1", "http://b": "instance i2"}
-    assert judge(Sight("jobs", claims[1:], ())) == []
+    assert judge(ElectionSnapshot("jobs", claims[1:], ())) == []
 
 
 def test_names_of_sessions_fit_and_stay_apart() -> None:

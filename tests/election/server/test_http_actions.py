@@ -125,7 +125,7 @@ class Standing:
         self._alive = alive
         self._contends_at = contends_at
 
-    async def next_look(self) -> None:
+    async def next_probe(self) -> None:
         self.looks += 1
         assert self.looks <= 3
 

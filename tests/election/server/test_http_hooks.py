@@ -9,13 +9,13 @@ import pytest
 from contest import DEADLINE_S
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.election.server.hooks import Hook, HookEvent, HookFacts, Hooks, parse_hook
+from plasmacloud.election.server.hooks import Hook, HookEvent, HookPayload, Hooks, parse_hook
 
 Results = list[tuple[HookEvent, bool]]
 
 
-def facts(event: HookEvent = HookEvent.ELECTED, number: int = 7) -> HookFacts:
-    return HookFacts(event, "jobs", "n1", "n1", f"1.{number}", number, "2026-01-01T00:00:00+00:00")
+def facts(event: HookEvent = HookEvent.ELECTED, number: int = 7) -> HookPayload:
+    return HookPayload(event, "jobs", "n1", "n1", f"1.{number}", number, "2026-01-01T00:00:00+00:00")
 
 
 async def results(hooks: Hooks, seen: Results, count: int) -> Results:
@@ -27,7 +27,7 @@ async def results(hooks: Hooks, seen: Results, count: int) -> Results:
     return seen
 
 
-def play(texts: dict[HookEvent, str], fired: list[HookFacts], *, timeout_s: float = 10.0) -> Results:
+def play(texts: dict[HookEvent, str], fired: list[HookPayload], *, timeout_s: float = 10.0) -> Results:
     """Fire, and wait for as many results."""
 
     async def main() -> Results:

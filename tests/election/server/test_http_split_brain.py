@@ -12,7 +12,7 @@ from server_rig import Rig, eventually, new_name, running_rig
 
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.postgres_connect import split_hosts
-from plasmacloud.election.server.split_brain import Claim, HostView, Sight, judge, lasting
+from plasmacloud.election.server.split_brain import Claim, ElectionSnapshot, HostView, judge, persistent_findings
 from plasmacloud.election.server.split_brain_recovery import plan_promotion
 from plasmacloud.postgres.standby import copy_from, promote
 
@@ -37,7 +37,7 @@ def change(view: HostView, **changes: object) -> HostView:
 
 
 def kinds(*claims: Claim, hosts: tuple[HostView, ...] = (DB,)) -> list[str]:
-    return [finding.kind for finding in judge(Sight("jobs", claims, hosts))]
+    return [finding.kind for finding in judge(ElectionSnapshot("jobs", claims, hosts))]
 
 
 def test_where_all_agree_there_is_nothing() -> None:
@@ -80,27 +80,27 @@ def test_two_primaries_and_a_fork() -> None:
 
 
 def test_only_what_lasts_counts() -> None:
-    first = judge(Sight("jobs", (N1, Claim("n2", "http://n2", True, Epoch(1, 6))), (DB,)))
-    assert lasting(first, []) == []
-    assert lasting(first, first) == first
-    assert lasting([], first) == []
+    first = judge(ElectionSnapshot("jobs", (N1, Claim("n2", "http://n2", True, Epoch(1, 6))), (DB,)))
+    assert persistent_findings(first, []) == []
+    assert persistent_findings(first, first) == first
+    assert persistent_findings([], first) == []
 
 
 def test_who_stays() -> None:
-    plan = plan_promotion(Sight("jobs", (N1, Claim("n2", "", True, Epoch(1, 6))), (DB,)))
+    plan = plan_promotion(ElectionSnapshot("jobs", (N1, Claim("n2", "", True, Epoch(1, 6))), (DB,)))
     assert plan is not None
     assert plan.stays == "n1"
     for claim in (Claim("n2", "", True, Epoch(1, 7)), Claim("n2", "", True, Epoch(1, 9))):
-        plan = plan_promotion(Sight("jobs", (N1, claim), (DB,)))
+        plan = plan_promotion(ElectionSnapshot("jobs", (N1, claim), (DB,)))
         assert plan is not None
         assert plan.stays == ""
         assert plan.above == max(7, claim.epoch.number if claim.epoch else 0)
-    plan = plan_promotion(Sight("jobs", (N1,), (change(DB, locked_by=0),)))
+    plan = plan_promotion(ElectionSnapshot("jobs", (N1,), (change(DB, locked_by=0),)))
     assert plan is not None
     assert plan.stays == ""
-    assert plan_promotion(Sight("jobs", (N1,), (HostView(host="db1", timeline=1),))) is None
+    assert plan_promotion(ElectionSnapshot("jobs", (N1,), (HostView(host="db1", timeline=1),))) is None
     newer = change(DB, host="db2", timeline=2, epoch=Epoch(2, 8), holder_id="n2", locked_as="election lock jobs n2")
-    plan = plan_promotion(Sight("jobs", (N1, Claim("n2", "", True, Epoch(2, 8))), (DB, newer)))
+    plan = plan_promotion(ElectionSnapshot("jobs", (N1, Claim("n2", "", True, Epoch(2, 8))), (DB, newer)))
     assert plan is not None
     assert (plan.host.host, plan.stays) == ("db2", "n2")
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from plasmacloud.election.server.quorum import Health, Judge, Limits, Observation, Replica
+from plasmacloud.election.server.quorum import Health, Limits, Observation, QuorumEvaluator, Replica
 from plasmacloud.election.server.quorum_postgres import count_certain
 
 GOOD = Observation(0.0, readable=True, write_ms=1.0, read=True)
@@ -16,14 +16,14 @@ def good(sent_s: float, *replicas: Replica) -> Observation:
 
 
 def test_nothing_is_trusted_before_the_first_probe() -> None:
-    judge = Judge(Limits())
+    judge = QuorumEvaluator(Limits())
     assert judge.verdict.health is Health.LOST
     assert not judge.verdict.write_ready
     assert judge.tick(1e9) is None
 
 
 def test_one_committed_write_is_enough() -> None:
-    judge = Judge(Limits())
+    judge = QuorumEvaluator(Limits())
     change = judge.observe(good(0.0), 0.01)
     assert change is not None
     assert (change.before, change.after) == (Health.LOST, Health.HEALTHY)
@@ -33,7 +33,7 @@ def test_one_committed_write_is_enough() -> None:
 
 @pytest.mark.parametrize("why", ["connection refused", "the server is a standby and does not accept writes"])
 def test_a_refusal_is_lost_at_once(why: str) -> None:
-    judge = Judge(Limits())
+    judge = QuorumEvaluator(Limits())
     judge.observe(good(0.0), 0.01)
     change = judge.observe(Observation(0.5, refusal=why), 0.5)
     assert change is not None
@@ -43,7 +43,7 @@ def test_a_refusal_is_lost_at_once(why: str) -> None:
 
 
 def test_silence_is_degraded_first_and_lost_when_the_last_good_probe_is_too_old() -> None:
-    judge = Judge(Limits(lost_after_s=2.0))
+    judge = QuorumEvaluator(Limits(lost_after_s=2.0))
     judge.observe(good(0.0), 0.01)
     change = judge.observe(Observation(0.5, silence="no answer within 1 s"), 1.5)
     assert change is not None
@@ -56,7 +56,7 @@ def test_silence_is_degraded_first_and_lost_when_the_last_good_probe_is_too_old(
 
 
 def test_a_probe_that_hangs_for_ever_does_not_hold_up_the_verdict() -> None:
-    judge = Judge(Limits(lost_after_s=2.0))
+    judge = QuorumEvaluator(Limits(lost_after_s=2.0))
     judge.observe(good(10.0), 10.01)
     assert judge.expires_s() == 12.0
     assert judge.tick(11.99) is None
@@ -67,13 +67,13 @@ def test_a_probe_that_hangs_for_ever_does_not_hold_up_the_verdict() -> None:
 
 
 def test_an_answer_counts_from_when_it_was_asked_for() -> None:
-    judge = Judge(Limits(lost_after_s=2.0))
+    judge = QuorumEvaluator(Limits(lost_after_s=2.0))
     assert judge.observe(good(0.0), 3.0) is None
     assert judge.verdict.reasons == ("a write took 3.0 s",)
 
 
 def test_too_few_synchronous_replicas_are_a_lost_quorum() -> None:
-    judge = Judge(Limits(min_sync_replicas=1))
+    judge = QuorumEvaluator(Limits(min_sync_replicas=1))
     judge.observe(good(0.0, STREAMING), 0.01)
     assert judge.verdict.health is Health.HEALTHY
     assert judge.verdict.sync_replicas == 1
@@ -86,7 +86,7 @@ def test_too_few_synchronous_replicas_are_a_lost_quorum() -> None:
 
 
 def test_a_write_that_hangs_because_the_replica_is_gone_is_lost_at_once() -> None:
-    judge = Judge(Limits(min_sync_replicas=1))
+    judge = QuorumEvaluator(Limits(min_sync_replicas=1))
     judge.observe(good(0.0, STREAMING), 0.01)
     hung = Observation(0.5, silence="a write was not committed within 1 s", readable=True, read=True)
     change = judge.observe(hung, 1.5)
@@ -96,16 +96,16 @@ def test_a_write_that_hangs_because_the_replica_is_gone_is_lost_at_once() -> Non
 
 def test_hidden_replicas_cannot_be_counted() -> None:
     hidden = Observation(0.0, readable=True, write_ms=1.0, read=True, replicas_hidden=True, replicas=(STREAMING,))
-    judge = Judge(Limits(min_sync_replicas=1))
+    judge = QuorumEvaluator(Limits(min_sync_replicas=1))
     judge.observe(hidden, 0.01)
     assert "pg_monitor" in judge.verdict.reasons[0]
-    relaxed = Judge(Limits())
+    relaxed = QuorumEvaluator(Limits())
     relaxed.observe(hidden, 0.01)
     assert relaxed.verdict.health is Health.HEALTHY
 
 
 def test_lag_beyond_the_limit_is_degraded_and_critical() -> None:
-    judge = Judge(Limits(max_lag_bytes=1000))
+    judge = QuorumEvaluator(Limits(max_lag_bytes=1000))
     judge.observe(good(0.0, Replica("s1", "streaming", "async", 1000, 5.0)), 0.01)
     assert judge.verdict.health is Health.HEALTHY
     judge.observe(good(0.5, Replica("s1", "streaming", "async", 1001, 5.0)), 0.51)
@@ -116,7 +116,7 @@ def test_lag_beyond_the_limit_is_degraded_and_critical() -> None:
 
 
 def test_a_replica_that_does_not_stream_is_degraded() -> None:
-    judge = Judge(Limits())
+    judge = QuorumEvaluator(Limits())
     judge.observe(good(0.0, Replica("s1", "catchup", "async", 10, 5.0)), 0.01)
     assert judge.verdict.reasons == ("replica s1 is catchup",)
 
@@ -146,7 +146,7 @@ def test_healthy_means_a_recent_write_and_every_promise_kept(
     steps: list[tuple[float, float, str, tuple[Replica, ...]]], wanted: int, max_lag: int
 ) -> None:
     limits = Limits(min_sync_replicas=wanted, max_lag_bytes=max_lag, lost_after_s=2.0)
-    judge = Judge(limits)
+    judge = QuorumEvaluator(limits)
     now_s = 0.0
     last: Observation | None = None
     for pause_s, took_s, kind, replicas in steps:
@@ -205,7 +205,7 @@ def test_how_many_replicas_have_every_commit(
 
 
 def test_two_replicas_of_which_one_confirms_are_not_two() -> None:
-    judge = Judge(Limits(min_sync_replicas=2))
+    judge = QuorumEvaluator(Limits(min_sync_replicas=2))
     seen = Observation(0.0, readable=True, write_ms=1.0, read=True, replicas=(EITHER, EITHER), certain_replicas=1)
     judge.observe(seen, 0.01)
     assert judge.verdict.health is Health.DEGRADED

@@ -11,16 +11,16 @@ from contest import DEADLINE_S, new_server, url_of
 
 from plasmacloud.election.leadership import Leadership, Role
 from plasmacloud.election.server.quorum import Health, Limits
-from plasmacloud.election.server.quorum_postgres import PostgresWatch
-from plasmacloud.election.server.quorum_watch import WatchConfig
+from plasmacloud.election.server.quorum_postgres import PostgresMonitor
+from plasmacloud.election.server.quorum_watch import QuorumMonitorConfig
 from plasmacloud.postgres import PostgresServer, StopMode
 from plasmacloud.postgres.standby import copy_from, promote, require_synchronous, standby_name
 
 
 @asynccontextmanager
-async def watching(server: PostgresServer, node: str = "n1", **limits: int | float) -> AsyncIterator[PostgresWatch]:
+async def watching(server: PostgresServer, node: str = "n1", **limits: int | float) -> AsyncIterator[PostgresMonitor]:
     """A monitor that runs."""
-    config = WatchConfig(
+    config = QuorumMonitorConfig(
         backend=url_of(server),
         election="watched",
         node_id=node,
@@ -29,7 +29,7 @@ async def watching(server: PostgresServer, node: str = "n1", **limits: int | flo
         interval_s=0.05,
         timeout_s=0.5,
     )
-    watch = PostgresWatch(config, leadership=lambda: Leadership(node_id=node, role=Role.FOLLOWER))
+    watch = PostgresMonitor(config, leadership=lambda: Leadership(node_id=node, role=Role.FOLLOWER))
     task = asyncio.get_running_loop().create_task(watch.run())
     try:
         yield watch
@@ -38,7 +38,7 @@ async def watching(server: PostgresServer, node: str = "n1", **limits: int | flo
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def until(watch: PostgresWatch, health: Health) -> None:
+async def until(watch: PostgresMonitor, health: Health) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while watch.judge.verdict.health is not health:
         assert time.monotonic() < deadline, (health, watch.judge.verdict)

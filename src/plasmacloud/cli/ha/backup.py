@@ -128,7 +128,7 @@ def restore(
         raise click.UsageError("a restore needs --operator and --reason for the audit log")
 
     async def look(connection: Any) -> "list[store.ElectionPlan]":
-        current, held = await store.look_before(connection, content)
+        current, held = await store.read_current_state(connection, content)
         return store.plan_restore(content, current, held, margin=epoch_margin)
 
     async def work(connection: Any) -> "list[store.ElectionPlan]":

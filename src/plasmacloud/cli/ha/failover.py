@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-ORDER_S = 15.0
+ACTION_TIMEOUT_S = 15.0
 """Timeout of an operator action. A failover request includes the wait for the new leader."""
-LOOK_S = 10.0
+DETECT_TIMEOUT_S = 10.0
 
 
 def _named(operator: str | None) -> str:
@@ -86,11 +86,11 @@ async def _to_leader(client: HaClient, path: str, body: dict[str, Any]) -> Any:
         raise next(said for _, said in answers if isinstance(said, PlasmaError))
     headers = {"idempotency-key": secrets.token_hex(16)}
     try:
-        return await client.call((leaders or alive)[0], "POST", path, body, headers=headers, timeout_s=ORDER_S)
+        return await client.call((leaders or alive)[0], "POST", path, body, headers=headers, timeout_s=ACTION_TIMEOUT_S)
     except Refused as refusal:
         again = await _find(client, refusal.document.get("leader")) if refusal.kind == "not-leader" else None
         if again is not None:
-            return await client.call(again, "POST", path, body, headers=headers, timeout_s=ORDER_S)
+            return await client.call(again, "POST", path, body, headers=headers, timeout_s=ACTION_TIMEOUT_S)
         named = refusal.document.get("leader_url")
         if named and not refusal.hint:
             refusal.hint = f"add the leader's server: --server {named}"
@@ -119,7 +119,7 @@ def detect(settings: HaSettings) -> None:
 
     Exit codes: 0 no split brain; 1 split brain detected; 5 no server answers.
     """
-    said = settings.run(lambda client: client.ask_any("/v1/ha/split-brain", timeout_s=LOOK_S))
+    said = settings.run(lambda client: client.ask_any("/v1/ha/split-brain", timeout_s=DETECT_TIMEOUT_S))
     if settings.output != "table":
         emit(said, settings.output)
     else:
@@ -199,7 +199,7 @@ async def _to_any(client: HaClient, body: dict[str, Any]) -> Any:
     for url in client.urls:
         try:
             path = "/v1/ha/split-brain/recover"
-            return await client.call(url, "POST", path, body, headers=headers, timeout_s=ORDER_S)
+            return await client.call(url, "POST", path, body, headers=headers, timeout_s=ACTION_TIMEOUT_S)
         except PlasmaError as error:
             problem = error
             if error.exit_code is not ExitCode.UNAVAILABLE:

@@ -137,7 +137,7 @@ async def dump(connection: Any) -> Backup:
     )
 
 
-async def look_before(connection: Any, backup: Backup) -> tuple[dict[str, int], set[str]]:
+async def read_current_state(connection: Any, backup: Backup) -> tuple[dict[str, int], set[str]]:
     """Return the target database's newest epochs and the elections whose lock is held."""
     current: dict[str, int] = {}
     if await connection.fetchval("SELECT to_regclass('leadership_state') IS NOT NULL"):
@@ -166,7 +166,7 @@ async def restore(
     await ensure_participant_schema(connection)
     async with connection.transaction(isolation="read_committed"):
         await connection.execute("LOCK TABLE leadership_state IN EXCLUSIVE MODE")
-        plans = plan_restore(backup, *await look_before(connection, backup), margin=margin)
+        plans = plan_restore(backup, *await read_current_state(connection, backup), margin=margin)
         refuse(plans, force=force)
         for plan in plans:
             await _restore_one(connection, backup, plan, operator)

@@ -36,7 +36,7 @@ class HookEvent(StrEnum):
     DEPOSED = "deposed"
 
 
-class HookFacts(msgspec.Struct, frozen=True):
+class HookPayload(msgspec.Struct, frozen=True):
     """The payload of a hook. ``epoch`` is the epoch won or lost; ``at`` is an informational UTC timestamp."""
 
     event: HookEvent
@@ -88,10 +88,10 @@ class Hooks:
         self._hooks = hooks
         self._timeout_s = timeout_s
         self._on_result = on_result
-        self._waiting: deque[tuple[Hook, HookFacts]] = deque()
+        self._waiting: deque[tuple[Hook, HookPayload]] = deque()
         self._worker: asyncio.Task[None] | None = None
 
-    def fire(self, facts: HookFacts) -> None:
+    def fire(self, facts: HookPayload) -> None:
         """Queue the event's hook and return immediately. Must be called on the event loop."""
         hook = self._hooks.get(facts.event)
         if hook is None:
@@ -125,7 +125,7 @@ class Hooks:
             if failure:
                 log.warning("hook failed", hook=str(hook), hook_event=facts.event, epoch=facts.epoch, why=failure)
 
-    async def _call(self, hook: Hook, facts: HookFacts) -> str:
+    async def _call(self, hook: Hook, facts: HookPayload) -> str:
         assert hook.url is not None
         try:
             answer = await fetch("POST", hook.url, body=msgspec.json.encode(facts), timeout_s=self._timeout_s)
@@ -136,7 +136,7 @@ class Hooks:
         log.info("hook called", hook=str(hook), hook_event=facts.event, epoch=facts.epoch, status=answer.status)
         return ""
 
-    async def _run(self, hook: Hook, facts: HookFacts) -> str:
+    async def _run(self, hook: Hook, facts: HookPayload) -> str:
         failure, said = await run_command(hook.argv, facts.environment(), timeout_s=self._timeout_s)
         if not failure:
             log.info("hook ran", hook=str(hook), hook_event=facts.event, epoch=facts.epoch, output=said)

@@ -53,7 +53,7 @@ from plasmacloud.election.server.manual_failover import fail_over, not_leader
 from plasmacloud.election.server.probe import WriteNotExecuted, WriteOutcomeUnknown
 from plasmacloud.election.server.service import ElectionService
 from plasmacloud.election.server.split_brain_recovery import recover
-from plasmacloud.election.server.split_brain_search import answer_findings, look_around
+from plasmacloud.election.server.split_brain_search import answer_findings, detect_split_brain
 
 MAX_KEY_CHARS = 256
 
@@ -120,8 +120,8 @@ class Actions(Controller):
     )
     async def split_brain(self, service: ElectionService) -> SplitBrainAnswer:
         """Query all known servers and database hosts for disagreement about the leader. Takes a second or two."""
-        sight, findings = await look_around(service)
-        return answer_findings(sight, findings, service)
+        snapshot, findings = await detect_split_brain(service)
+        return answer_findings(snapshot, findings, service)
 
     @post(
         "/split-brain/recover",

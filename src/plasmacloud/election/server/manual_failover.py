@@ -95,7 +95,7 @@ async def _until_somebody_waits(service: ElectionService) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(STAND_BACK_S + 4 * service.config.monitor_interval_s):
             while service.others_alive() and not service.others_waiting():
-                await service.watch.next_look()
+                await service.watch.next_probe()
 
 
 def not_leader(service: ElectionService) -> Problem:

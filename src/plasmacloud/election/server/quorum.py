@@ -1,6 +1,6 @@
 """Quorum health: a pure evaluation of probe results that says whether the database can safely accept writes.
 
-`Judge` receives each probe result and the current time, and reports one of three states:
+`QuorumEvaluator` receives each probe result and the current time, and reports one of three states:
 
 - **healthy**: a real write was just committed, and all replica requirements are met.
 - **degraded**: writes are committed, but a replica lags or is not streaming, or a probe timed out.
@@ -108,7 +108,7 @@ class Change(msgspec.Struct, frozen=True):
 _NEVER_SEEN = Verdict(Health.LOST, write_ready=False, read_ready=False, reasons=("not probed yet",))
 
 
-class Judge:
+class QuorumEvaluator:
     """The quorum health evaluator. Pass it every probe result with `observe`, and the time with `tick`."""
 
     def __init__(self, limits: Limits) -> None:
@@ -160,9 +160,7 @@ class Judge:
         return msgspec.structs.replace(last, health=Health.DEGRADED, reasons=(why, *last.reasons))
 
     def _missing_replicas(self, seen: Observation) -> Verdict | None:
-        """Return a ``lost`` verdict if there are too few synchronous replicas, as commits could vanish with the
-        primary.
-        """
+        """Return a ``lost`` verdict if there are too few synchronous replicas to make commits survive the primary."""
         wanted, sync = self.limits.min_sync_replicas, _count_sync(seen)
         if wanted and seen.replicas_hidden:
             return _lost(

@@ -14,9 +14,9 @@ import msgspec
 
 from plasmacloud.client import Client, ClientError
 from plasmacloud.election.etcd_keys import PREFIX
-from plasmacloud.election.participants import STOPPED, Participant, Run
+from plasmacloud.election.participants import STOPPED, Participant, ServerIncarnation
 from plasmacloud.election.server.quorum import Observation
-from plasmacloud.election.server.quorum_watch import QuorumWatch, WatchConfig
+from plasmacloud.election.server.quorum_watch import QuorumMonitor, QuorumMonitorConfig
 
 
 class _Row(msgspec.Struct, frozen=True):
@@ -33,10 +33,10 @@ def contenders_prefix(election: str) -> str:
     return f"{PREFIX}/{election}/contenders/"
 
 
-class EtcdWatch(QuorumWatch):
-    """A `QuorumWatch` for etcd or ChainFire."""
+class EtcdMonitor(QuorumMonitor):
+    """A `QuorumMonitor` for etcd or ChainFire."""
 
-    def __init__(self, config: WatchConfig, **listeners: Any) -> None:
+    def __init__(self, config: QuorumMonitorConfig, **listeners: Any) -> None:
         super().__init__(config, **listeners)
         self._client: Client | None = None
         self._changed: dict[str, tuple[int, float]] = {}  # node ID -> revision of its key, and when it was first seen
@@ -55,7 +55,7 @@ class EtcdWatch(QuorumWatch):
             return Observation(sent_s, silence=f"no answer within {self.config.timeout_s:g} s")
         return Observation(sent_s, readable=True, write_ms=write_ms, read=True)
 
-    async def note_down(self) -> None:
+    async def sync_records(self) -> None:
         """Read the other participants. Transitions are only logged, because this backend does not store them."""
         self._unwritten.clear()
         try:
@@ -99,5 +99,5 @@ class EtcdWatch(QuorumWatch):
         if written.prev_kv is not None:
             with contextlib.suppress(msgspec.DecodeError):
                 found = msgspec.json.decode(written.prev_kv.value, type=_Row)
-                before = Run(found.instance, found.url, found.joined)
+                before = ServerIncarnation(found.instance, found.url, found.joined)
         own.wrote(before, joined=own.joined or written.header.revision)

@@ -19,7 +19,7 @@ from plasmacloud.election.errors import ElectionError, NoAnswer, NotPrimary, Rea
 from plasmacloud.election.participants import (
     BEAT_SQL,
     STOPPED,
-    Run,
+    ServerIncarnation,
     ensure_participant_schema,
     list_contenders,
     read_pause,
@@ -27,7 +27,7 @@ from plasmacloud.election.participants import (
 from plasmacloud.election.postgres_connect import connect
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.election.server.quorum import Observation, Replica
-from plasmacloud.election.server.quorum_watch import QuorumWatch, WatchConfig
+from plasmacloud.election.server.quorum_watch import QuorumMonitor, QuorumMonitorConfig
 
 _READ_SQL = """
 SELECT pg_is_in_recovery() AS in_recovery,
@@ -64,10 +64,10 @@ _SESSION_ENDED = ("57P01", "57P02", "57P05", "08000", "08003", "08006")
 log = get_logger("election")
 
 
-class PostgresWatch(QuorumWatch):
-    """A `QuorumWatch` for PostgreSQL."""
+class PostgresMonitor(QuorumMonitor):
+    """A `QuorumMonitor` for PostgreSQL."""
 
-    def __init__(self, config: WatchConfig, **listeners: Any) -> None:
+    def __init__(self, config: QuorumMonitorConfig, **listeners: Any) -> None:
         super().__init__(config, **listeners)
         self._connection: Any = None
         self._backend: tuple[int, datetime] | None = None  # PID and start time of the session's server process
@@ -211,10 +211,10 @@ class PostgresWatch(QuorumWatch):
         row = await self._connection.fetchrow(
             BEAT_SQL, config.election, config.node_id, config.advertise, role, shown, own.instance, own.joined
         )
-        before = Run(row["instance"], row["url"], row["joined"]) if row["instance"] is not None else None
+        before = ServerIncarnation(row["instance"], row["url"], row["joined"]) if row["instance"] is not None else None
         own.wrote(before, joined=row["own"])
 
-    async def note_down(self) -> None:
+    async def sync_records(self) -> None:
         """Read the participants and the hold, and write the pending transitions."""
         if self._connection is None:
             return

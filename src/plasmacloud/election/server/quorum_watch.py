@@ -15,8 +15,8 @@ import msgspec
 from plasmacloud.base.logging import get_logger
 from plasmacloud.election.errors import DuplicateNode
 from plasmacloud.election.leadership import Leadership, Role
-from plasmacloud.election.participants import STANDS_BACK, ElectionPause, Participant, Presence
-from plasmacloud.election.server.quorum import Change, Health, Judge, Limits, Observation
+from plasmacloud.election.participants import STANDS_BACK, DuplicateDetector, ElectionPause, Participant
+from plasmacloud.election.server.quorum import Change, Health, Limits, Observation, QuorumEvaluator
 
 _KEPT = 256
 _SHOWN = 20
@@ -33,7 +33,7 @@ class QuorumTransition(msgspec.Struct, frozen=True):
     reason: str
 
 
-class WatchConfig(msgspec.Struct, frozen=True):
+class QuorumMonitorConfig(msgspec.Struct, frozen=True):
     """The settings of a quorum monitor. ``advertise`` is the URL at which others reach this server."""
 
     backend: str
@@ -46,7 +46,7 @@ class WatchConfig(msgspec.Struct, frozen=True):
     connect_timeout_s: float = 2.0
 
 
-class QuorumWatch:
+class QuorumMonitor:
     """Base class of the quorum monitors, which probe a backend until cancelled.
 
     ``leadership`` supplies the content of this server's heartbeat. ``on_probe`` and ``on_change`` are for metrics.
@@ -54,20 +54,20 @@ class QuorumWatch:
 
     def __init__(
         self,
-        config: WatchConfig,
+        config: QuorumMonitorConfig,
         *,
         leadership: Callable[[], Leadership],
         on_probe: Callable[[Observation, float], None] = lambda seen, took_s: None,
         on_change: Callable[[Change], None] = lambda change: None,
     ) -> None:
         self.config = config
-        self.judge = Judge(config.limits)
+        self.judge = QuorumEvaluator(config.limits)
         self.transitions: deque[QuorumTransition] = deque(maxlen=_SHOWN)
         self.participants: tuple[Participant, ...] = ()
         self.pause: ElectionPause | None = None
         self.checked_at: datetime | None = None
         self.timeline = 0
-        self.presence = Presence()
+        self.presence = DuplicateDetector()
         self.stands_back_until_s = 0.0
         self._warned_of = ""
         self._looked = asyncio.Event()
@@ -116,11 +116,11 @@ class QuorumWatch:
         self._announce(self.judge.observe(seen, now_s))
         self._warn_of_twin()
         if self.judge.verdict.write_ready:
-            await self.note_down()
+            await self.sync_records()
         self._looked.set()
         self._looked = asyncio.Event()
 
-    async def next_look(self) -> None:
+    async def next_probe(self) -> None:
         """Wait for the end of the next probe."""
         await self._looked.wait()
 
@@ -128,7 +128,7 @@ class QuorumWatch:
         """Read the backend's state and make one write. Must not raise, and must end within its deadlines."""
         raise NotImplementedError
 
-    async def note_down(self) -> None:
+    async def sync_records(self) -> None:
         """Read the other participants and store pending transitions. Called only while the backend accepts writes."""
 
     async def deregister(self) -> None:

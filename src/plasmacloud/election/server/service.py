@@ -15,14 +15,14 @@ from plasmacloud.election.participants import Participant
 from plasmacloud.election.server.audit import Audit
 from plasmacloud.election.server.config import ServerConfig
 from plasmacloud.election.server.database import Database
-from plasmacloud.election.server.hooks import HookEvent, HookFacts, Hooks
+from plasmacloud.election.server.hooks import HookEvent, HookPayload, Hooks
 from plasmacloud.election.server.http_metrics import Metrics
 from plasmacloud.election.server.probe import PostgresProbe, Probe
 from plasmacloud.election.server.probe_etcd import EtcdProbe
 from plasmacloud.election.server.quorum import Change, Observation
-from plasmacloud.election.server.quorum_etcd import EtcdWatch
-from plasmacloud.election.server.quorum_postgres import PostgresWatch
-from plasmacloud.election.server.quorum_watch import QuorumWatch, WatchConfig
+from plasmacloud.election.server.quorum_etcd import EtcdMonitor
+from plasmacloud.election.server.quorum_postgres import PostgresMonitor
+from plasmacloud.election.server.quorum_watch import QuorumMonitor, QuorumMonitorConfig
 
 RESIGN_S = 3.0
 _WARM_S = 1.0
@@ -48,9 +48,9 @@ class ElectionService:
             on_change=self._on_leadership,
             on_keepalive=self.metrics.keepalive_s.observe,
         )
-        watch = PostgresWatch if config.on_postgres else EtcdWatch
-        self.watch: QuorumWatch = watch(
-            WatchConfig(
+        watch = PostgresMonitor if config.on_postgres else EtcdMonitor
+        self.watch: QuorumMonitor = watch(
+            QuorumMonitorConfig(
                 backend=config.backend,
                 election=config.election,
                 node_id=config.node_id,
@@ -151,8 +151,8 @@ class ElectionService:
             self.metrics.changes.labels("won").inc()
             self.hooks.fire(self._hook_facts(HookEvent.ELECTED, now, now))
 
-    def _hook_facts(self, event: HookEvent, term: Leadership, now: Leadership) -> HookFacts:
-        return HookFacts(
+    def _hook_facts(self, event: HookEvent, term: Leadership, now: Leadership) -> HookPayload:
+        return HookPayload(
             event=event,
             election=self.config.election,
             node=self.config.node_id,

@@ -46,7 +46,7 @@ class HostView(msgspec.Struct, frozen=True, kw_only=True):
     locked_as: str = ""
 
 
-class Sight(msgspec.Struct, frozen=True):
+class ElectionSnapshot(msgspec.Struct, frozen=True):
     """A snapshot of all servers and database hosts. ``unseen`` lists what could not be checked, with the reasons."""
 
     election: str
@@ -69,29 +69,29 @@ class Finding(msgspec.Struct, frozen=True):
     evidence: Evidence
 
 
-def judge(sight: Sight) -> list[Finding]:
+def judge(snapshot: ElectionSnapshot) -> list[Finding]:
     """Return all inconsistencies in a snapshot. An empty list means that there is at most one leader."""
     return [
-        *_duplicate_ids(sight),
-        *_two_leaders(sight),
-        *_epochs_disagree(sight),
-        *(finding for host in sight.primaries for finding in _lock_and_row(sight, host)),
-        *_two_primaries(sight),
-        *_fork(sight),
+        *_duplicate_ids(snapshot),
+        *_two_leaders(snapshot),
+        *_epochs_disagree(snapshot),
+        *(finding for host in snapshot.primaries for finding in _lock_and_row(snapshot, host)),
+        *_two_primaries(snapshot),
+        *_fork(snapshot),
     ]
 
 
-def lasting(first: list[Finding], second: list[Finding]) -> list[Finding]:
+def persistent_findings(first: list[Finding], second: list[Finding]) -> list[Finding]:
     """Return the findings of the second snapshot that were also in the first."""
     before = {(finding.kind, finding.about) for finding in first}
     return [finding for finding in second if (finding.kind, finding.about) in before]
 
 
-def _duplicate_ids(sight: Sight) -> list[Finding]:
+def _duplicate_ids(snapshot: ElectionSnapshot) -> list[Finding]:
     """Find servers that share a node ID. They still exclude each other, but cannot be told apart."""
     found = []
-    for node_id in sorted({claim.node_id for claim in sight.claims}):
-        runs = {claim.instance: claim.url for claim in sight.claims if claim.node_id == node_id and claim.instance}
+    for node_id in sorted({claim.node_id for claim in snapshot.claims}):
+        runs = {claim.instance: claim.url for claim in snapshot.claims if claim.node_id == node_id and claim.instance}
         if len(runs) > 1:
             text = f"{len(runs)} servers use the node ID {node_id}: give each a unique --id"
             evidence: Evidence = {url: f"instance {instance}" for instance, url in runs.items()}
@@ -99,8 +99,8 @@ def _duplicate_ids(sight: Sight) -> list[Finding]:
     return found
 
 
-def _two_leaders(sight: Sight) -> list[Finding]:
-    leaders = sorted((claim for claim in sight.claims if claim.leads), key=lambda claim: claim.node_id)
+def _two_leaders(snapshot: ElectionSnapshot) -> list[Finding]:
+    leaders = sorted((claim for claim in snapshot.claims if claim.leads), key=lambda claim: claim.node_id)
     if len(leaders) < 2:
         return []
     names = ", ".join(claim.node_id for claim in leaders)
@@ -108,15 +108,15 @@ def _two_leaders(sight: Sight) -> list[Finding]:
     return [Finding("two-leaders", names, f"{names} each claim to be the leader", evidence)]
 
 
-def _epochs_disagree(sight: Sight) -> list[Finding]:
+def _epochs_disagree(snapshot: ElectionSnapshot) -> list[Finding]:
     found = []
-    for claim in sight.claims:
-        for host in sight.primaries[:1] if claim.leads else []:
+    for claim in snapshot.claims:
+        for host in snapshot.primaries[:1] if claim.leads else []:
             if host.epoch is not None and claim.epoch != host.epoch:
                 evidence: Evidence = {claim.node_id: str(claim.epoch), host.host: str(host.epoch)}
                 text = f"{claim.node_id} leads with epoch {claim.epoch}, but the database is at {host.epoch}"
                 found.append(Finding("epoch-disagreement", f"{claim.node_id}/{host.host}", text, evidence))
-    for host in sight.primaries:
+    for host in snapshot.primaries:
         if host.epoch is not None and host.newest_row != host.epoch.number:
             evidence = {"leadership_state": host.epoch.number, "leader_epochs": host.newest_row}
             text = f"on {host.host} the newest row of leader_epochs is not the epoch in leadership_state"
@@ -124,7 +124,7 @@ def _epochs_disagree(sight: Sight) -> list[Finding]:
     return found
 
 
-def _lock_and_row(sight: Sight, host: HostView) -> list[Finding]:
+def _lock_and_row(snapshot: ElectionSnapshot, host: HostView) -> list[Finding]:
     """Check that the holder in the election's row also holds the lock. A holder that has just died is no finding."""
     evidence: Evidence = {
         "host": host.host,
@@ -138,7 +138,7 @@ def _lock_and_row(sight: Sight, host: HostView) -> list[Finding]:
         return [Finding("lock-held-by-stranger", host.host, text, evidence)]
     if not host.holder_id or (host.locked_by and host.locked_by == host.lock_pid):
         return []
-    still_claims = any(claim.leads and claim.node_id == host.holder_id for claim in sight.claims)
+    still_claims = any(claim.leads and claim.node_id == host.holder_id for claim in snapshot.claims)
     if host.locked_by or still_claims:
         holds = f"{host.locked_as} does" if host.locked_by else "no session does"
         text = f"on {host.host} leadership_state names {host.holder_id}, which does not hold the lock: {holds}"
@@ -146,8 +146,8 @@ def _lock_and_row(sight: Sight, host: HostView) -> list[Finding]:
     return []
 
 
-def _two_primaries(sight: Sight) -> list[Finding]:
-    primaries = sight.primaries
+def _two_primaries(snapshot: ElectionSnapshot) -> list[Finding]:
+    primaries = snapshot.primaries
     if len(primaries) < 2:
         return []
     names = ", ".join(host.host for host in primaries)
@@ -157,11 +157,11 @@ def _two_primaries(sight: Sight) -> list[Finding]:
     return [Finding("two-primaries", names, f"{names} accept writes independently of each other", evidence)]
 
 
-def _fork(sight: Sight) -> list[Finding]:
+def _fork(snapshot: ElectionSnapshot) -> list[Finding]:
     """Find primaries that are not on their cluster's latest timeline, which means that another host was promoted."""
     found = []
-    for host in sight.primaries:
-        for other in sight.hosts:
+    for host in snapshot.primaries:
+        for other in snapshot.hosts:
             if other.system_id == host.system_id and other.timeline > host.timeline and not other.problem:
                 evidence: Evidence = {host.host: host.timeline, other.host: other.timeline, "system": host.system_id}
                 text = f"{host.host} is writable on timeline {host.timeline}, but {other.host} is on {other.timeline}"

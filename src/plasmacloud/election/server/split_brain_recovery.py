@@ -27,8 +27,8 @@ from plasmacloud.election.schema import ensure_schema
 from plasmacloud.election.server.http_models import RecoverAnswer, Strategy
 from plasmacloud.election.server.http_problems import BACKEND, ELECTIONS_HELD, NOTHING_TO_RECOVER
 from plasmacloud.election.server.service import ElectionService
-from plasmacloud.election.server.split_brain import Finding, HostView, Sight
-from plasmacloud.election.server.split_brain_search import look_around, to_answer
+from plasmacloud.election.server.split_brain import ElectionSnapshot, Finding, HostView
+from plasmacloud.election.server.split_brain_search import detect_split_brain, to_answer
 from plasmacloud.election.session_names import session_names
 
 ACT_S = 5.0
@@ -53,13 +53,13 @@ class PromotionPlan(msgspec.Struct, frozen=True):
     why: str
 
 
-def plan_promotion(sight: Sight) -> PromotionPlan | None:
+def plan_promotion(snapshot: ElectionSnapshot) -> PromotionPlan | None:
     """Decide which node remains leader. Return None if no database is writable."""
-    if not sight.primaries:
+    if not snapshot.primaries:
         return None
-    host = sight.primaries[0]
+    host = snapshot.primaries[0]
     number = host.epoch.number if host.epoch is not None else 0
-    claimed = [claim for claim in sight.claims if claim.leads and claim.node_id != host.holder_id and claim.epoch]
+    claimed = [claim for claim in snapshot.claims if claim.leads and claim.node_id != host.holder_id and claim.epoch]
     highest = max((c.epoch.number for c in claimed if c.epoch), default=0)
     if not host.holder_id or not host.locked_by or host.locked_by != host.lock_pid:
         return PromotionPlan(host, "", max(number, highest), "no node holds both the newest epoch and the lock")
@@ -74,21 +74,23 @@ async def recover(
     """Apply a recovery strategy. A refusal or failure raises `Problem`."""
     if strategy is Strategy.RELEASE:
         return await _release(service, operator)
-    sight, findings = await look_around(service)
+    snapshot, findings = await detect_split_brain(service)
     if not findings and not force:
         raise Problem(NOTHING_TO_RECOVER, "no split brain was detected", hint="use force to recover anyway")
-    if not sight.primaries:
-        raise Problem(BACKEND, "no database of this election accepts writes", hint="; ".join(sight.unseen) or None)
+    if not snapshot.primaries:
+        raise Problem(BACKEND, "no database of this election accepts writes", hint="; ".join(snapshot.unseen) or None)
     if service.watch.pause is not None and strategy is Strategy.PROMOTE_LEADER:
         raise Problem(ELECTIONS_HELD, f"elections are held off by {service.watch.pause.operator}: release them first")
     log.warning("split brain recovery", strategy=strategy.value, operator=operator, findings=len(findings))
     if strategy is Strategy.MANUAL_RECONCILE:
-        return await _pause_all(service, sight, findings, ElectionPause(operator, reason, ""))
-    return await _promote(service, sight, findings, operator)
+        return await _pause_all(service, snapshot, findings, ElectionPause(operator, reason, ""))
+    return await _promote(service, snapshot, findings, operator)
 
 
-async def _promote(service: ElectionService, sight: Sight, findings: list[Finding], operator: str) -> RecoverAnswer:
-    plan = plan_promotion(sight)
+async def _promote(
+    service: ElectionService, snapshot: ElectionSnapshot, findings: list[Finding], operator: str
+) -> RecoverAnswer:
+    plan = plan_promotion(snapshot)
     assert plan is not None, "recovery requires a writable database"
     election, actions = (
         service.config.election,
@@ -105,7 +107,7 @@ async def _promote(service: ElectionService, sight: Sight, findings: list[Findin
             actions.extend(await _end_sessions(connection, election, plan.host.host, spared, own))
 
     await _on_host(service, plan.host.host, settle)
-    for other in sight.primaries[1:]:
+    for other in snapshot.primaries[1:]:
         actions += await _fence_host(service, other, operator)
     leader, epoch = (plan.stays, plan.host.epoch) if plan.stays else await _wait_for_leader(service)
     return RecoverAnswer(
@@ -129,11 +131,11 @@ async def _fence_host(service: ElectionService, other: HostView, operator: str) 
 
 
 async def _pause_all(
-    service: ElectionService, sight: Sight, findings: list[Finding], pause: ElectionPause
+    service: ElectionService, snapshot: ElectionSnapshot, findings: list[Finding], pause: ElectionPause
 ) -> RecoverAnswer:
     election, actions, newest = service.config.election, [], ""
 
-    for host in sight.primaries:
+    for host in snapshot.primaries:
 
         async def fence(connection: Any, name: str = host.host) -> None:
             nonlocal newest

@@ -13,7 +13,14 @@ from plasmacloud.election.postgres_connect import connect, split_hosts
 from plasmacloud.election.postgres_errors import diagnose
 from plasmacloud.election.server.http_models import FindingAnswer, SplitBrainAnswer
 from plasmacloud.election.server.service import ElectionService
-from plasmacloud.election.server.split_brain import Claim, Finding, HostView, Sight, judge, lasting
+from plasmacloud.election.server.split_brain import (
+    Claim,
+    ElectionSnapshot,
+    Finding,
+    HostView,
+    judge,
+    persistent_findings,
+)
 
 AGAIN_S = 0.3
 ASK_S = 1.5
@@ -34,22 +41,22 @@ FROM leadership_state WHERE election = $1
 """
 
 
-async def look_around(service: ElectionService) -> tuple[Sight, list[Finding]]:
+async def detect_split_brain(service: ElectionService) -> tuple[ElectionSnapshot, list[Finding]]:
     """Return a snapshot and its persistent findings. Raises `Problem` unless the backend is PostgreSQL."""
-    sight = await look(service)
-    first = judge(sight)
+    snapshot = await take_snapshot(service)
+    first = judge(snapshot)
     if not first:
-        return sight, []
+        return snapshot, []
     await asyncio.sleep(AGAIN_S)
-    sight = await look(service)
-    return sight, lasting(first, judge(sight))
+    snapshot = await take_snapshot(service)
+    return snapshot, persistent_findings(first, judge(snapshot))
 
 
-def answer_findings(sight: Sight, findings: list[Finding], service: ElectionService) -> SplitBrainAnswer:
+def answer_findings(snapshot: ElectionSnapshot, findings: list[Finding], service: ElectionService) -> SplitBrainAnswer:
     """Build the API response for a split-brain check."""
     pause = service.watch.pause
     held = f"by {pause.operator}: {pause.reason}" if pause else None
-    return SplitBrainAnswer(bool(findings), [to_answer(each) for each in findings], list(sight.unseen), held)
+    return SplitBrainAnswer(bool(findings), [to_answer(each) for each in findings], list(snapshot.unseen), held)
 
 
 def to_answer(finding: Finding) -> FindingAnswer:
@@ -57,7 +64,7 @@ def to_answer(finding: Finding) -> FindingAnswer:
     return FindingAnswer(finding.kind, finding.summary, finding.evidence)
 
 
-async def look(service: ElectionService) -> Sight:
+async def take_snapshot(service: ElectionService) -> ElectionSnapshot:
     """Take one snapshot of all servers and hosts. The queries run concurrently, each with a deadline."""
     config = service.config
     if not config.on_postgres:
@@ -79,7 +86,7 @@ async def look(service: ElectionService) -> Sight:
     others = (claim for claim in asked if isinstance(claim, Claim) and claim.instance != mine)
     claims += [claim for claim in others if claim.instance or claim.node_id != config.node_id]
     unseen = [text for text in asked if isinstance(text, str)] + [f"{h.host}: {h.problem}" for h in hosts if h.problem]
-    return Sight(config.election, tuple(claims), tuple(hosts), tuple(unseen))
+    return ElectionSnapshot(config.election, tuple(claims), tuple(hosts), tuple(unseen))
 
 
 async def _ask(url: str, service: ElectionService) -> Claim | str:
