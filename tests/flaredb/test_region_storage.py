@@ -11,12 +11,12 @@ from flare_cluster import PROTO, wire
 from google.protobuf.message import DecodeError
 from promql_script import empty_region, write
 
-from plasmacloud.flaredb.errors import BadData, TooMuch
+from plasmacloud.flaredb.errors import BadData, TooManySamples
 from plasmacloud.flaredb.formats import remote_write
 from plasmacloud.flaredb.formats.line_protocol import read_lines
 from plasmacloud.flaredb.groups.group_log import GroupState
 from plasmacloud.flaredb.labels import LabelMatcher, make_key
-from plasmacloud.flaredb.remote import in_requests
+from plasmacloud.flaredb.remote import split_into_requests
 from plasmacloud.flaredb.storage import blocks, checkpoints, kernels, key_index, parallel, region_data
 from plasmacloud.flaredb.storage.commands import DeleteSamples, ExpireSamples, Selection, encode
 from plasmacloud.flaredb.storage.samples import STALE, make_batch, union
@@ -64,7 +64,7 @@ def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
             checkpoints.remove_others(tmp_path)
             sealing = None
         else:
-            sealing = checkpoints.Sealing(region, GroupState(sequence=0, applied=index), None)
+            sealing = checkpoints.CheckpointWriter(region, GroupState(sequence=0, applied=index), None)
             if choice > 0.93:
                 sealing.write(tmp_path)
                 region, sealing = checkpoints.load(tmp_path, checkpoints.read_checkpoint(tmp_path)), None
@@ -76,7 +76,7 @@ def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
             if key != KEYS[left_out] and max(start, floor) <= at <= end
         ]
         assert sorted(found, key=lambda each: each[0]) == sorted(wanted)
-    with pytest.raises(TooMuch):
+    with pytest.raises(TooManySamples):
         region.view().select(Selection([[]], 0, 99, 3))
 
 
@@ -102,7 +102,7 @@ def test_requests_have_every_sample_once():
     page = union(
         [make_batch([(b"long", at, 1.0) for at in range(45_000)] + [(b"%d" % n, 1, 2.0) for n in range(4500)])]
     )
-    assert [sample for part in in_requests(page) for sample in flat(part)] == flat(page)
+    assert [sample for part in split_into_requests(page) for sample in flat(part)] == flat(page)
 
 
 def mangled(rng, data, alphabet=range(256)):

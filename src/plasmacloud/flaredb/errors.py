@@ -27,7 +27,7 @@ class NoSuchTenant(MetricsError):
         super().__init__(f"tenant {name!r} does not exist", hint="list the tenants with: plasma flaredb tenant list")
 
 
-class TooMuch(MetricsError):
+class TooManySamples(MetricsError):
     """The query exceeds the limit on the number of samples."""
 
     def __init__(self, most: int) -> None:

@@ -13,8 +13,8 @@ from plasmacloud.flaredb.errors import BadData
 
 NAME: Final = "__name__"
 SLOTS: Final = 1 << 16
-MOST_LABELS: Final = 64
-MOST_KEY_BYTES: Final = 8 << 10
+MAX_LABELS: Final = 64
+MAX_KEY_BYTES: Final = 8 << 10
 _ESCAPED_NAME: Final = re.compile("U__((?:[^_]|__|_(?:10|0?[0-9a-f])?[0-9a-f]{1,4}_)*+)")
 
 
@@ -41,9 +41,9 @@ def read_key(key: bytes) -> dict[str, str]:
 
 def checked_key(sent: bytes) -> bytes:
     """Validate labels received in any order and return their canonical key, or raise `BadData`."""
-    if len(sent) > MOST_KEY_BYTES or sent.count(b"\xfd") > MOST_LABELS:
+    if len(sent) > MAX_KEY_BYTES or sent.count(b"\xfd") > MAX_LABELS:
         name = label_value(sent, NAME)[:100].decode(errors="replace")
-        raise BadData(f"a series of {name} has more than {MOST_LABELS} labels, or more than {MOST_KEY_BYTES} bytes")
+        raise BadData(f"a series of {name} has more than {MAX_LABELS} labels, or more than {MAX_KEY_BYTES} bytes")
     try:
         labels = read_key(sent)
     except ValueError:

@@ -17,7 +17,7 @@ from plasmacloud.flaredb.labels import SLOTS
 from plasmacloud.flaredb.records import RETIRED, STORE_BITS, TENANTS, Region, RegionMap, Tenant, store_of
 
 SPLIT_SERIES: Final = 500_000
-MOST_REGIONS: Final = 32
+MAX_REGIONS: Final = 32
 Proposal = tuple[Tenant, str]
 
 
@@ -88,7 +88,7 @@ class RegionPlacement:
         if not tenant.regions:
             return _with(tenant, self._founded(tenant, free, 0, SLOTS)), "created the first region"
         series = sum(leader.series for leader in map(now.leader, tenant.regions) if leader is not None)
-        needed = min(MOST_REGIONS, -(-series // SPLIT_SERIES))
+        needed = min(MAX_REGIONS, -(-series // SPLIT_SERIES))
         if needed > tenant.region_count:
             return replace(tenant, region_count=needed), f"{series} series need {needed} regions"
         if len(tenant.regions) < tenant.region_count:

@@ -104,7 +104,7 @@ async def own_store(
     return MetricsRemote(account, None if files is None else ClientTls(files, protocols=("http/1.1",)).context)
 
 
-def in_requests(page: SeriesSet) -> Iterator[SeriesSet]:
+def split_into_requests(page: SeriesSet) -> Iterator[SeriesSet]:
     """Split series into requests that are small enough for any receiver."""
     keys, offsets, times, values = page
     start = 0

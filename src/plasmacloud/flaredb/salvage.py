@@ -12,7 +12,7 @@ from plasmacloud.flaredb.node.store_directory import StoreDirectory
 from plasmacloud.flaredb.records import Tenant
 from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.region_data import RegionView
-from plasmacloud.flaredb.storage.samples import FOR_EVER, SampleBatch, union
+from plasmacloud.flaredb.storage.samples import FOREVER, SampleBatch, union
 from plasmacloud.storage.entry import EntryKind
 from plasmacloud.storage.entry_codec import decode_entry
 
@@ -23,7 +23,7 @@ async def salvage(path: Path, tenant: Tenant) -> AsyncIterator[pa.Table]:
     The result can include unacknowledged writes, and lacks any that reached only the other replicas.
     """
     for view in _replicas(path, tenant):
-        for run in view.runs((view.floor_ms, FOR_EVER)):
+        for run in view.runs((view.floor_ms, FOREVER)):
             run = run.take((view.slots[run.ids] >= 0) & (run.times >= view.floor_ms))
             numbers, places = np.unique(run.ids, return_inverse=True)
             yield to_table(

@@ -16,7 +16,7 @@ from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.exposition import read_exposition
 from plasmacloud.flaredb.formats.line_protocol import read_lines
 from plasmacloud.flaredb.formats.tables import SCHEMA, from_table
-from plasmacloud.flaredb.remote import MetricsRemote, in_requests
+from plasmacloud.flaredb.remote import MetricsRemote, split_into_requests
 from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch, union
 
 _TEXT_CHARS: Final = 4 << 20
@@ -50,7 +50,7 @@ async def import_batches(
     for batch in batches:
         if (batch.run.times < 0).any():
             refusal = refusal or "some samples have timestamps before 1970"
-        for request in in_requests(union([batch])):
+        for request in split_into_requests(union([batch])):
             try:
                 await remote.write(request)
             except BadData as error:

@@ -32,13 +32,13 @@ from plasmacloud.flaredb.api.request import MetricsBackend
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.flaredb.jobs.forwarding import SampleForwarder
 from plasmacloud.flaredb.jobs.region_merge import merge_regions
-from plasmacloud.flaredb.jobs.retention import SampleAging
+from plasmacloud.flaredb.jobs.retention import RetentionJob
 from plasmacloud.flaredb.jobs.rule_runner import RuleRunner
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed, scrape
 from plasmacloud.flaredb.node.peers import StoreLinks
 from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.region_store import RegionStore
-from plasmacloud.flaredb.node.replica_maintenance import ReplicaUpkeep
+from plasmacloud.flaredb.node.replica_maintenance import ReplicaMaintenance
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
@@ -121,7 +121,7 @@ class _RunningStore:
 
     async def run(self) -> None:
         client = self.backend.client
-        upkeep = ReplicaUpkeep(client, self._store, self._config.seal_every_s)
+        upkeep = ReplicaMaintenance(client, self._store, self._config.seal_every_s)
         await run_until_first_ends(
             self._store.run(),
             self._forwarder.run(),
@@ -229,7 +229,7 @@ class _RunningStore:
                     leadership,
                 ),
                 repeat("merging regions", lambda: merge_regions(client, router, writer), 0.5),
-                repeat("rollups and retention", SampleAging(client, router, writer).step, 2.0),
+                repeat("rollups and retention", RetentionJob(client, router, writer).step, 2.0),
                 repeat("rule evaluation", evaluate_rules, 0.5),
                 repeat("scraping", scrape_platform, 15.0),
             )

@@ -20,7 +20,7 @@ from plasmacloud.flaredb.health import judge_metrics
 
 Handler = Callable[[MetricsRequest], Awaitable[web.StreamResponse]]
 _READ, _WRITE = "metrics.read", "metrics.write"
-_MOST_REQUESTS: Final = 512
+_MAX_REQUESTS: Final = 512
 _LABEL: Final = re.compile("(?<=^/api/v1/label/)[^/]+")
 
 log = get_logger("flaredb")
@@ -94,8 +94,8 @@ class MetricsGateway:
         if http.method not in ("POST", "GET" if reads else "PUT"):
             return _refusal(405, "bad_data", "method not allowed; use POST")
         admit(http, self._access, self._verifier, action, request.tenant)
-        if self._at_work > _MOST_REQUESTS:
-            raise RegionUnavailable(f"the store is overloaded: {_MOST_REQUESTS} requests are in progress")
+        if self._at_work > _MAX_REQUESTS:
+            raise RegionUnavailable(f"the store is overloaded: {_MAX_REQUESTS} requests are in progress")
         router = self._backend.router
         if (reads or request.tenant not in router.links.map.tenants) and not await router.refresh(request.tenant):
             request.warnings.append("ChainFire is unreachable: results may omit recently created regions")

@@ -12,20 +12,20 @@ from aiohttp import web
 
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.api.request import MetricsRequest
-from plasmacloud.flaredb.errors import BadData, TooMuch
+from plasmacloud.flaredb.errors import BadData, TooManySamples
 from plasmacloud.flaredb.formats import protobuf
 from plasmacloud.flaredb.labels import label_value, read_key, unescaped
 from plasmacloud.flaredb.node.querier import QUERY_S, Select
 from plasmacloud.flaredb.promql.engine import Evaluation, QueryResult
 from plasmacloud.flaredb.promql.syntax import checked, parse
-from plasmacloud.flaredb.promql.vectors import MOST_SAMPLES, Vector, format_value, single
+from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES, Vector, format_value, single
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.kernels import Array
 from plasmacloud.flaredb.storage.samples import SeriesSet, offsets_of
 
 T = TypeVar("T")
-_MOST_STEPS: Final = 11_000
-_MOST_POINTS: Final = 5_000_000
+_MAX_STEPS: Final = 11_000
+_MAX_POINTS: Final = 5_000_000
 """The maximum number of points in a response."""
 _RULE_TYPES: Final = {"": ("alerting", "recording"), "alert": ("alerting",), "record": ("recording",)}
 
@@ -52,8 +52,8 @@ async def query(request: MetricsRequest) -> web.Response:
 async def query_range(request: MetricsRequest) -> web.Response:
     """Evaluate a range query."""
     start, end, step = request.time_ms("start"), request.time_ms("end"), request.duration_ms("step")
-    if not 0 <= (end - start) // step <= _MOST_STEPS:
-        raise BadData(f"end must not be before start, or more than {_MOST_STEPS} steps after it")
+    if not 0 <= (end - start) // step <= _MAX_STEPS:
+        raise BadData(f"end must not be before start, or more than {_MAX_STEPS} steps after it")
     steps = np.arange(start, end + 1, step)
 
     def work(select: Select) -> dict[str, Any]:
@@ -93,7 +93,7 @@ async def remote_read(request: MetricsRequest) -> web.Response:
     asked = bytes(protobuf.unsnap(await request.body(1 << 16)))
 
     def work(select: Select) -> bytes:
-        results, left = [], _MOST_POINTS
+        results, left = [], _MAX_POINTS
         for matchers, start, end in protobuf.read_queries(asked):
             found = select(Selection([checked(matchers)], start, end, left))
             results.append(protobuf.nested(1, protobuf.write_series(found)))
@@ -130,7 +130,7 @@ async def rules(request: MetricsRequest) -> web.Response:
 
 
 async def _of_keys(request: MetricsRequest, make: Callable[[list[bytes]], object]) -> web.Response:
-    selection = request.selection(5 * MOST_SAMPLES, keys_only=True)
+    selection = request.selection(5 * MAX_SAMPLES, keys_only=True)
     return request.success(
         await request.backend.querier.run(request.tenant, lambda select: make(select(selection).keys))
     )
@@ -150,8 +150,8 @@ def _limited(request: MetricsRequest, found: list[T]) -> list[T]:
 
 def _matrix(request: MetricsRequest, found: SeriesSet) -> dict[str, Any]:
     """Build a matrix result. Arrow formats the numbers, which is most of the work."""
-    if len(found.times) > _MOST_POINTS:
-        raise TooMuch(_MOST_POINTS)
+    if len(found.times) > _MAX_POINTS:
+        raise TooManySamples(_MAX_POINTS)
     times, values = (pa.array(each).cast(pa.string()) for each in (found.times / 1000, found.values))
     if not np.isfinite(found.values).all():
         for text, where in (("NaN", np.isnan), ("+Inf", np.isposinf), ("-Inf", np.isneginf)):

@@ -16,7 +16,7 @@ from aiohttp.http import HttpProcessingError
 
 from plasmacloud.client import Client
 from plasmacloud.flaredb.errors import BadData
-from plasmacloud.flaredb.formats.protobuf import MOST_BYTES
+from plasmacloud.flaredb.formats.protobuf import MAX_BYTES
 from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
@@ -48,7 +48,7 @@ class MetricsRequest:
         self.warnings: list[str] = []
         self.parameters = parse_qs(http.rel_url.raw_query_string.encode(errors="replace").decode())
 
-    async def body(self, most_bytes: int = MOST_BYTES) -> bytes:
+    async def body(self, most_bytes: int = MAX_BYTES) -> bytes:
         """Read the body, decompressing it if it is gzipped."""
         http, data = self.http, bytearray()
         too_large = BadData(f"the request body exceeds {most_bytes} bytes, before or after decompression")

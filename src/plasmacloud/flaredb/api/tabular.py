@@ -14,10 +14,10 @@ from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.formats.tables import to_table
 from plasmacloud.flaredb.node.querier import QUERY_S
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES
-from plasmacloud.flaredb.promql.vectors import MOST_SAMPLES
+from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES
 from plasmacloud.flaredb.storage.samples import SeriesSet
 
-_MOST_ROWS: Final = 100_000
+_MAX_ROWS: Final = 100_000
 _SANDBOX: Final = {
     "autoinstall_known_extensions": False,
     "autoload_known_extensions": False,
@@ -29,7 +29,7 @@ _SANDBOX: Final = {
 
 async def sql(request: MetricsRequest) -> web.Response:
     """Run one SELECT on the table ``samples``, which holds the data chosen by ``match[]``, ``start`` and ``end``."""
-    text, selection = request.text("query"), request.selection(MOST_SAMPLES)
+    text, selection = request.text("query"), request.selection(MAX_SAMPLES)
     return request.success(
         await request.backend.querier.run(request.tenant, lambda select: _ask(text, select(selection)))
     )
@@ -47,9 +47,9 @@ def _ask(text: str, found: SeriesSet) -> msgspec.Raw:
         try:
             if [each.type for each in database.extract_statements(text)] != [duckdb.StatementType.SELECT]:
                 raise BadData("the query must be a single SELECT statement")
-            table = database.sql(text).limit(_MOST_ROWS + 1).to_arrow_table()
-            if len(table) > _MOST_ROWS:
-                raise BadData(f"the result exceeds {_MOST_ROWS} rows; export the samples instead")
+            table = database.sql(text).limit(_MAX_ROWS + 1).to_arrow_table()
+            if len(table) > _MAX_ROWS:
+                raise BadData(f"the result exceeds {_MAX_ROWS} rows; export the samples instead")
             rows = list(zip(*(column.to_pylist() for column in table), strict=True))
         except (duckdb.Error, ValueError, OverflowError) as error:
             raise BadData(str(error)) from None

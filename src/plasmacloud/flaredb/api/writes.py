@@ -14,7 +14,7 @@ from plasmacloud.flaredb.formats.remote_write import read_remote_write
 from plasmacloud.flaredb.storage.samples import SampleBatch, make_batch
 
 _VERSIONS = {"": False, "proto=prometheus.WriteRequest": False, "proto=io.prometheus.write.v2.Request": True}
-_MOST_BYTES = 256 << 20
+_MAX_BYTES = 256 << 20
 
 
 async def remote_write(request: MetricsRequest) -> web.Response:
@@ -72,7 +72,7 @@ async def delete_series(request: MetricsRequest) -> web.Response:
 
 async def _collect(samples: Iterator[tuple[bytes, int, float]]) -> SampleBatch:
     def bounded() -> Iterator[tuple[bytes, int, float]]:
-        left = _MOST_BYTES
+        left = _MAX_BYTES
         for sample in samples:
             if (left := left - len(sample[0]) - 128) < 0:
                 raise BadData("the request has too many samples: split it into smaller requests")

@@ -14,15 +14,15 @@ from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.storage.samples import SeriesSet
 
-MOST_BYTES: Final = 32 << 20
+MAX_BYTES: Final = 32 << 20
 _OPS: Final = ("=", "!=", "=~", "!~")
 
 
 def unsnap(body: bytes) -> memoryview:
     """Decompress a Snappy block after checking its declared size."""
     try:
-        if (size := cramjam.snappy.decompress_raw_len(body)) > MOST_BYTES:
-            raise BadData(f"the decompressed request exceeds {MOST_BYTES} bytes")
+        if (size := cramjam.snappy.decompress_raw_len(body)) > MAX_BYTES:
+            raise BadData(f"the decompressed request exceeds {MAX_BYTES} bytes")
         plain = np.empty(size, np.uint8).data
         return plain[: cramjam.snappy.decompress_raw_into(body, plain)]
     except cramjam.DecompressionError as error:

@@ -13,13 +13,13 @@ from plasmacloud.flaredb.storage.kernels import Array, helper, kernel
 from plasmacloud.flaredb.storage.key_index import PackedKeys
 from plasmacloud.flaredb.storage.samples import PackedBatch, SampleRun
 
-MOST_SAMPLES: Final = 1_000_000
-_MOST_KEY_BYTES: Final = 64 << 20
+MAX_SAMPLES: Final = 1_000_000
+_MAX_KEY_BYTES: Final = 64 << 20
 _BROKEN, _NO_TEXT, _NO_ROOM = -1, -2, -3
 _PROBLEMS: Final = {
     _BROKEN: "the body is not a valid protobuf message",
     _NO_TEXT: "a label is not UTF-8",
-    _NO_ROOM: f"the request exceeds {MOST_SAMPLES} samples or {_MOST_KEY_BYTES} bytes of labels",
+    _NO_ROOM: f"the request exceeds {MAX_SAMPLES} samples or {_MAX_KEY_BYTES} bytes of labels",
 }
 _HISTOGRAMS: Final = "native histograms are not supported"
 _EXEMPLARS: Final = "the samples were written, but exemplars are not supported: set send_exemplars to false"
@@ -32,8 +32,8 @@ def read_remote_write(data: bytes | memoryview, *, second: bool) -> tuple[Packed
     wire format, which is enough to look up a known series. They are decoded, and may raise `BadData`, only when a key
     is requested.
     """
-    wire, room = np.frombuffer(data, np.uint8), min(MOST_SAMPLES, len(data) // 2)
-    text, tally = np.empty(_MOST_KEY_BYTES if second else 0, np.uint8), np.zeros(3, np.int64)
+    wire, room = np.frombuffer(data, np.uint8), min(MAX_SAMPLES, len(data) // 2)
+    text, tally = np.empty(_MAX_KEY_BYTES if second else 0, np.uint8), np.zeros(3, np.int64)
     ids, times, values = np.empty(room, np.int32), np.empty(room, np.int64), np.empty(room)
     symbols, spans = np.empty(len(data) if second else 0, np.int32), np.empty(2 * room, np.int64)
     known = _scan_symbols(wire, symbols) if second else 0

@@ -137,9 +137,7 @@ class GroupMember:
         ]
 
     def hand_over(self) -> None:
-        """Transfer leadership to an up-to-date voter of the desired membership, if this replica leads and one
-        exists.
-        """
+        """Transfer leadership to an up-to-date voter of the desired membership, if possible."""
         fit = (self.raft.conf.voters & self.wanted[1]) - self.lagging() - {self.id}
         if self.raft.takes_proposals and fit:
             self.wake()

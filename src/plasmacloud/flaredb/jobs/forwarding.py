@@ -22,9 +22,9 @@ from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.records import CURSORS, REMOTES, Region, RemoteAccount
-from plasmacloud.flaredb.remote import MetricsRemote, in_requests
+from plasmacloud.flaredb.remote import MetricsRemote, split_into_requests
 from plasmacloud.flaredb.storage.commands import AppendSamples, Selection, decode_command
-from plasmacloud.flaredb.storage.samples import FOR_EVER, SampleBatch, SeriesSet, union, unpack_run
+from plasmacloud.flaredb.storage.samples import FOREVER, SampleBatch, SeriesSet, union, unpack_run
 from plasmacloud.storage.entry import Entry, EntryKind
 
 _LOG_BYTES: Final = 1 << 20
@@ -91,7 +91,7 @@ class SampleForwarder:
             self._behind_since.setdefault(member, cursor.at_s)
             async with MetricsRemote(msgspec.json.decode(account.value, type=RemoteAccount)) as other:
                 async for page in self._unsent(name, region, replica, cursor.index, applied):
-                    for request in in_requests(page):
+                    for request in split_into_requests(page):
                         await self._send(other, request)
             await self._client.put(key, msgspec.json.encode(ForwardCursor(cursor.target, applied, began_s)))
         self._behind_since[member] = began_s
@@ -111,7 +111,7 @@ class SampleForwarder:
             yield await asyncio.to_thread(_samples, entries, replica.data.series.keys)
             sent = entries[-1].index
         if sent < applied and (start := replica.data.view().oldest_since(sent)) is not None:
-            async for page in self._router.scan(name, Selection([[]], start, FOR_EVER, PAGE_SAMPLES), region):
+            async for page in self._router.scan(name, Selection([[]], start, FOREVER, PAGE_SAMPLES), region):
                 yield page
 
 

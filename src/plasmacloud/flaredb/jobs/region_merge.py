@@ -10,7 +10,7 @@ from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.operations import update_tenant
 from plasmacloud.flaredb.records import CURSORS, Tenant
 from plasmacloud.flaredb.storage.commands import FreezeRegion, Selection
-from plasmacloud.flaredb.storage.samples import FOR_EVER
+from plasmacloud.flaredb.storage.samples import FOREVER
 
 
 async def merge_regions(client: Client, router: RegionRouter, writer: SampleWriter) -> None:
@@ -18,7 +18,7 @@ async def merge_regions(client: Client, router: RegionRouter, writer: SampleWrit
     for tenant, region in router.links.map.regions():
         if region.first == region.end:
             await router.propose(tenant.name, region, FreezeRegion())
-            async for page in router.scan(tenant.name, Selection([[]], 0, FOR_EVER, PAGE_SAMPLES), region):
+            async for page in router.scan(tenant.name, Selection([[]], 0, FOREVER, PAGE_SAMPLES), region):
                 await writer.write(tenant.name, page.as_batch(), limited=False)
             await update_tenant(client, tenant.name, functools.partial(_without, region.id))
             await client.delete(f"{CURSORS}{tenant.name}/forward/{region.id}")

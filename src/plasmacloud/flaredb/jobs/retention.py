@@ -31,7 +31,7 @@ Otherwise a sender whose clock is hours behind would keep the stores recomputing
 log = get_logger("flaredb")
 
 
-class SampleAging:
+class RetentionJob:
     """The retention and rollup job. Each term of leadership uses a new instance."""
 
     def __init__(self, client: Client, router: RegionRouter, writer: SampleWriter) -> None:

@@ -22,7 +22,7 @@ from plasmacloud.flaredb.promql.syntax import read_duration
 from plasmacloud.flaredb.promql.vectors import Vector
 from plasmacloud.flaredb.records import DEFAULT_TENANT, RULE_STATES, RULES
 
-_MOST_ALERTS: Final = 500
+_MAX_ALERTS: Final = 500
 _BY_URGENCY: Final = ("firing", "pending")
 
 log = get_logger("flaredb")
@@ -118,14 +118,14 @@ class RuleRunner:
         else:
             raise BadData("a rule must evaluate to a scalar or an instant vector")
         if rule.alert:
-            state.alerts = next_alerts(rule, state.alerts, dict(sorted(found.items())[:_MOST_ALERTS]), at_ms)
+            state.alerts = next_alerts(rule, state.alerts, dict(sorted(found.items())[:_MAX_ALERTS]), at_ms)
             samples = {make_key(each.labels | {NAME: "ALERTS", "alertstate": each.state}): 1.0 for each in state.alerts}
         else:
             samples = {
                 make_key(read_key(key) | rule.labels | {NAME: rule.record}): value for key, value in found.items()
             }
         if len(samples) < len(found):
-            raise BadData(f"the rule produces series with the same labels, or more than {_MOST_ALERTS} alerts")
+            raise BadData(f"the rule produces series with the same labels, or more than {_MAX_ALERTS} alerts")
         await self._feed.write(tenant, repr(rule), samples, at_ms)
 
     async def _send(self, tenant: str, notifications: list[dict[str, Any]]) -> None:

@@ -18,14 +18,14 @@ ROLLED_AFTER_MS: Final = 2 * HOUR_MS
 """The delay before an interval is rolled up. Prometheus buffers unsent samples for this long."""
 LATE_AFTER_MS: Final = ROLLED_AFTER_MS - HOUR_MS
 """The age at which a sample counts as late. It is below `ROLLED_AFTER_MS` to allow for clock skew."""
-_MOST_SPANS: Final = 100
+_MAX_SPANS: Final = 100
 """The maximum number of notes per transaction; etcd allows 128 operations."""
 
 
 async def note_late(client: Client, tenant: str, times: Array) -> None:
     """Write notes for the hours that contain these timestamps."""
     spans = joined((hour, hour + 1) for hour in np.unique(times // HOUR_MS).tolist())
-    if len(spans) > _MOST_SPANS:
+    if len(spans) > _MAX_SPANS:
         spans = [(spans[0][0], spans[-1][1])]
     await client.txn(Txn().then(*(put(f"{_prefix(tenant)}{first}-{end}") for first, end in spans)))
 

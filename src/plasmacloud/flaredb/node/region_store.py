@@ -11,7 +11,7 @@ import msgspec
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.flaredb.errors import RegionUnavailable, TooMuch
+from plasmacloud.flaredb.errors import RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.groups.group_log import GroupState
 from plasmacloud.flaredb.groups.group_member import GroupMember, Outcome
 from plasmacloud.flaredb.groups.multi_raft import MultiRaft
@@ -200,7 +200,7 @@ class RegionStore:
             case StoreCall.SELECT:
                 try:
                     found = await self.select(*msgspec.msgpack.decode(head, type=tuple[int, Selection]))
-                except TooMuch:
+                except TooManySamples:
                     return b"", b""
                 return encode(found.keys), b"".join([found.offsets.data, found.times.data, found.values.data])
             case StoreCall.CHECKPOINT:

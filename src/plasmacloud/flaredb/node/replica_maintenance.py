@@ -21,7 +21,7 @@ from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
 from plasmacloud.flaredb.records import Region, store_of
 from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.blocks import DamagedReplica, StoredFile
-from plasmacloud.flaredb.storage.checkpoints import RegionCheckpoint, Sealing
+from plasmacloud.flaredb.storage.checkpoints import CheckpointWriter, RegionCheckpoint
 from plasmacloud.flaredb.storage.commands import encode
 
 _HEAD_SAMPLES: Final = 4_000_000
@@ -33,7 +33,7 @@ _SCRUB_BYTES_PER_S: Final = 20 << 20
 log = get_logger("flaredb")
 
 
-class ReplicaUpkeep:
+class ReplicaMaintenance:
     """Periodic maintenance steps for this store's replicas. Each may raise `PlasmaError` or `OSError`."""
 
     def __init__(self, client: Client, store: RegionStore, seal_every_s: float) -> None:
@@ -129,7 +129,9 @@ class ReplicaUpkeep:
 
     async def _seal(self, member: int, replica: HostedReplica) -> None:
         state, changes = replica.group.capture(self._store.groups.sequence), replica.data.series.changes
-        sealing = Sealing(replica.data, state, replica.saved.keys if changes == replica.saved_changes else None)
+        sealing = CheckpointWriter(
+            replica.data, state, replica.saved.keys if changes == replica.saved_changes else None
+        )
         await self._durable(state.sequence)
         path = self._directory.of(member)
         try:

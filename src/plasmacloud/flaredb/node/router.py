@@ -11,17 +11,17 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client, ClientError
-from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable, TooMuch
+from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node.peers import StoreCall
 from plasmacloud.flaredb.node.region_store import COMMIT_S, RegionStore
 from plasmacloud.flaredb.records import TENANTS, Region, Tenant, store_of
 from plasmacloud.flaredb.storage.commands import OUTDATED, DeleteSamples, RegionCommand, Selection, encode
-from plasmacloud.flaredb.storage.samples import FOR_EVER, SeriesSet, union
+from plasmacloud.flaredb.storage.samples import FOREVER, SeriesSet, union
 
 T = TypeVar("T")
 PAGE_SAMPLES: Final = 1_000_000
-KEYS_A_COMMAND: Final = 2000
+KEYS_PER_COMMAND: Final = 2000
 DEADLINE_S: Final = 8.0
 _SELECT_S: Final = 60.0
 _HOUR_MS: Final = 3_600_000
@@ -83,8 +83,8 @@ class RegionRouter:
             for region in self.tenant(name).regions if only is None else [only]:
                 found.append(await self._select(name, region, replace(selection, most=left)))
                 left -= len(found[-1].times)
-        except TooMuch:
-            raise TooMuch(selection.most) from None
+        except TooManySamples:
+            raise TooManySamples(selection.most) from None
         except RegionMerged:
             if only is not None:
                 raise
@@ -105,7 +105,7 @@ class RegionRouter:
             part = pending.pop()
             try:
                 page = await self.select(name, part, only)
-            except TooMuch:
+            except TooManySamples:
                 pending += reversed(_halves(part, unit_ms))
             else:
                 if page.keys:
@@ -115,7 +115,7 @@ class RegionRouter:
         """Delete the matching samples. This is refused during a merge, whose copy would bring them back."""
 
         async def keys_in(region: Region) -> list[bytes]:
-            return (await self._select(name, region, Selection(selectors, start, end, FOR_EVER, keys_only=True))).keys
+            return (await self._select(name, region, Selection(selectors, start, end, FOREVER, keys_only=True))).keys
 
         await self._delete(name, keys_in, start, end)
 
@@ -133,8 +133,8 @@ class RegionRouter:
         regions = await self._steady_regions(name)
         for region in regions:
             keys = await keys_in(region)
-            for at in range(0, len(keys), KEYS_A_COMMAND):
-                await self.propose(name, region, DeleteSamples(keys[at : at + KEYS_A_COMMAND], start, end))
+            for at in range(0, len(keys), KEYS_PER_COMMAND):
+                await self.propose(name, region, DeleteSamples(keys[at : at + KEYS_PER_COMMAND], start, end))
         if [each.id for each in await self._steady_regions(name)] != [each.id for each in regions]:
             raise RegionUnavailable("the regions changed during the deletion; try again")
 
@@ -151,7 +151,7 @@ class RegionRouter:
                 store_of(member), StoreCall.SELECT, encode([member, selection]), timeout_s=_SELECT_S
             )
             if not head:
-                raise TooMuch(selection.most)
+                raise TooManySamples(selection.most)
             keys, numbers = msgspec.msgpack.decode(head), np.frombuffer(body, np.int64).copy()
             times, values = np.split(numbers[len(keys) + 1 :], 2)
             return SeriesSet(keys, numbers[: len(keys) + 1], times, values.view(np.float64))
@@ -169,7 +169,7 @@ class RegionRouter:
             for member in sorted((*region.members, *region.leaving), key=first, reverse=True):
                 try:
                     return await ask(member)
-                except TooMuch:
+                except TooManySamples:
                     raise
                 except PlasmaError as error:
                     problem = str(error)

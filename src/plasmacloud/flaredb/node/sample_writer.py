@@ -15,14 +15,14 @@ from plasmacloud.client import Client
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.labels import NAME, SLOTS, checked_key, label_value, slot_of
 from plasmacloud.flaredb.node.late_samples import LATE_AFTER_MS, note_late
-from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_A_COMMAND, RegionRouter
+from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_PER_COMMAND, RegionRouter
 from plasmacloud.flaredb.records import Region, Tenant
 from plasmacloud.flaredb.storage.commands import OUTDATED, AppendSamples, RegisterSeries
 from plasmacloud.flaredb.storage.key_index import KeyIndex, PackedKeys
-from plasmacloud.flaredb.storage.samples import FOR_EVER, PackedBatch, SampleBatch, SampleRun, pack_run
+from plasmacloud.flaredb.storage.samples import FOREVER, PackedBatch, SampleBatch, SampleRun, pack_run
 
 AHEAD_MS: Final = 86_400_000
-_MOST_KNOWN_BYTES: Final = 4 << 30
+_MAX_KNOWN_BYTES: Final = 4 << 30
 _SAMPLES_A_COMMAND: Final = 100_000
 
 
@@ -48,7 +48,7 @@ class _Routes:
 
     def serve(self, tenant: Tenant) -> bool:
         """Return whether the cache is still usable: the regions are unchanged and it has not grown too large."""
-        small = self.known.count <= 2 * tenant.max_series and self.known.size_bytes <= _MOST_KNOWN_BYTES
+        small = self.known.count <= 2 * tenant.max_series and self.known.size_bytes <= _MAX_KNOWN_BYTES
         return small and self._shape == _shape(tenant)
 
 
@@ -99,11 +99,11 @@ class SampleWriter:
         found = routes.known.find(keys).take(run.ids)
         if len(found) and found.min() < 0:
             new = np.unique(run.ids[found < 0])
-            most, at_ms = tenant.max_series if limited else FOR_EVER // SLOTS, int(run.times.max())
+            most, at_ms = tenant.max_series if limited else FOREVER // SLOTS, int(run.times.max())
             sent, numbers = [keys[each] for each in new.tolist()], dict[bytes, int]()
             different = list(dict.fromkeys(sent))
-            for at in range(0, len(different), KEYS_A_COMMAND):
-                some = different[at : at + KEYS_A_COMMAND]
+            for at in range(0, len(different), KEYS_PER_COMMAND):
+                some = different[at : at + KEYS_PER_COMMAND]
                 refusals += await self._register(tenant, routes, some, numbers, most, at_ms)
             given = np.fromiter(map(numbers.get, sent, repeat(-1)), np.int64)
             routes.known.add(keys, new[given >= 0], given[given >= 0])

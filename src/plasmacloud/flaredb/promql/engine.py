@@ -14,7 +14,7 @@ from plasmacloud.flaredb.promql import functions, windows
 from plasmacloud.flaredb.promql.aggregations import aggregate, quantiles
 from plasmacloud.flaredb.promql.operators import binary
 from plasmacloud.flaredb.promql.syntax import matchers_of, parse
-from plasmacloud.flaredb.promql.vectors import MOST_SAMPLES, Vector, check_size, new_vector, single, without_name
+from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES, Vector, check_size, new_vector, single, without_name
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.kernels import STALE_BITS, Array
 from plasmacloud.flaredb.storage.parallel import in_parts
@@ -22,7 +22,7 @@ from plasmacloud.flaredb.storage.samples import SeriesSet, offsets_of
 
 LOOKBACK_MS: Final = 300_000
 _SUBQUERY_STEP_MS: Final = 60_000
-_MOST_VISITS: Final = 10**10
+_MAX_VISITS: Final = 10**10
 """The maximum number of sample visits in one function call, which cannot be interrupted."""
 QueryResult = Vector | SeriesSet | Array | str
 """An instant vector, a range vector, a scalar for each step, or a string."""
@@ -136,7 +136,7 @@ class Evaluation:
     def _read(self, node: Any, steps: Array, width: int) -> _Ranges:
         ends = self._shifted(node, steps)
         start, end = (int(ends[0]) - width + 1, int(ends[-1])) if len(ends) else (0, -1)
-        return _Ranges(self._select(Selection([matchers_of(node)], start, end, MOST_SAMPLES)), ends, width)
+        return _Ranges(self._select(Selection([matchers_of(node)], start, end, MAX_SAMPLES)), ends, width)
 
     def _subquery(self, node: Any, steps: Array) -> _Ranges:
         ends, width, step = self._shifted(node, steps), _ms(node.range), _ms(node.step) or _SUBQUERY_STEP_MS
@@ -177,7 +177,7 @@ def _slide(code: int, ranges: _Ranges, at_ms: Array | None = None, *, markers: b
     if (
         code > windows.PRESENT
         and len(ends)
-        and len(series.times) * int(ends.searchsorted(ends[0] + width)) > _MOST_VISITS
+        and len(series.times) * int(ends.searchsorted(ends[0] + width)) > _MAX_VISITS
     ):
         raise MetricsError("the query's windows overlap too much: use a longer step or a shorter range")
     found, predicted = new_vector(series.keys, len(ends)), np.zeros(len(ends)) if at_ms is None else at_ms

@@ -8,7 +8,7 @@ import numpy as np
 import re2
 
 from plasmacloud.flaredb.errors import MetricsError
-from plasmacloud.flaredb.labels import MOST_KEY_BYTES, NAME, make_key, read_key
+from plasmacloud.flaredb.labels import MAX_KEY_BYTES, NAME, make_key, read_key
 from plasmacloud.flaredb.promql.histograms import histogram_fraction, histogram_quantile
 from plasmacloud.flaredb.promql.vectors import Vector, single
 from plasmacloud.flaredb.storage.kernels import Array
@@ -79,7 +79,7 @@ def _with_label(vector: Vector, name: str, value: Callable[[dict[str, str]], str
     keys = []
     for labels in map(read_key, vector.keys):
         keys.append(make_key(labels | {name: value(labels)}))
-        if len(keys[-1]) > 2 * MOST_KEY_BYTES:
+        if len(keys[-1]) > 2 * MAX_KEY_BYTES:
             raise MetricsError(f"the new value of label {name} is too long")
     return vector._replace(nameless=vector.nameless & (name != NAME)).relabelled(keys)
 

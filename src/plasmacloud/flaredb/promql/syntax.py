@@ -10,8 +10,8 @@ from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import NAME, LabelMatcher
 from plasmacloud.flaredb.storage.series_table import matching
 
-_MOST_CHARS: Final = 64 << 10
-_MOST_NODES: Final = 200
+_MAX_CHARS: Final = 64 << 10
+_MAX_NODES: Final = 200
 """The maximum number of operators and brackets. The parser is recursive, and a stack overflow kills the process."""
 _NODE: Final = re.compile(
     r""""(?:[^"\\]++|\\.)*+"?|'(?:[^'\\]++|\\.)*+'?|`[^`]*+`?|#[^\r\n]*+|!=(?=\s*+["'`])"""
@@ -35,8 +35,8 @@ _OPS: Final = {"MatchOp.Equal": "=", "MatchOp.NotEqual": "!=", "MatchOp.Re": "=~
 
 def parse(text: str) -> Any:
     """Parse a query into a syntax tree. An invalid or oversized query raises `BadData`."""
-    if len(text) > _MOST_CHARS or sum(map(bool, _NODE.findall(text))) > _MOST_NODES:
-        raise BadData(f"the query exceeds {_MOST_CHARS} characters or {_MOST_NODES} operators and brackets")
+    if len(text) > _MAX_CHARS or sum(map(bool, _NODE.findall(text))) > _MAX_NODES:
+        raise BadData(f"the query exceeds {_MAX_CHARS} characters or {_MAX_NODES} operators and brackets")
     if any(any(_HIGH_BYTE.findall(each[0])) for each in _NODE.finditer(text) if each[0][0] in "\"'"):
         raise BadData(r"escapes of bytes beyond \x7f are not supported: write the character, or \uXXXX")
     try:

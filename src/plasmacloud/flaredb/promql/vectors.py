@@ -6,11 +6,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from plasmacloud.flaredb.errors import MetricsError, TooMuch
+from plasmacloud.flaredb.errors import MetricsError, TooManySamples
 from plasmacloud.flaredb.labels import NAME, describe, projection
 from plasmacloud.flaredb.storage.kernels import Array
 
-MOST_SAMPLES: Final = 20_000_000
+MAX_SAMPLES: Final = 20_000_000
 without_name: Final = projection([NAME, "__type__", "__unit__"], keep=False)
 
 
@@ -66,7 +66,7 @@ class Vector(NamedTuple):
 
 
 def new_vector(keys: list[bytes], steps: int) -> Vector:
-    """Allocate a vector with no values present. Raises `TooMuch` if it would exceed the sample limit."""
+    """Allocate a vector with no values present. Raises `TooManySamples` if it would exceed the sample limit."""
     check_size(len(keys), steps)
     return Vector(keys, np.zeros((len(keys), steps)), np.zeros((len(keys), steps), bool), np.zeros(len(keys), bool))
 
@@ -77,9 +77,9 @@ def single(values: Array, key: bytes = b"") -> Vector:
 
 
 def check_size(rows: int, steps: int) -> None:
-    """Raise `TooMuch` if a matrix of this size would exceed the sample limit. Call this before allocating."""
-    if rows * steps > MOST_SAMPLES:
-        raise TooMuch(MOST_SAMPLES)
+    """Raise `TooManySamples` if a matrix of this size would exceed the sample limit. Call this before allocating."""
+    if rows * steps > MAX_SAMPLES:
+        raise TooManySamples(MAX_SAMPLES)
 
 
 def group_rows(keys: Iterable[bytes]) -> dict[bytes, list[int]]:

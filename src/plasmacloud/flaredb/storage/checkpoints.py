@@ -28,7 +28,7 @@ from plasmacloud.flaredb.storage.blocks import (
     write_table,
 )
 from plasmacloud.flaredb.storage.region_data import RegionData, RegionView, Tombstone
-from plasmacloud.flaredb.storage.samples import FOR_EVER, ordered
+from plasmacloud.flaredb.storage.samples import FOREVER, ordered
 from plasmacloud.flaredb.storage.series_table import SeriesTable
 
 _NAME: Final = "checkpoint"
@@ -100,7 +100,7 @@ def due_blocks(blocks: Iterable[SampleBlock], tombstones: Iterable[Tombstone], f
     return next((found[:_MERGED] for found in alike.values() if len(found) >= _MERGED), [])
 
 
-class Sealing:
+class CheckpointWriter:
     """One checkpoint in progress. Create and finish it on the thread that owns ``data``, and write it on another.
 
     ``keys`` is the existing file of series keys, if they have not changed since it was written.
@@ -114,9 +114,7 @@ class Sealing:
         self._blocks: list[SampleBlock] = []
 
     def write(self, directory: Path, *, compact: bool = True) -> RegionCheckpoint:
-        """Write the in-memory samples as a block, optionally compact the blocks that are due, and write the
-        checkpoint.
-        """
+        """Write the in-memory samples as a block, optionally compact the due blocks, and write the checkpoint."""
         view = self._view
         due = due_blocks(view.blocks, view.tombstones, view.floor_ms) if compact else []
         blocks = [block for block in view.blocks if block not in due]
@@ -148,7 +146,7 @@ class Sealing:
         self._data.tombstones[: len(self._view.tombstones)] = checkpoint.tombstones
 
     def _block(self, directory: Path, part: RegionView) -> list[SampleBlock]:
-        runs = list(part.runs((part.floor_ms, FOR_EVER)))
+        runs = list(part.runs((part.floor_ms, FOREVER)))
         run = ordered(runs, len(part.slots), part.floor_ms)
         runs.clear()
         if not len(run.ids):

@@ -144,7 +144,7 @@ def scatter(
 
 
 @kernel("int32[]", "int64[]", "int64", "int64[]!", "int32[]!", "int64[]!")
-def take_in(id_steps: Array, time_steps: Array, gone: int, newest: Array, ids: Array, times: Array) -> bool:
+def decode_deltas(id_steps: Array, time_steps: Array, gone: int, newest: Array, ids: Array, times: Array) -> bool:
     """Decode delta-encoded IDs and timestamps, and update the ``newest`` timestamp of each series.
 
     Return False, leaving ``newest`` unchanged, if a series is unknown or was removed.

@@ -6,11 +6,11 @@ from typing import Final, NamedTuple
 import msgspec
 import numpy as np
 
-from plasmacloud.flaredb.errors import TooMuch
+from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.storage import commands
 from plasmacloud.flaredb.storage.blocks import SampleBlock
 from plasmacloud.flaredb.storage.commands import OUTDATED, Selection
-from plasmacloud.flaredb.storage.kernels import Array, take_in
+from plasmacloud.flaredb.storage.kernels import Array, decode_deltas
 from plasmacloud.flaredb.storage.samples import SampleRun, SeriesSet, count, gather, unpack_steps
 from plasmacloud.flaredb.storage.series_table import GONE, LabelColumns, SeriesTable
 
@@ -52,7 +52,7 @@ class RegionView(NamedTuple):
     floor_ms: int
 
     def select(self, selection: Selection) -> SeriesSet:
-        """Return the selected series. May raise `TooMuch`, `BadData` or `DamagedReplica`."""
+        """Return the selected series. May raise `TooManySamples`, `BadData` or `DamagedReplica`."""
         first, end = selection.slots
         fits = self.columns.match(selection.selectors, len(self.slots)) & (self.slots >= first) & (self.slots < end)
         wanted, row_of = np.flatnonzero(fits), np.full(len(fits), -1, np.int32)
@@ -66,7 +66,7 @@ class RegionView(NamedTuple):
             filled = np.diff(offsets) > 0
             found, offsets = wanted[filled], np.append(offsets[:-1][filled], offsets[-1])
         if len(found) * _SERIES_AS_SAMPLES > selection.most:
-            raise TooMuch(selection.most)
+            raise TooManySamples(selection.most)
         return SeriesSet([self.columns.keys[each] for each in found.tolist()], offsets, times, values)
 
     def runs(self, span: tuple[int, int], wanted: Array | None = None) -> Iterator[SampleRun]:
@@ -155,7 +155,7 @@ class RegionData:
             self.close_chunk()
             self._open = _empty_run(size)
         ids, times, values = self._open.take(slice(self._open_samples, self._open_samples + len(steps.ids)))
-        if not take_in(steps.ids, steps.times, GONE, self.series.newest, ids, times):
+        if not decode_deltas(steps.ids, steps.times, GONE, self.series.newest, ids, times):
             return OUTDATED
         values[:] = steps.values
         self._open_samples += len(ids)

@@ -7,13 +7,13 @@ import cramjam
 import numpy as np
 import pyarrow as pa
 
-from plasmacloud.flaredb.errors import TooMuch
+from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.storage import kernels
 from plasmacloud.flaredb.storage.kernels import STALE_BITS, Array
 from plasmacloud.flaredb.storage.key_index import PackedKeys
 from plasmacloud.flaredb.storage.parallel import CORES, in_parts
 
-FOR_EVER: Final = 2**62
+FOREVER: Final = 2**62
 STALE: Final = float(np.array([STALE_BITS]).view(np.float64)[0])
 
 
@@ -82,7 +82,7 @@ def make_batch(samples: Iterable[tuple[bytes, int, float]]) -> SampleBatch:
     keys, times, values = [], [], []
     for key, at_ms, value in samples:
         keys.append(key)
-        times.append(max(-1, min(at_ms, FOR_EVER)))
+        times.append(max(-1, min(at_ms, FOREVER)))
         values.append(value)
     return SampleBatch(
         keys, SampleRun(np.arange(len(keys), dtype=np.int32), np.array(times, np.int64), np.array(values, float))
@@ -90,9 +90,7 @@ def make_batch(samples: Iterable[tuple[bytes, int, float]]) -> SampleBatch:
 
 
 def large_array(size: int, kind: type[np.int64 | np.float64]) -> Array:
-    """Allocate an uninitialized array with Arrow's allocator, which reuses pages instead of having them zeroed
-    again.
-    """
+    """Allocate an uninitialized array from Arrow, which reuses pages instead of having them zeroed again."""
     return np.frombuffer(pa.allocate_buffer(8 * size), kind)
 
 
@@ -106,21 +104,21 @@ def offsets_of(counts: Array) -> Array:
     return np.concatenate([[0], np.cumsum(counts, dtype=np.int64)])
 
 
-def count(runs: Iterable[SampleRun], row_of: Array, span: tuple[int, int], most: int = FOR_EVER) -> Array:
-    """Count each row's samples within the inclusive ``span``. More than ``most`` in total raises `TooMuch`."""
+def count(runs: Iterable[SampleRun], row_of: Array, span: tuple[int, int], most: int = FOREVER) -> Array:
+    """Count each row's samples within the inclusive ``span``. More than ``most`` in total raises `TooManySamples`."""
     counts, total = np.zeros(row_of.max(initial=-1) + 1, np.int64), 0
     for run in runs:
         total += kernels.count_rows(run.ids, run.times, isinstance(run, OrderedRun), row_of, *span, counts)
         if total > most:
-            raise TooMuch(most)
+            raise TooManySamples(most)
     return counts
 
 
 def gather(
     runs: Callable[[Array], Iterable[SampleRun]],
     row_of: Array,
-    span: tuple[int, int] = (0, FOR_EVER),
-    most: int = FOR_EVER,
+    span: tuple[int, int] = (0, FOREVER),
+    most: int = FOREVER,
     *,
     cores: int = CORES,
 ) -> tuple[Array, Array, Array]:
@@ -130,7 +128,7 @@ def gather(
     """
     offsets = offsets_of(count(runs(np.flatnonzero(row_of >= 0)), row_of, span, most))
     times, values, free = large_array(offsets[-1], np.int64), large_array(offsets[-1], np.float64), offsets[:-1].copy()
-    newest = np.full(len(free), -FOR_EVER)
+    newest = np.full(len(free), -FOREVER)
 
     def copy(first: int, end: int) -> None:
         rows = row_of if end - first == len(free) else np.where((row_of >= first) & (row_of < end), row_of, -1)
@@ -154,7 +152,7 @@ def gather(
 
 def ordered(runs: Sequence[SampleRun], series: int, start: int = 0) -> SampleRun:
     """Merge runs into one, sorted by ID and time and without duplicates. ``series`` must exceed every ID."""
-    offsets, times, values = gather(lambda _: runs, np.arange(series, dtype=np.int32), (start, FOR_EVER), cores=1)
+    offsets, times, values = gather(lambda _: runs, np.arange(series, dtype=np.int32), (start, FOREVER), cores=1)
     return SampleRun(rows_of(offsets), times, values)
 
 
