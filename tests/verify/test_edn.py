@@ -34,12 +34,12 @@ def test_forms_know_their_lines() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("1\n[2", "line 2: \\[ has no \\]"),
-        ("(1]", "line 1: \\( has no \\)"),
+        ("1\n[2", "line 2: \\[ has no closing \\]"),
+        ("(1]", "line 1: \\( has no closing \\)"),
         ("1 }", "line 1: unmatched }"),
         ('"abc', "line 1: cannot read"),
         ("{:a}", "line 1: a map has a key without a value"),
-        ("[" * 200, "more than 100 brackets"),
+        ("[" * 200, "nested more than 100 deep"),
     ],
 )
 def test_what_is_no_edn_is_refused_by_line(text: str, message: str) -> None:

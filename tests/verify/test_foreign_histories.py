@@ -180,7 +180,7 @@ def test_what_failed_did_not_happen() -> None:
         (["[{:process 0, :type :invoke, :f :read}", "7]"], "line 2: 7 is not an operation"),
         (["{:process 0, :type :done, :f :read}"], "line 1: the map has no :process or no known :type"),
         (["{:process 0, :type :invoke, :f :cas, :value 1}"], "line 1: :cas needs two values, not 1"),
-        (["{:process 0, :type :invoke, :f :fly, :value nil}"], "line 1: there is not an operation :fly"),
+        (["{:process 0, :type :invoke, :f :fly, :value nil}"], "line 1: unknown operation :fly"),
         (["{:process 0, :type :invoke, :f :read}"] * 2, "line 2: process 0 already has an operation in progress"),
         (["{:process 0, :type :invoke, :f :cas, :value [1 2}"], "has no closing ]"),
     ],

@@ -91,6 +91,6 @@ def test_the_lock_has_one_holder_at_a_time() -> None:
 
     assert check_lock([*locked(1, 1000, 7), *locked(2, 2600, 9)]) == (2, [])
     taken, (early,) = check_lock([*locked(1, 1000, 7), *locked(2, 2400, 9)])
-    assert (taken, early) == (2, "lease 2 got the lock at least 90 ms before lease 1 was over")
+    assert (taken, early) == (2, "lease 2 got the lock at least 90 ms before lease 1 expired")
     _, (same,) = check_lock([*locked(1, 1000, 7), *locked(2, 2600, 7)])
     assert "the same token 7" in same

@@ -102,9 +102,7 @@ def split_outage(
 
 
 def cadence_ms(ack_ns: Sequence[int], begin_ns: int, end_ns: int) -> float | None:
-    """Return the longest gap in a window of undisturbed traffic, which is the measurement's resolution; None if
-    idle.
-    """
+    """Return the longest gap in undisturbed traffic, which is the measurement's resolution, or None if idle."""
     inside = ack_ns[bisect_left(ack_ns, begin_ns) : bisect_right(ack_ns, end_ns)]
     if len(inside) < 2:
         return None

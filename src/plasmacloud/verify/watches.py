@@ -125,7 +125,7 @@ class WatchResult(msgspec.Struct, frozen=True):
     behind: list[str]
 
 
-class _Heard:
+class _WatcherLog:
     """The accumulated messages and violations of one watcher."""
 
     def __init__(self, watcher: int) -> None:
@@ -179,9 +179,7 @@ class _Heard:
             before = max(before, revision)
 
     def had_to_hear(self, revision: int) -> bool:
-        """Return whether the watcher had to receive this revision as events, rather than through a read of the
-        state.
-        """
+        """Return whether the watcher had to receive this revision as events rather than by reading the state."""
         return self.first <= revision <= self.last and not any(low < revision <= high for low, high in self.read)
 
 
@@ -190,9 +188,9 @@ def check_watches(
 ) -> WatchResult:
     """Compare the watchers' messages with the transactions. ``finished`` means that they had time to catch up."""
     written = {(txn.client, txn.seq): txn for txn in transactions}
-    heard: dict[int, _Heard] = {}
+    heard: dict[int, _WatcherLog] = {}
     for message in messages:
-        heard.setdefault(message.watcher, _Heard(message.watcher)).take(message)
+        heard.setdefault(message.watcher, _WatcherLog(message.watcher)).take(message)
     acknowledged = sorted((t for t in written.values() if t.outcome is Outcome.OK), key=lambda txn: txn.revision)
     newest = acknowledged[-1].revision if acknowledged else 0
     _compare_with_each_other(heard.values())
@@ -211,7 +209,7 @@ def check_watches(
     )
 
 
-def _compare_with_each_other(heard: Iterable[_Heard]) -> None:
+def _compare_with_each_other(heard: Iterable[_WatcherLog]) -> None:
     """Check that all watchers received the same events in the same order at each revision."""
     first: dict[int, tuple[int, tuple[WatchEvent, ...]]] = {}
     everybody = list(heard)
@@ -228,7 +226,7 @@ def _compare_with_each_other(heard: Iterable[_Heard]) -> None:
 
 
 def _compare_events(
-    heard: _Heard, written: Mapping[tuple[int, int], WatchedTxn], by_revision: Mapping[int, WatchedTxn]
+    heard: _WatcherLog, written: Mapping[tuple[int, int], WatchedTxn], by_revision: Mapping[int, WatchedTxn]
 ) -> None:
     """Check a watcher's events against the outcomes that the clients were told."""
     reported = {finding.revision for finding in heard.findings if finding.fault is Fault.MISSED}
@@ -257,7 +255,7 @@ def _compare_events(
             )
 
 
-def _compare_states(heard: _Heard, written: Mapping[tuple[int, int], WatchedTxn]) -> None:
+def _compare_states(heard: _WatcherLog, written: Mapping[tuple[int, int], WatchedTxn]) -> None:
     """Check that each state read after a compaction contains everything that existed at its revision."""
     for revision, node, state in heard.states:
         for event in state.values():
