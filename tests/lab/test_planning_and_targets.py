@@ -106,7 +106,7 @@ def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
     with pytest.raises(ConfigError, match="no release to upgrade from") as refused:
         planned(**asked)
     assert "pass --released with" in str(refused.value.hint)
-    with pytest.raises(ConfigError, match="neither a command nor a folder"):
+    with pytest.raises(ConfigError, match="neither an executable nor a plasmacloud source directory"):
         planned(**asked, released=tmp_path)
     (tmp_path / "src/plasmacloud").mkdir(parents=True)
     (tmp_path / "src/plasmacloud/__main__.py").touch()
