@@ -130,7 +130,7 @@ def test_nobody_recovers_from_a_cluster_that_lives(cluster: Cluster) -> None:
     result = subprocess.run(recover, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert result.returncode == ExitCode.CONFIG, result.stdout + result.stderr
     for other in cluster.nodes[1:]:
-        assert f"asked {other.name}  serves clients at {other.client}" in result.stdout
+        assert f"probed {other.name}  serves clients at {other.client}" in result.stdout
     assert "the majority is not lost: n2, n3 answered" in result.stderr
     cluster.start(node)
     assert_serves(cluster)

@@ -189,7 +189,7 @@ def test_a_directory_of_another_cluster_is_not_joined_with(growing: Growing) -> 
     growing.launch(other, "--join", first.client)
     assert other.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "belongs to member n2 of cluster" in other.log
-    assert f"at {first.client} serves cluster" in other.log
+    assert f"but {first.client} serves cluster" in other.log
     assert [member.name for member in view(first).members] == ["n1"], "nobody was added"
     put(first, "after")
     growing.launch(other, "--bootstrap").wait_for_log("ready to serve clients", times=2)
