@@ -415,7 +415,7 @@ class Replica:
         self.requests.expire(now, leaderless=self._leaderless)
         self.leases.poll(now)
         if self.raft.leader_id != 0:
-            self._retry_read_rounds(self._reads.due_for_retry(now))
+            self._repeat_questions(self._reads.due_for_retry(now))
 
     # The pump
 
@@ -511,13 +511,13 @@ class Replica:
             self._leader_known_at, self._leaderless = self._loop.time(), False
             self.requests.send_again_soon()
             self.leases.leader_changed()
-            self._retry_read_rounds(self._reads.due_for_retry(self._loop.time(), all_of_them=True))
+            self._repeat_questions(self._reads.due_for_retry(self._loop.time(), all_of_them=True))
 
     def _ask_reads(self) -> None:
         while self._reads.has_waiting and self.raft.leader_id != 0:
             self.raft.read_index(self._reads.start_round(self._loop.time()))
 
-    def _retry_read_rounds(self, contexts: list[int]) -> None:
+    def _repeat_questions(self, contexts: list[int]) -> None:
         for context in contexts:
             self.raft.read_index(context)
 
