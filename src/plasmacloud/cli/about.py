@@ -14,7 +14,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 @click.command(epilog=examples("plasma version", "plasma version -o json"))
 @cluster_command
 def version(settings: Settings) -> None:
-    """Print the version of PlasmaCloud and of the Python it runs on, and whether there are compiled modules for it."""
+    """Print the PlasmaCloud and Python versions, and whether compiled modules are in use."""
     from plasmacloud.base.compiled import will_compiled_be_used
 
     number, python = metadata.version("plasmacloud"), platform.python_version()
@@ -35,7 +35,7 @@ def version(settings: Settings) -> None:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
-    """Print a script that makes the shell complete commands and flags."""
+    """Print a shell completion script for commands and flags."""
     from click.shell_completion import get_completion_class
 
     kind = get_completion_class(shell)

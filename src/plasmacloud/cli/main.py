@@ -1,4 +1,4 @@
-"""`plasma`: the root command. It knows where its subcommands live and imports only the one that is used."""
+"""`plasma`: the root command. It imports only the subcommand that is used."""
 
 import gc
 import io
@@ -15,14 +15,14 @@ from plasmacloud.cli.common.local_endpoints import own_cluster
 from plasmacloud.cli.common.settings import make_settings, print_version, root_options
 
 _YOUNG_OBJECTS = 50_000
-"""The collector first looks when there are so many: behind the imports, which leave no garbage."""
+"""The garbage collector's first threshold, set high enough to skip the imports, which create no garbage."""
 
 
 class PlasmaGroup(LazyGroup):
-    """The root: every command ends here."""
+    """The root command group, which maps every outcome to an exit code."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command, and notice when nobody reads what it printed."""
+        """Run the command and detect a closed standard output."""
         try:
             result = super().invoke(ctx)
             sys.stdout.flush()
@@ -39,7 +39,7 @@ class PlasmaGroup(LazyGroup):
         windows_expand_args: bool = True,
         **extra: Any,
     ) -> NoReturn:
-        """Parse, run, exit with one of our codes."""
+        """Parse the arguments, run the command and exit with a documented exit code."""
 
         def command() -> Any:
             return super(PlasmaGroup, self).main(
@@ -58,54 +58,53 @@ class PlasmaGroup(LazyGroup):
     cls=PlasmaGroup,
     lazy={
         "up": Lazy("plasmacloud.cli.up.commands:up", "Start a three-node cluster on this machine."),
-        "status": Lazy("plasmacloud.cli.status.commands:status", "Say whether any one machine may die now."),
-        "top": Lazy("plasmacloud.cli.status.top:top", "Watch hosts, tasks and VMs on one screen."),
-        "doctor": Lazy("plasmacloud.cli.status.doctor:doctor", "Find what will hurt tomorrow, and its cure."),
-        "notify": Lazy("plasmacloud.cli.status.notify:notify", "Tell people when something is wrong."),
-        "cluster": Lazy(
-            "plasmacloud.cli.cluster.commands:cluster", "Make a cloud of several machines: init, join, leave."
+        "status": Lazy(
+            "plasmacloud.cli.status.commands:status", "Show whether the cluster can survive a host failure."
         ),
-        "server": Lazy("plasmacloud.cli.cluster.server:server", "Run everything that this machine is there for."),
-        "upgrade": Lazy("plasmacloud.cli.cluster.maintenance:upgrade", "Upgrade this machine, with a way back."),
-        "console": Lazy("plasmacloud.cli.status.console:console", "Serve the console for browsers."),
-        "vm": Lazy("plasmacloud.cli.vm.commands:vm", "Launch virtual machines and look after them."),
+        "top": Lazy("plasmacloud.cli.status.top:top", "Watch hosts, tasks and VMs on one screen."),
+        "doctor": Lazy("plasmacloud.cli.status.doctor:doctor", "Find upcoming problems and suggest fixes."),
+        "notify": Lazy("plasmacloud.cli.status.notify:notify", "Send alerts by webhook or email."),
+        "cluster": Lazy(
+            "plasmacloud.cli.cluster.commands:cluster", "Manage a cluster of several machines: init, join, leave."
+        ),
+        "server": Lazy("plasmacloud.cli.cluster.server:server", "Run all roles of this machine."),
+        "upgrade": Lazy("plasmacloud.cli.cluster.maintenance:upgrade", "Upgrade this machine, with rollback."),
+        "console": Lazy("plasmacloud.cli.status.console:console", "Serve the web console."),
+        "vm": Lazy("plasmacloud.cli.vm.commands:vm", "Launch and manage virtual machines."),
         "host": Lazy(
             "plasmacloud.cli.host.commands:host",
-            "Run this machine as a host of virtual machines; list and empty hosts.",
+            "Run this machine as a VM host; list and drain hosts.",
         ),
         "network": Lazy(
-            "plasmacloud.cli.network.commands:network", "Make networks for VMs: routers, groups, balancers."
+            "plasmacloud.cli.network.commands:network",
+            "Manage VM networks, routers, security groups and load balancers.",
         ),
-        "s3": Lazy("plasmacloud.cli.s3.commands:s3", "Serve objects with the API of S3: keys, buckets, disks."),
-        "flaredb": Lazy("plasmacloud.cli.flaredb.commands:flaredb", "Keep metrics with the API of Prometheus."),
-        "task": Lazy("plasmacloud.cli.vm.task:task", "List, watch and cancel long work on VMs and hosts."),
-        "pool": Lazy("plasmacloud.cli.storage.pool:pool", "Serve the disks of virtual machines."),
-        "image": Lazy("plasmacloud.cli.storage.image:image", "Bring images of virtual machines into pools."),
-        "backup": Lazy(
-            "plasmacloud.cli.backup.commands:backup", "Back up the store, and prove that it can be restored."
-        ),
+        "s3": Lazy("plasmacloud.cli.s3.commands:s3", "Run S3-compatible object storage: keys, buckets, disks."),
+        "flaredb": Lazy("plasmacloud.cli.flaredb.commands:flaredb", "Run a Prometheus-compatible metrics store."),
+        "task": Lazy("plasmacloud.cli.vm.task:task", "List, watch and cancel long-running VM and host tasks."),
+        "pool": Lazy("plasmacloud.cli.storage.pool:pool", "Serve and manage storage pools for VM disks."),
+        "image": Lazy("plasmacloud.cli.storage.image:image", "Import and manage VM images."),
+        "backup": Lazy("plasmacloud.cli.backup.commands:backup", "Create, verify and restore backups."),
         "kv": Lazy("plasmacloud.cli.kv.commands:kv", "Read and write keys."),
         "lock": Lazy("plasmacloud.cli.kv.lock:lock", "Run a command on one machine at a time."),
-        "chainfire": Lazy("plasmacloud.cli.chainfire.commands:chainfire", "Run and look after the key-value store."),
+        "chainfire": Lazy("plasmacloud.cli.chainfire.commands:chainfire", "Run and manage the key-value store."),
         "election": Lazy("plasmacloud.cli.ha.election:election", "Run a leader election server."),
-        "ha": Lazy(
-            "plasmacloud.cli.ha.commands:ha", "Look after leader election: status, failover, split brain, backup."
-        ),
-        "iam": Lazy("plasmacloud.cli.iam.commands:iam", "Say who may do what: users, roles and tokens."),
-        "audit": Lazy("plasmacloud.cli.iam.audit:audit", "Say who has changed what, and who was refused."),
+        "ha": Lazy("plasmacloud.cli.ha.commands:ha", "Manage leader election: status, failover, split brain, backup."),
+        "iam": Lazy("plasmacloud.cli.iam.commands:iam", "Manage users, roles and access policies."),
+        "audit": Lazy("plasmacloud.cli.iam.audit:audit", "Show, verify and export the audit log."),
         "login": Lazy("plasmacloud.cli.iam.login:login", "Log in."),
         "logout": Lazy("plasmacloud.cli.iam.login:logout", "Log out."),
-        "whoami": Lazy("plasmacloud.cli.iam.login:whoami", "Say who is logged in here."),
-        "token": Lazy("plasmacloud.cli.iam.token:token", "Make and revoke API tokens."),
-        "lab": Lazy("plasmacloud.cli.lab.commands:lab", "Prove high availability: break clusters and measure."),
-        "pki": Lazy("plasmacloud.cli.cluster.pki:pki", "Certificates for members and clients."),
-        "sim": Lazy("plasmacloud.cli.lab.sim:sim", "Run simulated clusters and look for broken promises."),
+        "whoami": Lazy("plasmacloud.cli.iam.login:whoami", "Show the logged-in user."),
+        "token": Lazy("plasmacloud.cli.iam.token:token", "Create and revoke API tokens."),
+        "lab": Lazy("plasmacloud.cli.lab.commands:lab", "Test high availability by injecting faults."),
+        "pki": Lazy("plasmacloud.cli.cluster.pki:pki", "Manage certificates for members and clients."),
+        "sim": Lazy("plasmacloud.cli.lab.sim:sim", "Run simulated clusters and check their invariants."),
         "completion": Lazy("plasmacloud.cli.about:completion", "Print a shell completion script."),
         "version": Lazy("plasmacloud.cli.about:version", "Print the version."),
     },
     context_settings={"auto_envvar_prefix": "PLASMA", "help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=examples(
-        "plasma up                                  # a cluster of three on this machine",
+        "plasma up                                  # a three-node cluster on this machine",
         "plasma kv put greeting hello",
         "plasma kv get greeting",
         "plasma chainfire status -o json",
@@ -132,12 +131,12 @@ def cli(ctx: click.Context, /, **options: Any) -> None:
 
     \b
     Exit codes:
-      0  done                           4  it may or may not have been executed
-      1  the answer is no               5  no endpoint answers, or no quorum
-      2  wrong flags or arguments       6  configuration or data directory refused
-      3  failed, changed nothing        7  storage failed
-      8  a file cannot be read as what it should be
-      9  done as far as possible; what is left is as it was
+      0  success                        4  outcome unknown: may have been executed
+      1  negative result                5  no endpoint answers, or no quorum
+      2  invalid flags or arguments     6  invalid configuration or data directory
+      3  failed, nothing changed        7  storage failure
+      8  a file is corrupt or has the wrong format
+      9  partly done; the rest is unchanged
     """
     settings = make_settings(**options)
     if ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT and settings.tls is None:
@@ -147,7 +146,7 @@ def cli(ctx: click.Context, /, **options: Any) -> None:
 
 def main() -> NoReturn:
     """The console entry point."""
-    # Names of files need not be UTF-8. They arrive as they are in a file or pipe, and escaped on a terminal.
+    # File names need not be UTF-8. Pass them through to a file or pipe, and escape them on a terminal.
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace" if sys.stdout.isatty() else "surrogateescape")
     gc.set_threshold(_YOUNG_OBJECTS, 20, 20)
@@ -155,4 +154,4 @@ def main() -> NoReturn:
         cli.main(prog_name="plasma")
     finally:
         errors.flush_messages()
-        gc.freeze()  # a process that ends needs no last look for garbage
+        gc.freeze()  # skip the final garbage collection at exit

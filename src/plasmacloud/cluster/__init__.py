@@ -1,5 +1,5 @@
-"""What a machine does for its cloud: the roles it runs, and how it comes into a cluster and leaves it.
+"""One machine of a cluster: the roles that it runs, and how it joins and leaves.
 
-Everything here starts programs, reads files and speaks public protocols: a role is one of the servers that `plasma`
+This package only starts programs, reads files and speaks public protocols. A role is one of the servers that `plasma`
 can run.
 """

@@ -1,4 +1,4 @@
-"""The first machine of a cluster: its authority, its certificate, its file. Done again, it goes on where it ended."""
+"""Set-up of a cluster's first machine: CA, certificate and configuration. Every step is safe to repeat."""
 
 import fcntl
 import re
@@ -27,7 +27,7 @@ _FOUNDS: Final = re.compile(r"^bootstrap = true$", re.MULTILINE)
 
 
 def found(machine: MachineConfig, roles: Sequence[str], file: Path) -> None:
-    """Write everything that the machine needs to start. Raises `ConfigError`."""
+    """Write the CA, certificate and configuration that the first machine needs to start. Raises `ConfigError`."""
     directory = Path(machine.pki)
     if not (directory / "ca.crt").exists():
         pki.init_authority(directory)
@@ -38,7 +38,7 @@ def found(machine: MachineConfig, roles: Sequence[str], file: Path) -> None:
 
 
 def describe(machine: MachineConfig, roles: Sequence[str]) -> MachineRecord:
-    """As the store knows it."""
+    """Build the machine's record for the store."""
     key = pki.read_request(pki.request_certificate(Path(machine.pki), machine.name)).key
     return MachineRecord(
         name=machine.name, address=machine.address, key=key, roles=tuple(roles), since_ns=time.time_ns()
@@ -46,19 +46,19 @@ def describe(machine: MachineConfig, roles: Sequence[str]) -> MachineRecord:
 
 
 async def register(client: Client, machine: MachineConfig, roles: Sequence[str]) -> None:
-    """Note the first machine of a cluster that exists now; the others are noted when they are let in."""
+    """Register the first machine in the running store. The others are registered when they join."""
     record, key = describe(machine, roles), records.MACHINES + machine.name
     await client.txn(Txn().when(missing(key)).then(put(key, records.encode(record))))
 
 
 def mark_restored(machine: MachineConfig) -> None:
-    """The store of this machine began with a backup: see `forget_others`."""
+    """Mark this machine's store as restored from a backup. See `forget_others`."""
     machine.directory.mkdir(parents=True, exist_ok=True)
     (machine.directory / _RESTORED).touch()
 
 
 async def forget_others(client: Client, machine: MachineConfig) -> None:
-    """The machines that a backup knows had other keys, and come in anew. Does nothing where there was none."""
+    """After a restore, delete the backed-up machine and token records, since machines rejoin with new keys."""
     mark = machine.directory / _RESTORED
     if mark.exists():
         await client.txn(Txn().then(delete(records.MACHINES, prefix=True), delete(records.TOKENS, prefix=True)))
@@ -66,15 +66,17 @@ async def forget_others(client: Client, machine: MachineConfig) -> None:
 
 
 def settle(machine: MachineConfig, file: Path) -> None:
-    """The cluster is not to be founded again: a machine whose disk was lost would start with an empty store, and the
-    others would find two."""
+    """Replace ``bootstrap = true`` with ``join`` in the configuration file.
+
+    Otherwise a machine that lost its disk would bootstrap a second, empty cluster.
+    """
     text = file.read_text()
     if _FOUNDS.search(text):
         write_machine(file, _FOUNDS.sub(f"join = {msgspec.json.encode(machine.endpoints).decode()}", text))
 
 
 def own_address() -> str:
-    """The one under which other machines could reach this one. Raises `ConfigError` where that is not clear."""
+    """Return this machine's only external IPv4 address. Raises `ConfigError` if it has none or several."""
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
@@ -88,4 +90,4 @@ def own_address() -> str:
     if len(found) == 1:
         return found[0]
     what = f"several addresses: {', '.join(found)}" if found else "no address that others could reach"
-    raise ConfigError(f"this machine has {what}", hint="say where the other machines reach it: --address")
+    raise ConfigError(f"this machine has {what}", hint="pass the address that other machines use as --address")

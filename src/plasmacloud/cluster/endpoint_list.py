@@ -1,6 +1,6 @@
-"""The members of the store, as a machine knows them: a file that its roles follow (`client.endpoint_file`).
+"""The file of store endpoints that a machine's roles follow (see `client.endpoint_file`).
 
-All roles need it to start, so it is whole after a power cut, too.
+Every role needs the file to start, so it is written atomically and survives a power cut.
 """
 
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def read_endpoints(file: Path) -> list[str]:
-    """``host:port``; nothing where there is no such file."""
+    """Return the ``host:port`` entries of the file, or an empty list if it cannot be read."""
     try:
         return file.read_text().split()
     except (OSError, UnicodeError):
@@ -17,7 +17,7 @@ def read_endpoints(file: Path) -> list[str]:
 
 
 def write_endpoints(file: Path, endpoints: Iterable[str]) -> None:
-    """Replace all of them. Raises `OSError`."""
+    """Replace the file's endpoints atomically. Raises `OSError`."""
     new = file.with_suffix(".new")
     with new.open("w") as output:
         output.writelines(f"{endpoint}\n" for endpoint in endpoints)

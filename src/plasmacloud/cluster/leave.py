@@ -1,6 +1,6 @@
-"""A machine goes for good: out of the store, out of the list, and its own files out of the way.
+"""Permanent removal of a machine: its store membership, its records and its local files.
 
-Each step finds out whether it has been done, so that an interrupted leave is finished by the same command.
+Every step is idempotent, so repeating the command completes an interrupted removal.
 """
 
 import os
@@ -22,39 +22,39 @@ _POLL_S: Final = 0.1
 
 
 async def leave_store(client: Client, name: str) -> bool:
-    """Whether the store had a member of that name. Refused by the store where the others could not go on."""
+    """Remove a store member, and return whether it existed. The store refuses if it would lose its quorum."""
     members = (await client.member_list()).members
     found = next((member for member in members if member.name == name), None)
     if found is None:
         return False
     if len(members) == 1:
         raise ConfigError(
-            f"{name} is the last machine that keeps the store", hint="to end the cluster, stop it and remove its data"
+            f"{name} is the last member of the store", hint="to destroy the cluster, stop it and remove its data"
         )
     await client.member_remove(found.id)
     return True
 
 
 async def forget(client: Client, name: str) -> None:
-    """It is no machine of the cluster any more; its certificate is not renewed."""
+    """Delete a machine's records, after which its certificate is no longer renewed."""
     await client.txn(Txn().then(delete(records.MACHINES + name), delete(records.ALIVE + name)))
 
 
 def stop_server(machine: MachineConfig) -> None:
-    """Stop `plasma server` here, and wait until all roles have ended. Raises `PlasmaError`."""
+    """Stop the local `plasma server` and wait until all roles have exited. Raises `PlasmaError`."""
     if runs_here():
         control("disable", "--now", "--no-block", UNIT)
     elif pid := running_supervisor(machine.run_dir):
-        os.kill(pid, signal.SIGTERM)  # once: the second signal would kill the guests
+        os.kill(pid, signal.SIGTERM)  # only once: a second signal would kill the guests
     deadline = time.monotonic() + STOPS_S
     while running_supervisor(machine.run_dir):
         if time.monotonic() > deadline:
-            raise PlasmaError(f"`plasma server` still runs after {STOPS_S:.0f} s", hint="the same command goes on")
+            raise PlasmaError(f"`plasma server` is still running after {STOPS_S:.0f} s", hint="repeat the command")
         time.sleep(_POLL_S)
 
 
 def put_away(machine: MachineConfig, config: Path) -> None:
-    """So that the machine can join another cluster, and nothing is lost. Raises `ConfigError`."""
+    """Rename the configuration and certificates, so that the machine can join another cluster. Raises `ConfigError`."""
     try:
         for place in (Path(machine.pki), config):
             if machine.pki and place.exists():

@@ -1,6 +1,6 @@
-"""The HTTP API of a machine: how it is, what all of its roles count, and the gate for machines that want to come in.
+"""The machine API: health, the merged metrics of all roles, and joining.
 
-Whoever reaches it may read. Coming in needs a token, a new certificate the old one.
+Reading needs no authentication. Joining needs a token, and renewing a certificate needs the old certificate.
 """
 
 import asyncio
@@ -42,60 +42,62 @@ _MAX_BODY_BYTES = 64 * 1024
 log = get_logger("cluster")
 
 
-@get("/livez", summary="Whether the process works", media_type="text/plain", sync_to_thread=False)
+@get("/livez", summary="Liveness of the process", media_type="text/plain", sync_to_thread=False)
 def livez() -> str:
-    """200 as long as requests are answered."""
+    """Return 200 as long as the server answers requests."""
     return "ok\n"
 
 
-@get("/readyz", summary="Whether all roles are ready", media_type="text/plain", sync_to_thread=False)
+@get("/readyz", summary="Readiness of all roles", media_type="text/plain", sync_to_thread=False)
 def readyz(machine: Machine) -> Response[str]:
-    """200, or 503 and what is missing, role by role."""
+    """Return 200, or 503 with the problem of each role that is not ready."""
     state = read_state(machine.run_dir)
-    problems = ["no `plasma server` runs"] if state is None else state.problems
+    problems = ["`plasma server` is not running"] if state is None else state.problems
     return Response("\n".join(problems or ["ok"]) + "\n", status_code=503 if problems else 200, media_type="text/plain")
 
 
-@get("/metrics", summary="For Prometheus: all roles of the machine", media_type="text/plain")
+@get("/metrics", summary="Prometheus metrics of all roles", media_type="text/plain")
 async def get_metrics(machine: Machine) -> Response[bytes]:
-    """Each line has the role that it is from."""
+    """Return the metrics of all roles, each sample labelled with its role."""
     state = read_state(machine.run_dir)
     if state is None:
-        raise Problem(NOT_FOUND, "no `plasma server` runs")
+        raise Problem(NOT_FOUND, "`plasma server` is not running")
     return Response(await collect(state, machine.tls), media_type=CONTENT_TYPE)
 
 
-@get("/v1/authority", summary="The cluster's authority", media_type="application/x-pem-file", sync_to_thread=False)
+@get("/v1/authority", summary="Get the CA certificate", media_type="application/x-pem-file", sync_to_thread=False)
 def get_authority(machine: Machine) -> bytes:
-    """Its certificate. A machine that has a token knows its fingerprint."""
+    """Return the cluster's CA certificate. A joining machine verifies it against the fingerprint in its token."""
     if machine.pki is None:
         raise Problem(NOT_FOUND, "this cluster has no certificates")
     return (machine.pki / "ca.crt").read_bytes()
 
 
-@post("/v1/join", summary="Let a machine in", status_code=200)
+@post("/v1/join", summary="Join the cluster", status_code=200)
 async def join(data: JoinRequest, gate: Gate) -> JoinAnswer:
-    """Asked again by the same machine it answers the same."""
+    """Admit a machine. The request is idempotent for the same machine."""
     return await gate.admit(data, time.time())
 
 
 @post("/v1/certificate", summary="Renew a machine's certificate", media_type="application/x-pem-file")
 async def renew(request: Request[Any, Any, Any], gate: Gate) -> bytes:
-    """The body is a signing request in PEM; the caller shows the certificate that he has."""
+    """Sign the PEM signing request in the body. The caller authenticates with its current certificate."""
     extensions = cast("dict[str, Any]", request.scope.get("extensions") or {})
     name = subject_of(extensions.get(PEER_SCOPE_KEY))
     if not name:
-        raise Problem(UNAUTHENTICATED, "nothing proves which machine calls", hint="show its certificate")
+        raise Problem(
+            UNAUTHENTICATED, "no client certificate was presented", hint="connect with the machine's certificate"
+        )
     return await gate.renew(await request.body(), name)
 
 
 def make_app(client: Client, machine: Machine, access: Access, *, insecure: bool) -> IdentifiedRequests:
-    """The application of one machine. ``insecure``: see `Gate`."""
+    """Build the machine API application. See `Gate` for ``insecure``."""
     gate = () if machine.pki is None or not machine.admits else (join, renew)
     only_here = is_loopback(access.listen.host)
     app = make_application(
         title="PlasmaCloud machine",
-        description="How a machine is, and how others come into its cluster.",
+        description="Health and metrics of a machine, and joining its cluster.",
         routes=[livez, readyz, get_metrics, get_authority, *gate],
         values={"machine": machine, **({"gate": Gate(client, machine.pki, insecure=insecure)} if machine.pki else {})},
         max_body_bytes=_MAX_BODY_BYTES,
@@ -116,7 +118,7 @@ def make_app(client: Client, machine: Machine, access: Access, *, insecure: bool
 
 
 async def serve(client: Client, machine: Machine, access: Access, *, insecure: bool) -> None:
-    """Until a signal says stop. Raises `ConfigError`."""
+    """Serve the machine API and keep the machine registered until a stop signal. Raises `ConfigError`."""
     with bind(access.listen) as listener:
         http = HttpServer(make_app(client, machine, access, insecure=insecure), access.tls)
         stop_on_signals(http.stop, log=log)

@@ -1,4 +1,4 @@
-"""The file that says what a machine is there for: a few facts about it, and a table for each role that it has.
+"""A machine's configuration file: a few top-level settings, and one table per role.
 
 ::
 
@@ -9,7 +9,7 @@
     [host]
     memory = "48GiB"
 
-The keys of a table are the flags of the command that the role runs; who knows the commands checks them (`Mistake`).
+A table's keys are the flags of the role's command. The caller, which knows the commands, validates them (`Mistake`).
 """
 
 import difflib
@@ -35,67 +35,70 @@ _AT: Final = re.compile(r"(.*) - at `\$\.?([\w-]*).*`", re.DOTALL)
 
 
 class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="kebab"):
-    """Without the roles. Empty text: not given."""
+    """The top-level settings of a machine. An empty string means that a setting is not given."""
 
     name: str = msgspec.field(default_factory=lambda: socket.gethostname().partition(".")[0])
-    """Of this machine; no other may have it."""
+    """The machine's name, unique in the cluster."""
     address: str = "127.0.0.1"
-    """Where the other machines reach it: a name or an IP address, without a port."""
+    """The host name or IP address that other machines connect to, without a port."""
     data_dir: str = DEFAULT_DATA
-    """Everything that it keeps."""
+    """The directory for all persistent data."""
     pki: str = ""
-    """Directory with ``ca.crt``, ``NAME.crt`` and ``NAME.key``: all servers speak TLS."""
+    """The directory with ``ca.crt``, ``NAME.crt`` and ``NAME.key``. If set, all servers use TLS."""
     endpoints: tuple[str, ...] = ()
-    """Members of the store, to begin with."""
+    """The initial store endpoints."""
     insecure: bool = False
-    """The network is safe for what crosses it in plain text."""
+    """Whether the network is trusted to carry unencrypted traffic."""
     logs: Literal["auto", "journal", "files"] = "auto"
     log_size: str = "50MiB"
-    """Limit for the log of each role, in files."""
+    """The size limit for each role's log files."""
 
     @property
     def directory(self) -> Path:
-        """``data_dir``."""
+        """``data_dir`` as a path."""
         return Path(self.data_dir)
 
     @property
     def run_dir(self) -> Path:
-        """Of the supervisor."""
+        """The supervisor's state directory."""
         return self.directory / "server"
 
     @property
     def endpoints_file(self) -> Path:
-        """The members of the store as they are now."""
+        """The file with the current store endpoints."""
         return self.run_dir / "endpoints"
 
     @property
     def tls(self) -> TlsFiles | None:
-        """This machine's certificate, as a server and as a client."""
+        """This machine's certificate files, used both as a server and as a client."""
         return TlsFiles.of(Path(self.pki), self.name) if self.pki else None
 
     @property
     def scheme(self) -> str:
-        """Of the URLs of its servers."""
+        """The URL scheme of this machine's servers."""
         return "https" if self.pki else "http"
 
 
 Roles = Mapping[str, Mapping[str, Any]]
-"""What the file says about each role, by name."""
+"""The configured flags of each role, by role name."""
 
 
 class Mistake(NamedTuple):
-    """``where``: table and key."""
+    """An error in the configuration file. ``where`` is its table and key."""
 
     where: tuple[str, ...]
     what: str
 
 
 def read_machine(file: Path, check: Callable[[Roles], Iterable[Mistake]]) -> tuple[MachineConfig, Roles]:
-    """The machine and its roles, which ``check`` knows. Raises `ConfigError` that names every mistake with its line."""
+    """Read a machine's settings and roles, validating the roles with ``check``.
+
+    Raises `ConfigError` listing every mistake with its line number.
+    """
     try:
         text = decode_text(file.read_bytes())
     except OSError as error:
-        hint = "plasma cluster init, or join, makes it; plasma server --example shows one"
+        hint = "`plasma cluster init` or `join` creates it; `plasma server --example` prints an example"
         raise ConfigError(f"cannot read {file}: {error.strerror}", hint=hint) from error
     try:
         values = tomllib.loads(text)
@@ -104,7 +107,7 @@ def read_machine(file: Path, check: Callable[[Roles], Iterable[Mistake]]) -> tup
     facts = {key: value for key, value in values.items() if not isinstance(value, dict)}
     roles = {key: value for key, value in values.items() if isinstance(value, dict)}
     mistakes = []
-    while True:  # one mistake after the other, until what is left is right
+    while True:  # drop one invalid key at a time, to collect all mistakes
         try:
             machine = msgspec.convert(facts, MachineConfig)
             break
@@ -119,7 +122,7 @@ def read_machine(file: Path, check: Callable[[Roles], Iterable[Mistake]]) -> tup
 
 
 def _refusal(mistakes: list[Mistake], text: str, file: Path) -> ConfigError:
-    """All mistakes, in the order of their lines."""
+    """Build one error that lists all mistakes in line order."""
     lines = line_numbers(text)
     placed = sorted(
         (lines.get(mistake.where) or lines.get(mistake.where[:1]) or 0, mistake.what) for mistake in mistakes
@@ -129,13 +132,14 @@ def _refusal(mistakes: list[Mistake], text: str, file: Path) -> ConfigError:
 
 
 def unknown(key: str, known: list[str]) -> str:
-    """What to say of a key that does not exist."""
+    """Describe an unknown key, suggesting a close match or listing the known keys."""
     close = difflib.get_close_matches(key, known, n=1)
-    return f"there is no {key!r}; {f'did you mean {close[0]!r}?' if close else 'known are ' + ', '.join(sorted(known))}"
+    advice = f"did you mean {close[0]!r}?" if close else f"known keys: {', '.join(sorted(known))}"
+    return f"unknown key {key!r}; {advice}"
 
 
 def _explain(error: str) -> tuple[str, str]:
-    """The key, and what is wrong with it."""
+    """Extract the key and a readable reason from a msgspec validation error."""
     if found := re.search(r"unknown field `(.*)`", error):
         return found[1], unknown(found[1], [field.encode_name for field in msgspec.structs.fields(MachineConfig)])
     found = _AT.fullmatch(error)
@@ -144,17 +148,21 @@ def _explain(error: str) -> tuple[str, str]:
 
 
 def _check(machine: MachineConfig, given: Mapping[str, Any]) -> list[Mistake]:
-    """What types do not say."""
+    """Validate the constraints that the field types do not express."""
     mistakes = []
     if not _NAME.fullmatch(machine.name):
-        mistakes.append(Mistake(("name",), f"name: {machine.name!r} has to be letters, digits, '.', '_' and '-'"))
+        mistakes.append(
+            Mistake(("name",), f"name: {machine.name!r} may contain only letters, digits, '.', '_' and '-'")
+        )
     if not machine.address or (re.search(r"[\s/]|^.+:\d+$", machine.address) and machine.address.count(":") < 2):
-        mistakes.append(Mistake(("address",), f"address: {machine.address!r} has to be a name or an address, no port"))
+        mistakes.append(
+            Mistake(("address",), f"address: {machine.address!r} must be a host name or IP, without a port")
+        )
     elif machine.address in ("0.0.0.0", "::"):
-        mistakes.append(Mistake(("address",), "address: the one where the other machines reach this one"))
+        mistakes.append(Mistake(("address",), "address: must be reachable by other machines, not a wildcard"))
     for key, value in (("data-dir", machine.data_dir), ("pki", machine.pki)):
         if key in given and not Path(value).is_absolute():
-            mistakes.append(Mistake((key,), f"{key}: {value!r} has to begin with /"))
+            mistakes.append(Mistake((key,), f"{key}: {value!r} must be an absolute path"))
     try:
         parse_size(machine.log_size)
     except ConfigError as error:

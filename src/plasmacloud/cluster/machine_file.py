@@ -1,4 +1,4 @@
-"""The file of `plasma server`, as `plasma cluster init` and `join` write it."""
+"""Writing of the `plasma server` configuration file for `plasma cluster init` and `join`."""
 
 import os
 from collections.abc import Iterable, Mapping
@@ -11,13 +11,13 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cluster.machine_config import MachineConfig
 
 _HEAD = """\
-# What this machine does for its cloud.
-# `plasma server --example` has all keys, `plasma server --check` finds mistakes.
+# The roles of this machine.
+# `plasma server --example` lists all keys; `plasma server --check` validates this file.
 """
 
 
 def render(machine: MachineConfig, roles: Mapping[str, Mapping[str, Any]]) -> str:
-    """Facts that are as usual are left out."""
+    """Render the configuration as TOML, omitting default values."""
     usual = MachineConfig(name="")
     facts = [
         (field.encode_name, getattr(machine, field.name))
@@ -29,7 +29,7 @@ def render(machine: MachineConfig, roles: Mapping[str, Mapping[str, Any]]) -> st
 
 
 def write_machine(file: Path, text: str) -> None:
-    """Replace it as a whole, durably. Raises `ConfigError`."""
+    """Replace the configuration file atomically and durably. Raises `ConfigError`."""
     new = file.with_name(file.name + ".new")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -40,10 +40,10 @@ def write_machine(file: Path, text: str) -> None:
         os.replace(new, file)
     except OSError as error:
         raise ConfigError(
-            f"cannot write {file}: {error.strerror}", hint="run it as root, or name your own --config"
+            f"cannot write {file}: {error.strerror}", hint="run as root, or choose a writable --config"
         ) from error
 
 
 def _lines(values: Iterable[tuple[str, Any]]) -> str:
-    """JSON's texts, numbers, lists and truth values are TOML's, too."""
+    """Format ``key = value`` lines. JSON strings, numbers, lists and booleans are also valid TOML."""
     return "".join(f"{key} = {msgspec.json.encode(value).decode()}\n" for key, value in values)

@@ -1,4 +1,4 @@
-"""``/metrics`` of a machine: how its roles are, and what they count, each line with the role that it is from."""
+"""A machine's ``/metrics`` page: the state of its roles and their metrics, labelled by role."""
 
 import asyncio
 from collections.abc import Iterable
@@ -24,7 +24,7 @@ class _Once(Collector):
 
 
 async def collect(state: MachineState, tls: TlsFiles | None) -> bytes:
-    """Asks all roles at once. One that does not answer is missing, and says so in ``plasma_role_ready``."""
+    """Scrape all roles concurrently. A role that does not answer is omitted; ``plasma_role_ready`` shows its state."""
     pages = await asyncio.gather(*(_page(role.metrics, tls) for role in state.roles))
     texts = {role.name: page for role, page in zip(state.roles, pages, strict=True) if page}
     return await asyncio.to_thread(merge, state, texts)
@@ -41,9 +41,9 @@ async def _page(url: str, tls: TlsFiles | None) -> str:
 
 
 def merge(state: MachineState, texts: dict[str, str]) -> bytes:
-    """One page of several, in the format of Prometheus. ``texts``: by role."""
-    ready = GaugeMetricFamily("plasma_role_ready", "1 if the role serves", labels=["role"])
-    restarts = GaugeMetricFamily("plasma_role_restarts", "How often it was started again", labels=["role"])
+    """Merge the roles' Prometheus pages, given by role name in ``texts``, into one."""
+    ready = GaugeMetricFamily("plasma_role_ready", "1 if the role is ready", labels=["role"])
+    restarts = GaugeMetricFamily("plasma_role_restarts", "Number of restarts of the role", labels=["role"])
     for role in state.roles:
         ready.add_metric([role.name], role.state == RoleState.READY)
         restarts.add_metric([role.name], role.restarts)

@@ -1,4 +1,4 @@
-"""The machines of a cluster: those that were let in, and those that say that they are there."""
+"""The list of a cluster's machines, merged from their join records and heartbeats."""
 
 import msgspec
 
@@ -10,7 +10,7 @@ from plasmacloud.cluster.supervisor.policy import RoleState
 
 
 class ListedMachine(msgspec.Struct, frozen=True, kw_only=True):
-    """``state``: in words. ``status``: what it says of itself; None: it is silent."""
+    """A machine with its state in words. ``status`` is its own report, or None if it is silent."""
 
     name: str
     address: str
@@ -20,7 +20,7 @@ class ListedMachine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def list_machines(client: Client) -> list[ListedMachine]:
-    """As of one revision, by name. Raises `ClientError`."""
+    """List the machines by name, as of one store revision. Raises `ClientError`."""
     answer = await client.txn(Txn().then(get(records.MACHINES, prefix=True), get(records.ALIVE, prefix=True)))
     known, alive = (found for found in answer.responses if isinstance(found, RangeResult))
     machines = [records.decode(kv.value, MachineRecord) for kv in known]
@@ -28,7 +28,7 @@ async def list_machines(client: Client) -> list[ListedMachine]:
 
 
 def merge(machines: list[MachineRecord], alive: list[MachineStatus]) -> list[ListedMachine]:
-    """One that was set up by hand has only a status."""
+    """Merge join records and status reports. A manually configured machine has only a status."""
     known = {machine.name: machine for machine in machines}
     there = {status.name: status for status in alive}
     found = []

@@ -1,6 +1,6 @@
-"""Files for Prometheus and Grafana: whom to scrape, when to call somebody, and a dashboard.
+"""Prometheus and Grafana configuration: scrape targets, alerting rules and a dashboard.
 
-Everything is on the ``/metrics`` page of each machine, whose lines say which role they are from.
+All metrics come from each machine's ``/metrics`` page, where they are labelled by role.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,7 +12,7 @@ JOB: Final = "plasma"
 
 
 class Alert(NamedTuple):
-    """``lasts``: for so long before anybody is called. ``urgent``: wake somebody."""
+    """An alerting rule. ``lasts`` is its ``for`` duration, and ``urgent`` gives it critical severity."""
 
     name: str
     when: str
@@ -23,7 +23,7 @@ class Alert(NamedTuple):
 
 
 class Panel(NamedTuple):
-    """``legend``: of each line, in Grafana's words. ``stat``: one large figure in place of lines."""
+    """A dashboard panel. ``legend`` is a Grafana legend format; ``stat`` shows one large value instead of a graph."""
 
     title: str
     query: str
@@ -46,7 +46,7 @@ ALERTS: Final = (
         "min(plasma_vmc_any_host_may_die) == 0",
         "5m",
         False,
-        "the next host that dies takes VMs with it",
+        "some VMs would not recover from the next host failure",
         "plasma status",
     ),
     Alert(
@@ -54,7 +54,7 @@ ALERTS: Final = (
         'max(plasma_vmc_hosts{state="lost"}) > 0',
         "1m",
         False,
-        "{{ $value }} hosts have no lease",
+        "{{ $value }} hosts have lost their lease",
         "plasma host list",
     ),
     Alert(
@@ -62,7 +62,7 @@ ALERTS: Final = (
         'max(plasma_vmc_vms{state=~"waiting|failed"}) > 0',
         "1m",
         True,
-        "{{ $value }} VMs should run, and do not",
+        "{{ $value }} VMs should be running but are not",
         "plasma vm list",
     ),
     Alert(
@@ -70,7 +70,7 @@ ALERTS: Final = (
         "max(plasma_network_safe) == 0",
         "5m",
         False,
-        "the networks cannot spare a host",
+        "VM networks would not survive a host failure",
         "plasma network status",
     ),
     Alert(
@@ -78,7 +78,7 @@ ALERTS: Final = (
         "max(plasma_s3_safe) == 0",
         "15m",
         False,
-        "objects cannot spare a machine",
+        "object storage would not survive a machine failure",
         "plasma s3 status",
     ),
     Alert(
@@ -86,7 +86,7 @@ ALERTS: Final = (
         "plasma_s3_disk_free_bytes == 0",
         "5m",
         False,
-        "a disk of {{ $labels.instance }} takes no more objects",
+        "an object storage disk on {{ $labels.instance }} is full",
         "plasma s3 status",
     ),
     Alert(
@@ -94,7 +94,7 @@ ALERTS: Final = (
         "max(plasma_flaredb_safe) == 0",
         "15m",
         False,
-        "metrics cannot spare a machine",
+        "the metrics store would not survive a machine failure",
         "plasma flaredb status",
     ),
     Alert(
@@ -102,7 +102,7 @@ ALERTS: Final = (
         "max(plasma_flaredb_forward_lag_seconds) > 300",
         "5m",
         False,
-        "the other cluster is {{ $value }} s behind",
+        "metrics forwarding to the remote cluster is {{ $value }} s behind",
         "plasma flaredb status",
     ),
     Alert(
@@ -110,7 +110,7 @@ ALERTS: Final = (
         'min(etcd_server_has_leader{role="store"}) == 0',
         "15s",
         True,
-        "a member of the store knows no leader",
+        "a store member has no leader",
         "plasma chainfire members",
     ),
     Alert(
@@ -118,7 +118,7 @@ ALERTS: Final = (
         "max(increase(etcd_server_leader_changes_seen_total[1h])) > 5",
         "0s",
         False,
-        "the store had {{ $value }} leaders within an hour: is its network or a disk slow?",
+        "the store changed leader {{ $value }} times in an hour; check for a slow network or disk",
         "plasma chainfire status",
     ),
     Alert(
@@ -142,7 +142,7 @@ ALERTS: Final = (
         f"min by (pool) (plasma_vmc_pool_free_bytes) < {10 * 2**30}",
         "5m",
         False,
-        "the pool {{ $labels.pool }} has little room left for disks",
+        "pool {{ $labels.pool }} is low on free space",
         "plasma pool list",
     ),
     Alert(
@@ -150,7 +150,7 @@ ALERTS: Final = (
         "increase(plasma_role_restarts[15m]) > 2",
         "0s",
         False,
-        "{{ $labels.role }} crashes again and again on {{ $labels.instance }}",
+        "{{ $labels.role }} is crash-looping on {{ $labels.instance }}",
         "journalctl -u plasma",
     ),
     Alert(
@@ -158,7 +158,7 @@ ALERTS: Final = (
         "max(plasma_iam_stale_seconds) > 60",
         "1m",
         False,
-        "a service has not heard of users and roles for {{ $value }} s",
+        "a service's copy of the IAM data has been stale for {{ $value }} s",
         "plasma iam log",
     ),
 )
@@ -168,28 +168,28 @@ PANELS: Final = (
     Panel("VMs", "max by (state) (plasma_vmc_vms) > 0", legend="{{state}}"),
     Panel("Hosts", "max by (state) (plasma_vmc_hosts) > 0", legend="{{state}}"),
     Panel(
-        "Memory of guests",
+        "Guest memory",
         "max by (host) (plasma_vmc_host_memory_taken_bytes / plasma_vmc_host_memory_bytes)",
         "percentunit",
         "{{host}}",
     ),
-    Panel("Room for disks", "min by (pool) (plasma_vmc_pool_free_bytes)", "bytes", "{{pool}}"),
+    Panel("Free pool space", "min by (pool) (plasma_vmc_pool_free_bytes)", "bytes", "{{pool}}"),
     Panel(
-        "Leaders of the store", "max(increase(etcd_server_leader_changes_seen_total[1h]))", legend="in the last hour"
+        "Store leader changes", "max(increase(etcd_server_leader_changes_seen_total[1h]))", legend="in the last hour"
     ),
     Panel(
-        "Synced writes of the store, 99 %",
+        "Store WAL fsync latency, p99",
         "histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))",
         "s",
     ),
-    Panel("Changes of the store", "rate(etcd_server_proposals_applied_total[1m])", "ops"),
-    Panel("Size of the store", "etcd_mvcc_db_total_size_in_use_in_bytes", "bytes"),
+    Panel("Store write rate", "rate(etcd_server_proposals_applied_total[1m])", "ops"),
+    Panel("Store size", "etcd_mvcc_db_total_size_in_use_in_bytes", "bytes"),
     Panel("Roles that are not ready", "plasma_role_ready == 0", legend="{{role}} on {{instance}}"),
 )
 
 
 def rules() -> dict[str, Any]:
-    """For ``rule_files`` of Prometheus."""
+    """Return the Prometheus alerting rules file."""
     return {
         "groups": [
             {
@@ -210,7 +210,7 @@ def rules() -> dict[str, Any]:
 
 
 def scraping(machines: Mapping[str, Address], *, secure: bool) -> dict[str, Any]:
-    """For Prometheus: its whole configuration. ``machines``: where each has its API. ``secure``: over TLS."""
+    """Return a complete Prometheus configuration. ``machines`` maps names to API addresses; ``secure`` uses TLS."""
     job: dict[str, Any] = {
         "job_name": JOB,
         "scheme": "https" if secure else "http",
@@ -228,7 +228,7 @@ def scraping(machines: Mapping[str, Address], *, secure: bool) -> dict[str, Any]
 
 
 def dashboard() -> dict[str, Any]:
-    """For Grafana, which asks for the source of the data when it is imported."""
+    """Return the Grafana dashboard, which asks for its data source on import."""
     source = {"type": "prometheus", "uid": "${DS_PROMETHEUS}"}
     return {
         "__inputs": [{"name": "DS_PROMETHEUS", "label": "Prometheus", "type": "datasource", "pluginId": "prometheus"}],
@@ -258,5 +258,5 @@ def _draw(panel: Panel, number: int, source: Mapping[str, str]) -> dict[str, Any
 
 
 def queries() -> Sequence[str]:
-    """All that the files ask for."""
+    """Return all PromQL queries used by the alerts and panels."""
     return [*(alert.when for alert in ALERTS), *(panel.query for panel in PANELS)]

@@ -1,14 +1,14 @@
-"""What the machines of a cluster keep in the store.
+"""The records that a cluster's machines keep in the store, under ``/plasmacloud/cluster/v1/``.
 
 ::
 
-    /plasmacloud/cluster/v1/machines/NAME  `MachineRecord`  who let the machine in; stays until it leaves
-    /plasmacloud/cluster/v1/alive/NAME     `MachineStatus`  the machine, under its lease: no key, it is silent
-    /plasmacloud/cluster/v1/tokens/HASH    `TokenRecord`    `plasma cluster token`, under a lease as long as it is good
-    /plasmacloud/cluster/v1/drills/TIME    `DrillRecord`    `plasma lab drill`
-    /plasmacloud/cluster/v1/rejected/NAME  `RejectedRelease`  `plasma upgrade`, until the release has worked on trial
+    machines/NAME  `MachineRecord`    written by the admitting machine; kept until the machine leaves
+    alive/NAME     `MachineStatus`    written by the machine under its lease; absent if it is silent
+    tokens/HASH    `TokenRecord`      written by `plasma cluster token`, under a lease for the token's lifetime
+    drills/TIME    `DrillRecord`      written by `plasma lab drill`
+    rejected/NAME  `RejectedRelease`  written by `plasma upgrade`; kept until the release passes its trial
 
-Values are JSON. A reader ignores fields that it does not know. Times are wall-clock nanoseconds, for people.
+Values are JSON, and readers ignore unknown fields. Times are wall-clock nanoseconds, for display.
 """
 
 from typing import TypeVar
@@ -24,46 +24,50 @@ TOKENS = PREFIX + "tokens/"
 DRILLS = PREFIX + "drills/"
 REJECTED = PREFIX + "rejected/"
 MAINTENANCE = PREFIX + "maintenance"
-"""The lock of whoever takes a machine down on purpose."""
+"""The lock held while a machine is deliberately taken down."""
 
 
 class MachineRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A machine that may be one of the cluster."""
+    """A machine that has been admitted to the cluster."""
 
     name: str
     address: str
-    """Where the others reach it, without a port."""
+    """The address that other machines connect to, without a port."""
     key: str
-    """`base.pki.Requested.key`: another machine of this name has another one."""
+    """The machine's `base.pki.Requested.key`, which distinguishes it from another machine of the same name."""
     roles: tuple[str, ...]
-    """That it was let in for."""
+    """The roles with which the machine was admitted."""
     since_ns: int = 0
 
 
 class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What a machine says of itself."""
+    """A machine's own status report."""
 
     name: str
     program: str
-    """Its release of plasmacloud."""
+    """The PlasmaCloud release that the machine runs."""
     url: str
-    """Of its API."""
+    """The URL of the machine API."""
     admits: bool = False
-    """It has the authority's key, so other machines may ask it to let them in."""
+    """Whether the machine has the CA key and can therefore admit other machines."""
     certificate_until_ns: int = 0
-    """0: it has none."""
+    """The expiry time of the machine's certificate, or 0 if it has none."""
     roles: tuple[RoleReport, ...] = ()
 
 
 class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A token that was made. ``name``, ``key``: of the machine that has used it; only that one may use it again."""
+    """An issued join token. Once it is used, ``name`` and ``key`` identify the only machine that may reuse it."""
 
     name: str = ""
     key: str = ""
 
 
 class DrilledVm(msgspec.Struct, frozen=True, kw_only=True):
-    """A VM that runs again. ``took_ns``: since the kill. ``closed``: old ways to its disk, the proof of its fence."""
+    """A VM that recovered during a drill.
+
+    ``took_ns`` is measured from the kill. ``closed`` lists its old disk connections that were closed, as proof of
+    fencing.
+    """
 
     name: str
     host: str
@@ -73,7 +77,7 @@ class DrilledVm(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DrillRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A machine was killed on purpose. ``killed``: its processes. ``problem`` empty: it went as promised."""
+    """The result of a drill. ``killed`` lists the killed PIDs, and ``problem`` is empty if the drill passed."""
 
     machine: str
     at_ns: int
@@ -83,12 +87,12 @@ class DrillRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def took_ns(self) -> int:
-        """Until the last VM ran again."""
+        """The time until the last VM was running again."""
         return max((vm.took_ns for vm in self.vms), default=0)
 
 
 class RejectedRelease(msgspec.Struct, frozen=True, kw_only=True):
-    """No other machine is to try it."""
+    """A release that failed on one machine, and that other machines must not try."""
 
     machine: str
     problem: str
@@ -98,10 +102,9 @@ Record = TypeVar("Record", MachineRecord, MachineStatus, TokenRecord, DrillRecor
 
 
 def encode(record: MachineRecord | MachineStatus | TokenRecord | DrillRecord | RejectedRelease) -> bytes:
-    """As it stands in the store."""
     return msgspec.json.encode(record)
 
 
 def decode(value: bytes, kind: type[Record]) -> Record:
-    """Raises `msgspec.MsgspecError`."""
+    """Decode a stored record. Raises `msgspec.MsgspecError`."""
     return msgspec.json.decode(value, type=kind)

@@ -1,5 +1,7 @@
-"""What a machine does for its place in the cluster, all the time: it says in the store how it is, keeps the list of the
-store's members, from which its roles take their endpoints, and renews its certificate.
+"""Background tasks that keep a machine in the cluster.
+
+They publish the machine's status in the store, update the endpoints file that its roles follow, and renew its
+certificate.
 """
 
 import asyncio
@@ -33,7 +35,7 @@ log = get_logger("cluster")
 
 
 class Machine(msgspec.Struct, frozen=True, kw_only=True):
-    """This one. ``run_dir``: where its supervisor writes. ``pki``: its certificates; None: the cluster has none."""
+    """The local machine. ``run_dir`` is the supervisor's directory, and ``pki`` is None in a cluster without TLS."""
 
     name: str
     url: str
@@ -42,16 +44,16 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def tls(self) -> TlsFiles | None:
-        """Its certificate."""
+        """The machine's certificate files."""
         return None if self.pki is None else TlsFiles.of(self.pki, self.name)
 
     @property
     def admits(self) -> bool:
-        """Whether it has the authority's key."""
+        """Whether the machine has the CA key and can admit others."""
         return self.pki is not None and (self.pki / "ca.key").exists()
 
     def status(self) -> MachineStatus:
-        """As of now."""
+        """Return the machine's current status."""
         state = read_state(self.run_dir)
         return MachineStatus(
             name=self.name,
@@ -64,7 +66,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def now() -> datetime:
-    """By the wall clock: certificates have dates."""
+    """Return the wall-clock time, against which certificates are checked."""
     return datetime.now(UTC)
 
 
@@ -76,7 +78,7 @@ def _until_ns(certificate: Path) -> int:
 
 
 async def keep_registered(client: Client, machine: Machine) -> None:
-    """Until cancelled; then the others know at once."""
+    """Publish the machine's status under a lease until cancelled, which removes the status immediately."""
 
     async def once() -> None:
         async with client.lease(LEASE_S) as lease:
@@ -100,19 +102,19 @@ async def _tell(client: Client, machine: Machine, lease: Lease) -> None:
 
 
 async def keep_endpoints(client: Client, file: Path) -> None:
-    """Until cancelled: write the members of the store down whenever they have changed."""
+    """Rewrite the endpoints file whenever the store's membership changes, until cancelled."""
 
     async def once() -> None:
         found = endpoints_of((await client.member_list()).members)
         if found and list(found) != sorted(read_endpoints(file)):
             write_endpoints(file, found)
-            log.info("members of the store", endpoints=",".join(found))
+            log.info("store endpoints updated", endpoints=",".join(found))
 
     await _persist("cannot list the members of the store", once, _LOOK_S)
 
 
 async def keep_certificate(client: Client, machine: Machine) -> None:
-    """Until cancelled: renew the certificate when two thirds of its time are over. Servers take the new one over."""
+    """Renew the certificate after two thirds of its lifetime, until cancelled. Servers reload it automatically."""
     directory = machine.pki
     if directory is None:
         return
@@ -130,11 +132,11 @@ async def keep_certificate(client: Client, machine: Machine) -> None:
 
 
 async def _ask_for_certificate(client: Client, machine: Machine, request: bytes) -> bytes:
-    """From the authority here, or from another machine that has it. Raises `PlasmaError`."""
+    """Get a request signed by the local CA key, or by another machine that has it. Raises `PlasmaError`."""
     if machine.admits:
         assert machine.pki is not None
         return await Gate(client, machine.pki, insecure=False).renew(request, machine.name)
-    problem = "no machine with the authority's key is there"
+    problem = "no machine with the CA key is running"
     for kv in await client.get(records.ALIVE, prefix=True):
         other = records.decode(kv.value, MachineStatus)
         if other.admits:
@@ -146,7 +148,7 @@ async def _ask_for_certificate(client: Client, machine: Machine, request: bytes)
 
 
 async def _persist(trouble: str, once: Callable[[], Awaitable[None]], every_s: float) -> None:
-    """Again and again. What goes wrong is said once, and that it is over."""
+    """Call ``once`` repeatedly, logging each new failure and each recovery once."""
     said = ""
     while True:
         try:
@@ -158,6 +160,6 @@ async def _persist(trouble: str, once: Callable[[], Awaitable[None]], every_s: f
             if problem:
                 log.warning(trouble, reason=problem)
             else:
-                log.info("it works again", before=trouble)
+                log.info("recovered from an earlier error", before=trouble)
             said = problem
         await asyncio.sleep(min(every_s, 60.0) if problem else every_s)

@@ -1,7 +1,8 @@
-"""The unit of `plasma server`.
+"""The systemd unit of `plasma server`.
 
-``KillMode=process``: the server stops its roles itself, in order; and when it has died, they and their guests go on
-until systemd has started it again. ``OOMPolicy=continue``: a guest that runs out of memory takes no other with it.
+It sets ``KillMode=process`` because the supervisor stops its roles itself, in order, and because roles and guests must
+keep running until systemd restarts a crashed supervisor. ``OOMPolicy=continue`` keeps an OOM-killed guest from stopping
+the others.
 """
 
 import shutil
@@ -17,9 +18,9 @@ _COMMAND_S: Final = 30.0
 
 
 def unit_text(command: list[str], data_dir: str, *, stops_within_s: float) -> str:
-    """``command``: of `plasma server`, with absolute paths. ``stops_within_s``: all roles, one after the other."""
+    """Return the unit file. ``command`` uses absolute paths; ``stops_within_s`` is the sum over all roles."""
     return f"""[Unit]
-Description=PlasmaCloud: what this machine does for its cloud
+Description=PlasmaCloud server
 Wants=network-online.target
 After=network-online.target time-sync.target
 RequiresMountsFor={_quoted(data_dir)}
@@ -44,13 +45,13 @@ WantedBy=multi-user.target
 
 
 def check_systemd() -> None:
-    """Raise `ConfigError` where it does not run the machine."""
+    """Raise `ConfigError` unless systemd is the init system."""
     if shutil.which("systemctl") is None or not Path("/run/systemd/system").is_dir():
-        raise ConfigError("systemd does not run this machine", hint="leave out --systemd")
+        raise ConfigError("systemd is not running on this machine", hint="leave out --systemd")
 
 
 def install_unit(text: str) -> None:
-    """Write the unit, and start it now and with the machine. Raises `PlasmaError`."""
+    """Write, enable and start the unit. Raises `PlasmaError`."""
     check_systemd()
     try:
         (DIRECTORY / UNIT).write_text(text)
@@ -61,7 +62,7 @@ def install_unit(text: str) -> None:
 
 
 def control(*words: str) -> None:
-    """Run ``systemctl``. Raises `PlasmaError` with what it said."""
+    """Run ``systemctl``. Raises `PlasmaError` with its error output on failure."""
     try:
         done = subprocess.run(["systemctl", *words], capture_output=True, text=True, timeout=_COMMAND_S)
     except (OSError, subprocess.SubprocessError) as error:
@@ -71,7 +72,7 @@ def control(*words: str) -> None:
 
 
 def runs_here() -> bool:
-    """Whether systemd runs the server of this machine."""
+    """Return whether the unit is active on this machine."""
     try:
         control("is-active", "--quiet", UNIT)
     except PlasmaError:
@@ -80,6 +81,6 @@ def runs_here() -> bool:
 
 
 def _quoted(word: str) -> str:
-    """As systemd reads it: a percent sign and a dollar begin something."""
+    """Quote a word for a unit file, escaping ``%`` specifiers and ``$`` variables."""
     word = word.replace("%", "%%").replace("$", "$$").replace("\\", "\\\\").replace('"', '\\"')
     return f'"{word}"' if " " in word or '"' in word else word

@@ -1,4 +1,4 @@
-"""On which lines of a TOML file its keys stand: the parser of the standard library does not say."""
+"""Line numbers of the keys in a TOML file, which `tomllib` does not report."""
 
 import re
 from collections.abc import Mapping
@@ -8,7 +8,7 @@ _KEY = re.compile(r"\s*([\w-]+)(?:\s*\.\s*([\w-]+))?\s*=")
 
 
 def line_numbers(text: str) -> Mapping[tuple[str, ...], int]:
-    """Of each table, ``("store",)``, and each key, ``("store", "join")``, as far as they are written plainly."""
+    """Map each unquoted table, like ``("store",)``, and key, like ``("store", "join")``, to its line number."""
     found: dict[tuple[str, ...], int] = {}
     table: tuple[str, ...] = ()
     for number, line in enumerate(text.split("\n"), 1):

@@ -1,5 +1,5 @@
-"""The identity service: the only one that writes identities, and makes tokens.
+"""The identity service, which is the only writer of IAM records and the only issuer of tokens.
 
-Whoever checks them does so without it (`plasmacloud.common.authorization`). It keeps nothing: any number of them may
-run.
+Other services verify tokens without it (`plasmacloud.common.authorization`). It is stateless, so any number of servers
+may run.
 """

@@ -1,9 +1,10 @@
-"""Whose a client certificate is, once TLS has checked it against the server's authority.
+"""The mapping of a client certificate, already verified by TLS, to a user.
 
-Its common name is the user, letter by letter: `plasma pki issue ann --client` makes one for ann. Alternative names are
-addresses, and say nothing about users. Whoever can issue certificates of that authority can be anybody here.
+The common name must equal the user name: `plasma pki issue ann --client` creates a certificate for ann. Subject
+alternative names are addresses and never identify users. Anyone who can issue certificates from the CA can impersonate
+any user.
 
-A certificate that servers may use, too, is a machine's, whatever its name: nobody logs in with it.
+A certificate that is also valid for servers belongs to a machine, whatever its name, and cannot be used to log in.
 """
 
 from typing import NamedTuple
@@ -15,7 +16,7 @@ from plasmacloud.iam.sessions import LoginRefused
 
 
 class Holder(NamedTuple):
-    """``lasts_s``: how long the certificate is still good. ``machine``: servers may use it."""
+    """A certificate's holder. ``lasts_s`` is its remaining validity; ``machine`` marks a server certificate."""
 
     user: str
     lasts_s: float
@@ -23,16 +24,14 @@ class Holder(NamedTuple):
 
 
 def read_holder(certificate: bytes | None, now_s: float) -> Holder:
-    """``certificate``: as `plasmacloud.common.http_api.authentication.client_certificate` has it. Raises
-    `LoginRefused`.
-    """
+    """Return the holder of a certificate from `http_api.authentication.client_certificate`. Raises `LoginRefused`."""
     if certificate is None:
         hint = "start it with --tls-cert, --tls-key and --client-ca"
-        raise LoginRefused("this identity server does not ask for certificates", hint=hint)
+        raise LoginRefused("this identity server does not accept client certificates", hint=hint)
     if not certificate:
-        raise LoginRefused("no certificate was shown", hint="--cert FILE --key FILE")
+        raise LoginRefused("no client certificate was presented", hint="pass --cert FILE --key FILE")
     holder = pki.read_holder(certificate)
     if not holder.name:
-        raise LoginRefused("the certificate has no common name, or several: it does not say which user it is of")
+        raise LoginRefused("the certificate must have exactly one common name, which identifies the user")
     lasts_s = x509.load_der_x509_certificate(certificate).not_valid_after_utc.timestamp() - now_s
     return Holder(holder.name, lasts_s, holder.server)

@@ -1,8 +1,8 @@
-"""Carries out plans: each is decided on all public records, and written only if nobody has changed them meanwhile.
-The transaction adds it to the audit log, too.
+"""Transactional execution of IAM changes.
 
-So a rule about all of them holds, whoever changes what at the same time: there is always an administrator who can
-log in.
+Each change is planned against all public records, and is written, together with its audit entry, only if none of them
+has changed in the meantime. Global invariants therefore hold under concurrent changes: in particular, there is always
+an administrator who can log in.
 """
 
 import asyncio
@@ -25,18 +25,18 @@ from plasmacloud.iam.plans import IamError, Plan
 
 _ATTEMPTS: Final = 20
 _PAUSE_S: Final = 0.005
-"""So much longer at most after each attempt that somebody else was quicker in, and not for all of them the same."""
+"""The step by which the maximum random backoff grows after each conflict."""
 _MOST_RECORDS: Final = 120
-"""etcd takes 128 operations in a transaction."""
+"""The maximum number of records per change, because etcd allows 128 operations in a transaction."""
 
 
 async def read_now(client: Client) -> Directory:
-    """As of now, whatever a copy may lack. Raises `ClientError`."""
+    """Read the current records from the store, bypassing any mirror. Raises `ClientError`."""
     return read_directory(await _read(client))
 
 
 async def change(client: Client, by: str, what: str, plan: Callable[[Directory], Plan]) -> Plan:
-    """What was written. ``by`` and ``what`` are for whoever looks. Raises `IamError` and `ClientError`."""
+    """Apply a plan and return what was written. ``by`` and ``what`` are logged. Raises `IamError`, `ClientError`."""
     for attempt in range(_ATTEMPTS):
         answer = await client.get(records.PUBLIC, prefix=True)
         found = {kv.key.decode(): kv.value for kv in answer.kvs}
@@ -44,7 +44,9 @@ async def change(client: Client, by: str, what: str, plan: Callable[[Directory],
         planned = plan(read_directory(found))
         check_administrators(found, planned)
         if len(planned) > _MOST_RECORDS:
-            raise IamError(f"{what}: that would change {len(planned)} records at once", hint="do it in parts")
+            raise IamError(
+                f"{what}: that would change {len(planned)} records at once", hint="split it into smaller changes"
+            )
         last = found.get(records.CHANGES)
         number = msgspec.json.decode(last, type=Change).number + 1 if last else 1
         note = Change(id=secrets.token_hex(8), number=number, by=by, what=what, at_s=time.time())
@@ -57,24 +59,24 @@ async def change(client: Client, by: str, what: str, plan: Callable[[Directory],
             mark_recorded()
             return planned
         await asyncio.sleep(random.uniform(0, _PAUSE_S * (attempt + 1)))
-    raise IamError("others change identities all the time", hint="try again")
+    raise IamError("the change conflicted with too many concurrent IAM changes", hint="try again")
 
 
 def check_administrators(found: Mapping[str, bytes], plan: Plan) -> None:
-    """Raises `IamError` where nobody could undo the change."""
+    """Raise `IamError` if the plan would remove the last administrator who can log in."""
     if not plan.keys() & found.keys():
-        return  # what is new takes nothing from anybody
+        return  # adding records cannot remove an administrator
     after = {key: value for key, value in found.items() if key not in plan}
     after |= {key: msgspec.json.encode(record) for key, record in plan.items() if record is not None}
     if read_directory(found).administrators() and not read_directory(after).administrators():
         raise IamError(
-            "nobody would be left who can log in and administer everything",
+            "this change would leave no global administrator who can log in",
             hint="make another administrator first: plasma iam bind NAME admin '*'",
         )
 
 
 async def read_log(client: Client, most: int) -> list[Change]:
-    """The last changes, the newest first. Raises `ClientError`."""
+    """Return the latest changes, newest first. Raises `ClientError`."""
     answer = await client.get(records.LOG, prefix=True, sort_by=SortBy.KEY, order=Order.DESCEND, limit=most)
     return [msgspec.json.decode(kv.value, type=Change) for kv in answer.kvs]
 
@@ -88,13 +90,15 @@ def _ops(plan: Plan) -> list[Op]:
 
 
 async def write_once(client: Client, txn: Txn, note: Change) -> bool:
-    """Whether it was written; False: somebody else was first. ``txn``: notes the change in the log under a number that
-    only one can get. Raises `ClientError`, which says what is known.
+    """Execute a change's transaction at most once, and return False if another writer was first.
+
+    ``txn`` must log ``note`` under a number that only one writer can take. Raises `ClientError`, which states whether
+    the outcome is known.
     """
     try:
         return (await client.txn(txn)).succeeded
     except OutcomeUnknown as unknown:
-        with still_unknown(unknown):  # once more: at most one of the two can succeed, and none after this answer
+        with still_unknown(unknown):  # retry: at most one attempt can succeed, and none after this reply
             if (await client.txn(txn)).succeeded:
                 return True
             logged = (await client.get(f"{records.LOG}{note.number:012}")).kvs

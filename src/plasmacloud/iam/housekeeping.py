@@ -1,4 +1,4 @@
-"""What every identity server does unasked: say that there is one, renew keys, remove old entries of the audit log."""
+"""Background work of an identity server: the heartbeat, key rotation and audit log expiry."""
 
 import asyncio
 import time
@@ -24,7 +24,7 @@ log = get_logger("iam")
 
 
 async def keep_up(client: Client, verifier: Verifier, audit_days: int = AUDIT_DAYS) -> None:
-    """For ever. What fails is done the next time."""
+    """Run the periodic tasks until cancelled. Failed work is retried in the next round."""
     problem = ""
     while True:
         try:
@@ -34,7 +34,7 @@ async def keep_up(client: Client, verifier: Verifier, audit_days: int = AUDIT_DA
         except PlasmaError as error:
             if str(error) != problem:
                 problem = str(error)
-                log.warning("the identity service cannot write", problem=problem)
+                log.warning("IAM housekeeping cannot write to the store; retrying", problem=problem)
         await asyncio.sleep(EVERY_S)
 
 
@@ -49,6 +49,9 @@ async def _once(client: Client, verifier: Verifier, now_s: float) -> None:
 
 
 def is_due(served_s: float, now_s: float) -> bool:
-    """Whether to say that there is an identity service: not if another server has just done so. A time to come is of a
-    clock that was wrong, and would hide for as long that nobody is there any more."""
+    """Return whether to write a heartbeat, which is unnecessary if another server has just done so.
+
+    A heartbeat in the future came from a wrong clock. It is overwritten, because it would hide an outage until that
+    time.
+    """
     return abs(now_s - served_s) > EVERY_S / 2

@@ -1,4 +1,4 @@
-"""Passwords and their hashes, by Argon2id, which is costly on purpose: one at a time, for no more than can wait."""
+"""Password hashing with Argon2id. Hashes are deliberately expensive, so they run one at a time in a bounded queue."""
 
 import asyncio
 import time
@@ -16,39 +16,39 @@ MIN_CHARS: Final = 8
 MAX_CHARS: Final = 256
 MEMORY_KIB: Final = 64 * 1024
 _PASSES: Final = 3
-"""Memory and passes as RFC 9106 recommends where memory is scarce; in one lane, so that a hash takes one core."""
+"""The passes and memory that RFC 9106 recommends when memory is scarce. One lane limits a hash to one core."""
 LONGEST_WAIT_S: Final = 4.0
-"""`plasma` gives up a second later. Who would wait longer is told to come back, instead of being answered in vain."""
+"""The maximum queueing time. `plasma` times out a second later, so longer waits are rejected immediately."""
 
 T = TypeVar("T")
 
 
 class TooMany(IamError):
-    """More log in than this server can check."""
+    """The server has more concurrent logins than it can check."""
 
 
 class Passwords:
-    """Of one process. ``memory_kib``: for a new hash; one that is there says itself how it was made."""
+    """The password hasher of one process. ``memory_kib`` applies to new hashes; stored ones carry their parameters."""
 
     def __init__(self, memory_kib: int = MEMORY_KIB, longest_wait_s: float = LONGEST_WAIT_S) -> None:
         self._hasher = PasswordHasher(time_cost=_PASSES, memory_cost=memory_kib, parallelism=1)
         self._longest_wait_s = longest_wait_s
-        self._took_s = 0.1  # the newest hash; a guess before the first one
+        self._took_s = 0.1  # duration of the latest hash; initially an estimate
         self._thread = ThreadPoolExecutor(1, "plasma-passwords")
         self._waiting = 0
 
     def close(self) -> None:
-        """What waits is dropped."""
+        """Shut down the hashing thread, cancelling queued work."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def hash(self, password: str) -> str:
-        """A new hash. Raises `IamError` for what cannot be a password."""
+        """Hash a new password. Raises `IamError` if its length is invalid."""
         if not MIN_CHARS <= len(password) <= MAX_CHARS:
-            raise IamError(f"a password has at least {MIN_CHARS} characters, and at most {MAX_CHARS}")
+            raise IamError(f"a password must have at least {MIN_CHARS} characters and at most {MAX_CHARS}")
         return await self._run(lambda: self._hasher.hash(_normalized(password)))
 
     async def is_right(self, password: str, hashed: str) -> bool:
-        """Whether the hash is of this password. ``hashed`` empty: no, after as long a time, which tells nobody why."""
+        """Verify a password. An empty ``hashed`` fails after the same delay, so that timing reveals nothing."""
         if len(password) > MAX_CHARS:
             return False
 
@@ -65,7 +65,7 @@ class Passwords:
 
     async def _run(self, compute: Callable[[], T]) -> T:
         if self._waiting * self._took_s > self._longest_wait_s:
-            raise TooMany("too many log in at once", hint="try again in some seconds")
+            raise TooMany("too many concurrent logins", hint="try again in a few seconds")
 
         def compute_and_time() -> T:
             begun_s = time.monotonic()
@@ -82,5 +82,5 @@ class Passwords:
 
 
 def _normalized(password: str) -> bytes:
-    """One keyboard sends an accented letter as one character, another as two (RFC 8265, 4.2)."""
+    """Normalise to NFC, since keyboards encode accented letters differently (RFC 8265, section 4.2)."""
     return unicodedata.normalize("NFC", password).encode(errors="surrogatepass")

@@ -1,4 +1,4 @@
-"""What a change of identities writes. Pure: each function sees all public records, and refuses what cannot be."""
+"""Pure planners for IAM changes. Each validates a change against all public records and returns what to write."""
 
 import secrets
 
@@ -28,7 +28,7 @@ from plasmacloud.common.authorization.records import (
 _SHORTEST_LOGIN_S, _LONGEST_LOGIN_S = 60.0, 30 * 24 * 3600.0
 
 Plan = dict[str, msgspec.Struct | None]
-"""Records by their keys; None: it is deleted."""
+"""The records to write by store key. None deletes the key."""
 
 
 class IamError(PlasmaError):
@@ -38,30 +38,30 @@ class IamError(PlasmaError):
 
 
 class NotThere(IamError):
-    """What it is about does not exist."""
+    """The object of the request does not exist."""
 
 
 class BadPolicy(IamError):
-    """It says nothing that can be understood."""
+    """A policy's text is invalid."""
 
 
 def _user(directory: Directory, name: str) -> User:
     if name not in directory.users:
-        raise NotThere(f"there is no user {name}", hint="see `plasma iam user list`")
+        raise NotThere(f"user {name} does not exist", hint="see `plasma iam user list`")
     return directory.users[name]
 
 
 def _provider(directory: Directory, name: str) -> Provider:
     if name not in directory.providers:
-        raise NotThere(f"there is no provider {name}", hint="see `plasma iam provider list`")
+        raise NotThere(f"provider {name} does not exist", hint="see `plasma iam provider list`")
     return directory.providers[name]
 
 
 def add_user(directory: Directory, name: str, *, hashed: str, machine: bool, now_s: float, provider: str = "") -> Plan:
-    """``hashed`` empty: without a password. ``provider``: the one where he logs in."""
+    """Plan a new user. An empty ``hashed`` means no password; ``provider`` is an optional OpenID provider."""
     check_name(name, "user")
     if name in directory.users:
-        raise IamError(f"there is a user {name} already")
+        raise IamError(f"user {name} already exists")
     issuer = _provider(directory, provider).issuer if provider else ""
     user = User(
         name=name,
@@ -75,7 +75,7 @@ def add_user(directory: Directory, name: str, *, hashed: str, machine: bool, now
 
 
 def delete_user(directory: Directory, name: str) -> Plan:
-    """With all that names him, so that a later user of this name inherits nothing."""
+    """Plan the deletion of a user and all references, so that a later user of the same name inherits nothing."""
     _user(directory, name)
     plan: Plan = {records.USERS + name: None, records.PASSWORDS + name: None}
     plan |= {key: None for key, binding in directory.bindings.items() if binding.subject == name}
@@ -88,14 +88,14 @@ def delete_user(directory: Directory, name: str) -> Plan:
 
 
 def disable_user(directory: Directory, name: str, *, disabled: bool) -> Plan:
-    """Nothing that he has is good as long as he is disabled; his logins are over for good."""
+    """Plan disabling or enabling a user. Disabling suspends API tokens and permanently ends all sessions."""
     user = _user(directory, name)
     epoch = secrets.token_hex(8) if disabled else user.epoch
     return {records.USERS + name: msgspec.structs.replace(user, disabled=disabled, epoch=epoch)}
 
 
 def set_password(directory: Directory, name: str, hashed: str) -> Plan:
-    """All his logins are over; his API tokens stay."""
+    """Plan a password change, which ends the user's sessions but keeps their API tokens."""
     user = _user(directory, name)
     if user.machine:
         raise IamError(f"{name} is a service account, which has API tokens and no password")
@@ -106,23 +106,26 @@ def set_password(directory: Directory, name: str, hashed: str) -> Plan:
 
 
 def link_user(directory: Directory, name: str, provider: str) -> Plan:
-    """Let whom the provider calls so log in as this user; who did before is logged out. ``provider`` empty: nobody."""
+    """Plan linking a user to a provider, or unlinking if it is empty. A previously bound account is logged out."""
     user = _user(directory, name)
     if user.machine:
-        raise IamError(f"{name} is a service account, which has API tokens and logs in nowhere")
+        raise IamError(f"{name} is a service account, which has API tokens and cannot log in")
     issuer = _provider(directory, provider).issuer if provider else ""
     epoch = secrets.token_hex(8) if user.subject else user.epoch
     return {records.USERS + name: msgspec.structs.replace(user, issuer=issuer, subject="", epoch=epoch)}
 
 
 def put_provider(directory: Directory, provider: Provider, secret: str | None) -> Plan:
-    """Make it, or say anew how it is used. ``secret`` None: as before, but never for another issuer or client."""
+    """Plan creating or updating a provider.
+
+    With ``secret`` None, the old one is kept for the same issuer and client.
+    """
     check_name(provider.name, "provider")
     for group in provider.groups.values():
         if group not in directory.groups:
-            raise NotThere(f"there is no group {group}", hint=f"plasma iam group put {group}")
+            raise NotThere(f"group {group} does not exist", hint=f"plasma iam group put {group}")
     if not _SHORTEST_LOGIN_S <= provider.login_s <= _LONGEST_LOGIN_S:
-        raise IamError("a login lasts between a minute and 30 days")
+        raise IamError("the login lifetime must be between a minute and 30 days")
     before = directory.providers.get(provider.name)
     plan: Plan = {records.PROVIDERS + provider.name: provider}
     if secret is not None:
@@ -133,18 +136,18 @@ def put_provider(directory: Directory, provider: Provider, secret: str | None) -
 
 
 def delete_provider(directory: Directory, name: str) -> Plan:
-    """Its users stay, as those of its issuer."""
+    """Plan the deletion of a provider. Its users remain, still linked to its issuer."""
     _provider(directory, name)
     return {records.PROVIDERS + name: None, records.PROVIDER_SECRETS + name: None}
 
 
 def end_logins(directory: Directory, name: str) -> Plan:
-    """All that a user has; his API tokens stay."""
+    """Plan ending all of a user's sessions. API tokens stay valid."""
     return {records.USERS + name: msgspec.structs.replace(_user(directory, name), epoch=secrets.token_hex(8))}
 
 
 def put_group(directory: Directory, name: str, members: tuple[str, ...]) -> Plan:
-    """Make it, or say anew who is in it."""
+    """Plan creating a group or replacing its members."""
     check_name(name, "group")
     for member in members:
         _user(directory, member)
@@ -152,34 +155,34 @@ def put_group(directory: Directory, name: str, members: tuple[str, ...]) -> Plan
 
 
 def delete_group(directory: Directory, name: str) -> Plan:
-    """With its bindings."""
+    """Plan the deletion of a group and its role bindings."""
     if name not in directory.groups:
-        raise NotThere(f"there is no group {name}")
+        raise NotThere(f"group {name} does not exist")
     bound: Plan = {key: None for key, binding in directory.bindings.items() if binding.subject == GROUP + name}
     return {records.GROUPS + name: None, **bound}
 
 
 def put_project(_directory: Directory, name: str, description: str) -> Plan:
-    """Make it, or describe it anew."""
+    """Plan creating a project or updating its description."""
     check_name(name, "project")
     return {records.PROJECTS + name: Project(name=name, description=description)}
 
 
 def delete_project(directory: Directory, name: str) -> Plan:
-    """With its bindings. What belongs to it stays, for those with a role everywhere."""
+    """Plan the deletion of a project and its bindings. Its resources remain accessible through global roles."""
     if name not in directory.projects:
-        raise NotThere(f"there is no project {name}")
+        raise NotThere(f"project {name} does not exist")
     bound: Plan = {key: None for key, binding in directory.bindings.items() if binding.project == name}
     return {records.PROJECTS + name: None, **bound}
 
 
 def bind(directory: Directory, project: str, subject: str, role: Role) -> Plan:
-    """Give somebody a role, in place of the one that he has there."""
+    """Plan granting a role, replacing the subject's current role in the project."""
     if project != EVERYWHERE and project not in directory.projects:
-        raise NotThere(f"there is no project {project}", hint="* stands for all of them")
+        raise NotThere(f"project {project} does not exist", hint="use * for all projects")
     if subject.startswith(GROUP):
         if subject.removeprefix(GROUP) not in directory.groups:
-            raise NotThere(f"there is no {subject.replace(':', ' ', 1)}")
+            raise NotThere(f"{subject.replace(':', ' ', 1)} does not exist")
     else:
         _user(directory, subject)
     binding = Binding(project=project, subject=subject, role=role)
@@ -187,46 +190,46 @@ def bind(directory: Directory, project: str, subject: str, role: Role) -> Plan:
 
 
 def unbind(directory: Directory, project: str, subject: str) -> Plan:
-    """Take his role there from him."""
+    """Plan revoking a subject's role in a project."""
     key = f"{records.BINDINGS}{project}/{subject}"
     if key not in directory.bindings:
-        raise NotThere(f"{subject} has no role in {project} of his own")
+        raise NotThere(f"{subject} has no direct role in {project}")
     return {key: None}
 
 
 def put_policy(directory: Directory, name: str, text: str) -> Plan:
-    """Make it, or say anew what it says."""
+    """Plan creating or updating a policy."""
     check_name(name, "policy")
     if name not in directory.policies and len(directory.policies) >= MAX_POLICIES:
-        raise IamError(f"there are {MAX_POLICIES} policies already", hint="one can be about a group or a project")
+        raise IamError(f"the limit of {MAX_POLICIES} policies is reached", hint="merge policies by group or project")
     mistake = find_mistake(name, text, UNDER_POLICIES)
     if mistake:
-        raise BadPolicy(f"this cannot be a policy: {mistake}")
+        raise BadPolicy(f"invalid policy: {mistake}")
     return {records.POLICIES + name: Policy(name=name, text=text)}
 
 
 def delete_policy(directory: Directory, name: str) -> Plan:
-    """Only roles and the other policies count then."""
+    """Plan the deletion of a policy."""
     if name not in directory.policies:
-        raise NotThere(f"there is no policy {name}")
+        raise NotThere(f"policy {name} does not exist")
     return {records.POLICIES + name: None}
 
 
 def add_api_token(directory: Directory, token: ApiToken) -> Plan:
-    """For a user that there is."""
+    """Plan a new API token for an existing user."""
     _user(directory, token.user)
     return {records.API_TOKENS + token.id: token}
 
 
 def revoke_api_token(directory: Directory, token_id: str) -> Plan:
-    """It is good for nothing any more."""
+    """Plan the revocation of an API token."""
     if token_id not in directory.api_tokens:
-        raise NotThere(f"there is no API token {token_id}")
+        raise NotThere(f"API token {token_id} does not exist")
     return {records.API_TOKENS + token_id: None}
 
 
 def make_administrator(directory: Directory, name: str, hashed: str, now_s: float) -> Plan:
-    """The first one; or one with a new password, for those who have lost theirs."""
+    """Plan a global administrator. An existing user is enabled and gets the new password, to recover lost access."""
     if name in directory.users:
         plan = set_password(directory, name, hashed)
         user = plan[records.USERS + name]

@@ -1,4 +1,4 @@
-"""The identity server's process, and the first administrator."""
+"""The identity server's main loop, and the initialisation of IAM."""
 
 import asyncio
 import secrets
@@ -25,9 +25,9 @@ log = get_logger("iam")
 
 
 async def serve(client: Client, access: Access, *, audit_days: int = AUDIT_DAYS) -> None:
-    """Until a signal says stop; requests under way have two seconds to end. Raises `ConfigError` and `ClientError`.
+    """Serve the IAM API until a stop signal, then give requests in progress two seconds to finish.
 
-    ``audit_days``: so long entries of the audit log are kept.
+    ``audit_days`` is the audit log retention. Raises `ConfigError` and `ClientError`.
     """
     passwords = Passwords()
     with bind(access.listen) as listener:
@@ -46,9 +46,10 @@ async def serve(client: Client, access: Access, *, audit_days: int = AUDIT_DAYS)
 
 
 async def initialize(client: Client, name: str, password: str, *, again: bool) -> None:
-    """Make the first administrator, and all that there has to be before him.
+    """Create the first administrator, and the realm, default project and signing keys if they are missing.
 
-    ``again``: also where there are some; whoever may write to the store can always do that. Raises `IamError`.
+    With ``again``, proceed even if an administrator exists; anyone with write access to the store could do that anyway.
+    Raises `IamError`.
     """
     passwords = Passwords()
     try:
@@ -60,12 +61,12 @@ async def initialize(client: Client, name: str, password: str, *, again: bool) -
     def plan(directory: Directory) -> plans.Plan:
         there = directory.administrators()
         if there and not again:
-            raise plans.IamError(f"there is an administrator: {there[0]}", hint="--again makes another one")
+            raise plans.IamError(f"an administrator already exists: {there[0]}", hint="use --again to add another")
         planned = plans.make_administrator(directory, name, hashed, now_s)
         if not directory.issuer:
             planned[records.REALM] = Realm(issuer=f"urn:plasma:iam:{secrets.token_hex(8)}")
         if not directory.projects:
-            planned |= plans.put_project(directory, records.DEFAULT_PROJECT, "what belongs to no other")
+            planned |= plans.put_project(directory, records.DEFAULT_PROJECT, "resources in no other project")
         return planned | rotate(directory.keys, now_s)
 
     await change(client, "plasma iam init", f"make {name} an administrator", plan)

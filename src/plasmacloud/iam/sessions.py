@@ -1,7 +1,8 @@
-"""Logins: a password for a first pair of tokens, and each refresh token for the next pair.
+"""Login sessions with rotating refresh tokens.
 
-A refresh token is good once. Who comes with an older one has a copy of it, or somebody else has: the login ends for
-both. Only for a short while the one before is taken, too, because an answer may get lost.
+A login yields an access token and a refresh token, and each refresh token can be exchanged once for the next pair.
+Reuse of an older refresh token means that it was copied, so the session ends for both holders. The previous token is
+accepted for a short time, because a response may have been lost.
 """
 
 import secrets
@@ -27,11 +28,11 @@ LOST_ANSWER_S: Final = 30.0
 
 
 class LoginRefused(IamError):
-    """Wrong name, password or token; it does not say which."""
+    """A login failed. For a password login, the error does not reveal whether the name or the password was wrong."""
 
 
 class Tokens(msgspec.Struct, frozen=True, kw_only=True):
-    """As OAuth 2 names them (RFC 6749). ``refresh_expires_in``: until the login is over, renewed or not."""
+    """An OAuth 2 token response (RFC 6749). ``refresh_expires_in`` runs to the session's end, regardless of renewal."""
 
     user: str
     access_token: str
@@ -45,7 +46,7 @@ class Tokens(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BoundToken(msgspec.Struct, frozen=True, kw_only=True):
-    """For a service account: there is no refresh token, because its certificate brings the next one."""
+    """A service account's certificate-bound token. It has no refresh token: the certificate obtains the next one."""
 
     user: str
     access_token: str
@@ -57,7 +58,7 @@ class BoundToken(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def rotated(session: Session, token: SecretToken, successor: SecretToken, now_s: float) -> Session | None:
-    """The session after this token was shown; None: it is an old one, and the session ends."""
+    """Return the session after a refresh with ``token``, or None if the token is stale and the session must end."""
     if token.fits(session.digest):
         previous = session.digest
     elif session.previous and token.fits(session.previous) and now_s < session.rotated_s + LOST_ANSWER_S:
@@ -68,7 +69,7 @@ def rotated(session: Session, token: SecretToken, successor: SecretToken, now_s:
 
 
 class Sessions:
-    """Of one server, which remembers none of them. ``now``: seconds since 1970."""
+    """Issues and refreshes sessions, whose state is entirely in the store. ``now`` returns Unix time."""
 
     def __init__(self, client: Client, passwords: Passwords, now: Callable[[], float] = time.time) -> None:
         self._client = client
@@ -77,44 +78,47 @@ class Sessions:
         self._now = now
 
     async def check_password(self, name: str, password: str) -> tuple[Directory, User]:
-        """Whose it is, and what was there then. Raises `LoginRefused`, `TooMany` and `ClientError`."""
+        """Check a password, and return the records read and the user.
+
+        Raises `LoginRefused`, `TooMany`, `ClientError`.
+        """
         found = await self._read(name, records.PASSWORDS + name)
         directory, secret = read_directory(found), found.get(records.PASSWORDS + name)
         hashed = msgspec.json.decode(secret, type=Password).hashed if secret else ""
         right = await self._passwords.is_right(password, hashed)
         user = directory.users.get(name)
         if not right or user is None or user.disabled or user.machine:
-            # A name that is nobody's may be a password in the wrong field.
+            # Do not log an unknown name: it may be a password typed into the wrong field.
             describe("" if user is None else name, "show a password")
-            raise LoginRefused("the name or the password is wrong")
+            raise LoginRefused("wrong user name or password")
         return directory, user
 
     async def log_in(self, name: str, password: str) -> Tokens:
-        """The first pair. Raises as `check_password`."""
+        """Log in with a password and return the first tokens. Raises the errors of `check_password`."""
         directory, user = await self.check_password(name, password)
         return await self._begin(directory, user, SESSION_S)
 
     async def begin(self, name: str, lasts_s: float) -> Tokens:
-        """The first pair for a user who has proved himself in another way. Raises `LoginRefused` and `ClientError`."""
+        """Start a session for a user who has authenticated in another way. Raises `LoginRefused` and `ClientError`."""
         describe(name, "log in")
         directory = read_directory(await self._read(name))
         user = directory.users.get(name)
         if user is None or user.disabled:
-            raise LoginRefused(f"{name} is disabled" if user else f"there is no user {name!r}")
+            raise LoginRefused(f"{name} is disabled" if user else f"user {name!r} does not exist")
         if user.machine:
-            hint = "with its certificate it gets tokens: plasma token workload"
-            raise LoginRefused(f"{name} is a service account, which does not log in", hint=hint)
+            hint = "get a token for its certificate with: plasma token workload"
+            raise LoginRefused(f"{name} is a service account and cannot log in", hint=hint)
         return await self._begin(directory, user, lasts_s)
 
     async def make_bound_token(self, name: str, certificate: bytes) -> BoundToken:
-        """For a service account that has shown this certificate (DER). Raises `LoginRefused` and `ClientError`."""
+        """Issue a token bound to a service account's DER certificate. Raises `LoginRefused` and `ClientError`."""
         directory = read_directory(await self._read(name))
         user = directory.users.get(name)
         if user is None or not user.machine or user.disabled:
-            describe(name, "get a token by certificate")  # each that it gets would fill the log
+            describe(name, "get a token by certificate")  # audit refusals only; successes would flood the log
         if user is None or not user.machine:
-            hint = "an administrator makes one: plasma iam user add NAME --machine"
-            raise LoginRefused(f"the certificate is that of {name!r}, and there is no such service account", hint=hint)
+            hint = "an administrator can create it: plasma iam user add NAME --machine"
+            raise LoginRefused(f"the certificate is for {name!r}, but there is no such service account", hint=hint)
         if user.disabled:
             raise LoginRefused(f"{name} is disabled")
         return BoundToken(user=name, access_token=await self._sign(directory, user, confirm(certificate)))
@@ -130,37 +134,37 @@ class Sessions:
         return await self._tokens(directory, user, token, session)
 
     async def refresh(self, text: str) -> Tokens:
-        """The next pair. Raises `LoginRefused` and `ClientError`."""
+        """Exchange a refresh token for the next pair of tokens. Raises `LoginRefused` and `ClientError`."""
         token = parse_token(text, secret_tokens.REFRESH)
         if token is None:
-            raise LoginRefused("this is not a refresh token")
+            raise LoginRefused("the refresh token is malformed")
         key = records.SESSIONS + token.id
         stored = (await self._client.get(key)).kvs
         if not stored:
-            raise LoginRefused("the login is over", hint="plasma login NAME")
+            raise LoginRefused("the session has ended", hint="plasma login NAME")
         session = msgspec.json.decode(stored[0].value, type=Session)
         directory = read_directory(await self._read(session.user))
         user = directory.users.get(session.user)
         if user is None or user.disabled or user.epoch != session.epoch:
-            raise LoginRefused("the login is over", hint="plasma login NAME")
+            raise LoginRefused("the session has ended", hint="plasma login NAME")
         successor = make_token(secret_tokens.REFRESH, token.id)
         after = rotated(session, token, successor, self._now())
         if after is None:
             await self._client.delete(key)
-            raise LoginRefused("this refresh token was used before: the login is over", hint="plasma login NAME")
+            raise LoginRefused("refresh token was already used; the session has ended", hint="plasma login NAME")
         txn = Txn().when(value(key) == stored[0].value).then(put(key, msgspec.json.encode(after), ignore_lease=True))
         if not (await self._client.txn(txn)).succeeded:
-            raise LoginRefused("this refresh token is being used by somebody else", hint="try again")
+            raise LoginRefused("this refresh token is being used concurrently", hint="try again")
         return await self._tokens(directory, user, successor, after)
 
     async def log_out(self, text: str) -> None:
-        """The login is over, if there is one. Raises `ClientError`."""
+        """End the session of a refresh token, if it exists. Raises `ClientError`."""
         token = parse_token(text, secret_tokens.REFRESH)
         if token is not None:
             await self._client.delete(records.SESSIONS + token.id)
 
     async def _read(self, user: str, *secrets: str) -> dict[str, bytes]:
-        """What a token of this user is made from, and private records, all of one revision."""
+        """Read the records needed to issue a user's token, plus the keys in ``secrets``, at one revision."""
         wanted = [get(records.REALM), get(records.KEYS, prefix=True), get(records.USERS + user), *map(get, secrets)]
         done = await self._client.txn(Txn().then(*wanted))
         results = [result for result in done.responses if isinstance(result, RangeResult)]

@@ -1,7 +1,7 @@
-"""The keys that access tokens are signed with: when which of them signs, and the signature itself.
+"""Rotation and use of the keys that sign access tokens.
 
-The next key is published before it signs, so that everybody knows it by then. One that signs no more stays as long as a
-token of it may be good somewhere.
+The next key is published before it starts signing, so that all services know it by then. A retired key is kept for as
+long as one of its tokens may still be accepted.
 """
 
 import itertools
@@ -26,7 +26,7 @@ KEPT_FOR_S: Final = 3 * _DAY_S
 
 
 def rotate(keys: Mapping[str, PublicKey], now_s: float) -> Plan:
-    """What there is to do about the keys now; mostly nothing."""
+    """Plan the key creations and deletions that are due, usually none."""
     in_order = sorted(keys.values(), key=lambda key: key.signs_from_s)
     if not in_order:
         return new_key(signs_from_s=now_s)
@@ -40,13 +40,13 @@ def rotate(keys: Mapping[str, PublicKey], now_s: float) -> Plan:
 
 
 def replace(keys: Mapping[str, PublicKey], now_s: float) -> Plan:
-    """All keys by a new one: whoever has stolen one can sign nothing any more."""
+    """Plan replacing all keys with a new one, which makes stolen keys useless."""
     gone: Plan = {key: None for kid in keys for key in (records.KEYS + kid, records.SIGNING_KEYS + kid)}
     return gone | new_key(signs_from_s=now_s)
 
 
 def new_key(*, signs_from_s: float) -> Plan:
-    """Both parts of one."""
+    """Generate a key pair and plan its public and private records."""
     private = ec.generate_private_key(ec.SECP256R1())
     numbers = private.public_key().public_numbers()
     x, y = (urlsafe_b64encode(number.to_bytes(32)).rstrip(b"=").decode() for number in (numbers.x, numbers.y))
@@ -61,7 +61,7 @@ def new_key(*, signs_from_s: float) -> Plan:
 
 
 def signing_now(keys: Mapping[str, PublicKey], now_s: float) -> PublicKey:
-    """The newest that has begun; by a clock that is behind, the first. Raises `IamError` when there is none."""
+    """Return the newest active key, or the first if the clock is behind. Raises `IamError` if there is none."""
     if not keys:
         raise IamError("there is no key to sign tokens with", hint="plasma iam init ADMINISTRATOR")
     in_order = sorted(keys.values(), key=lambda key: key.signs_from_s)
@@ -69,19 +69,19 @@ def signing_now(keys: Mapping[str, PublicKey], now_s: float) -> PublicKey:
 
 
 class Signer:
-    """Signs with the keys in the store, each of which it reads once."""
+    """Signs tokens with the private keys in the store, caching each key."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._private: dict[str, ec.EllipticCurvePrivateKey] = {}
 
     async def sign(self, claims: Claims, keys: Mapping[str, PublicKey]) -> str:
-        """A token. Raises `IamError` and `ClientError`."""
+        """Sign claims with the active key and return the token. Raises `IamError` and `ClientError`."""
         kid = signing_now(keys, claims.iat).kid
         if kid not in self._private:
             found = (await self._client.get(records.SIGNING_KEYS + kid)).kvs
             if not found:
-                raise IamError("the key that signs now has been removed")
+                raise IamError("the active signing key has been removed")
             pem = msgspec.json.decode(found[0].value, type=SigningKey).pem
             private = serialization.load_pem_private_key(pem.encode(), None)
             assert isinstance(private, ec.EllipticCurvePrivateKey)

@@ -1,4 +1,4 @@
-"""`plasma backup`: backups, each restored for a trial."""
+"""`plasma backup`: create, schedule and list backups, each verified by a test restore."""
 
 import asyncio
 import fnmatch
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 CREDENTIALS = click.option(
-    "--s3-credentials", type=_FILE, help="Endpoint and keys for s3://.  [default: as `aws` finds them]"
+    "--s3-credentials", type=_FILE, help="S3 endpoint and keys.  [default: the `aws` CLI's settings]"
 )
 OF = click.option(
     "--of", default="", metavar="WHAT", help="vms/NAME, metrics/TENANT or election.  [default: the store]"
@@ -37,18 +37,18 @@ def _taking_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         click.option("--machine", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
         CREDENTIALS,
-        click.option("--key-file", type=_FILE, help="Encrypt with this key, as `plasma backup key` makes it."),
+        click.option("--key-file", type=_FILE, help="Encrypt with this key, created by `plasma backup key`."),
         click.option(
             "--keep",
             type=click.IntRange(min=1),
             default=14,
             show_default=True,
-            help="Remove older backups than so many of each; the newest that a trial has proven stays.",
+            help="Number of backups to keep per source. The newest verified backup is always kept.",
         ),
-        click.option("--election", metavar="URL", help="Also the election's tables in this PostgreSQL."),
-        click.option("--metrics-token-file", type=_FILE, help="If FlareDB asks for a token."),
-        click.option("--metrics", multiple=True, metavar="TENANT", help="Also these samples of FlareDB."),
-        click.option("--vms", multiple=True, metavar="PATTERN", help="Also these VMs, while they run; '*': all."),
+        click.option("--election", metavar="URL", help="Also back up the election tables in this PostgreSQL."),
+        click.option("--metrics-token-file", type=_FILE, help="File with the FlareDB token, if one is required."),
+        click.option("--metrics", multiple=True, metavar="TENANT", help="Also back up this FlareDB tenant."),
+        click.option("--vms", multiple=True, metavar="PATTERN", help="Also back up these VMs, online; '*' for all."),
     ):
         command = option(command)
     return command
@@ -80,22 +80,22 @@ def _schedule(settings: Settings, place: str, given: dict[str, Any], **more: Any
 @click.group(
     cls=LazyGroup,
     lazy={
-        "restore": Lazy("plasmacloud.cli.backup.restore:restore", "Begin a new store with a backup."),
-        "restore-vm": Lazy("plasmacloud.cli.backup.restore:restore_vm", "Make a new VM of a backup."),
-        "fetch": Lazy("plasmacloud.cli.backup.restore:fetch", "Write what is in a backup to a file."),
+        "restore": Lazy("plasmacloud.cli.backup.restore:restore", "Restore a backup into a new store."),
+        "restore-vm": Lazy("plasmacloud.cli.backup.restore:restore_vm", "Restore a backup as a new VM."),
+        "fetch": Lazy("plasmacloud.cli.backup.restore:fetch", "Write a backup's contents to a file."),
     },
     epilog=examples(
-        "plasma backup run /mnt/nas/plasma --vms '*'     # now, each restored for a trial",
+        "plasma backup run /mnt/nas/plasma --vms '*'     # back up now, with a test restore",
         "plasma backup serve --to s3://offsite/plasma    # every six hours",
         "plasma backup list /mnt/nas/plasma",
         "plasma backup restore /mnt/nas/plasma --name n1 --data-dir /var/lib/chainfire",
     ),
 )
 def backup() -> None:
-    """Back up the store, and VMs, metrics and elections if you say so. A PLACE is a folder, or s3://BUCKET/PREFIX.
+    """Back up the store and, optionally, VMs, metrics and elections. A PLACE is a directory or s3://BUCKET/PREFIX.
 
-    A backup counts only once it was restored for a trial. Everybody who can read one can read all that is in it: use
-    --key-file where a place is not yours alone.
+    A backup counts only after a test restore has verified it. Anyone who can read a backup can read all its data, so
+    use --key-file if the destination is shared.
     """
 
 
@@ -107,14 +107,14 @@ def backup() -> None:
 )
 @click.argument("place")
 @_taking_options
-@click.option("--no-trial", is_flag=True, help="Do not restore it for a trial.")
+@click.option("--no-trial", is_flag=True, help="Skip the test restore.")
 @cluster_command
 def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None:
-    """Take backups now, into PLACE, and restore each for a trial. Serving goes on meanwhile.
+    """Back up to PLACE now, and verify each backup with a test restore. The cluster keeps serving.
 
-    That is done here, and needs three times the size of the largest in TMPDIR.
+    The test restore runs on this machine and needs three times the size of the largest backup in TMPDIR.
 
-    Exit code 7: the place cannot be written to, or a backup could not be restored.
+    Exit code 7 means that PLACE is not writable or that a backup could not be restored.
     """
     schedule, taken = _schedule(settings, place, given, trial=not no_trial), dict[str, dict[str, Any]]()
 
@@ -135,16 +135,16 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
 
 
 @backup.command(epilog=examples("plasma backup serve --to /var/backups/plasma --every 6h --keep 28"))
-@click.option("--to", "place", required=True, metavar="PLACE", help="A folder, or s3://BUCKET/PREFIX.")
+@click.option("--to", "place", required=True, metavar="PLACE", help="A directory or s3://BUCKET/PREFIX.")
 @_taking_options
-@click.option("--every", "every_s", type=Duration(), default="6h", show_default=True, metavar="TIME", help="How often.")
+@click.option("--every", "every_s", type=Duration(), default="6h", show_default=True, metavar="TIME", help="Interval.")
 @log_options
 @cluster_command
 def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log_format: str, **given: Any) -> None:
-    """Take backups again and again, in the foreground. The log goes to stderr.
+    """Take backups on a schedule, in the foreground. Logs go to stderr.
 
-    Run it on several machines: each with a place of its own, or all with the same, where the first one to find that it
-    is time takes the backup for all. `plasma status` tells when the last one is too old.
+    Run it on several machines, with separate destinations or a shared one. With a shared destination, the first machine
+    to find a backup due takes it. `plasma status` warns when the latest backup is too old.
     """
     from plasmacloud.base.logging import configure_logging, get_logger
     from plasmacloud.base.signals import stop_on_signals
@@ -170,11 +170,11 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
 @CREDENTIALS
 @cluster_command
 def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path | None) -> None:
-    """Show the backups in PLACE, the newest first."""
+    """List the backups in PLACE, newest first."""
     from plasmacloud.operations.backup.destinations import open_place
 
     if "://" not in place and not Path(place, of).is_dir():
-        raise ConfigError(f"there is no folder {Path(place, of)}", hint="`plasma backup run FOLDER` makes it")
+        raise ConfigError(f"directory {Path(place, of)} does not exist", hint="`plasma backup run PLACE` creates it")
     found = asyncio.run(open_place(place, s3_credentials).below(of).backups())
     if settings.output != "table":
         emit([_plain(each) for each in found], settings.output)
@@ -192,22 +192,22 @@ def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path |
         ]
         for each in found
     ]
-    table(["BACKUP", "TAKEN", "SIZE", "KEYS", "REVISION", "", "TRIAL"], rows)
+    table(["BACKUP", "TAKEN", "SIZE", "KEYS", "REVISION", "", "TEST RESTORE"], rows)
 
 
 @backup.command(epilog=examples("plasma backup key /etc/plasma/backup.key"))
 @click.argument("file", type=_FILE)
 def key(file: Path) -> None:
-    """Make a key to encrypt backups with. Keep a copy elsewhere: without it they are worth nothing."""
+    """Generate a backup encryption key. Keep a copy elsewhere: encrypted backups cannot be restored without it."""
     from plasmacloud.operations.backup.encryption import make_key
 
     make_key(file)
-    click.echo(f"{file}: keep a copy where the backups are not")
+    click.echo(f"wrote {file}; keep a copy separately from the backups")
 
 
 def _judge(backup: "Backup") -> str:
     if backup.trial is None:
-        return "not restored for a trial"
+        return "not verified"
     if backup.trial.problem:
         return f"cannot be restored: {backup.trial.problem}"
     return f"restored in {backup.trial.took_s} s"

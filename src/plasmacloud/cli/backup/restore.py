@@ -1,4 +1,4 @@
-"""`plasma backup restore | restore-vm | fetch`: the ways back."""
+"""`plasma backup restore`, `restore-vm` and `fetch`."""
 
 import asyncio
 import shutil
@@ -27,7 +27,7 @@ _KEY = click.option("--key-file", type=FILE, help="The key that the backup was e
 def find_backup(
     where: str, of: str, name: str | None, key_file: Path | None, s3_credentials: Path | None
 ) -> "tuple[BackupPlace, Backup, bytes | None]":
-    """The one of this name, or the newest that a trial has proven; and its key. Raises `PlasmaError`."""
+    """Return the location, record and key of the named backup, or of the newest verified one. Raises `PlasmaError`."""
     from plasmacloud.operations.backup.destinations import open_place
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.restore import choose
@@ -45,7 +45,7 @@ def find_backup(
 @click.argument("place")
 @click.argument("name", required=False, metavar="[BACKUP]")
 @click.option("--name", "member", required=True, help="Name of the store's first member.")
-@click.option("--data-dir", required=True, type=FOLDER, help="The directory to make. It must be empty or not exist.")
+@click.option("--data-dir", required=True, type=FOLDER, help="Data directory to create; must be empty or absent.")
 @click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
 @_KEY
 @CREDENTIALS
@@ -59,11 +59,11 @@ def restore(
     listen_peer: str,
     **files: Path | None,
 ) -> None:
-    """Begin a new store with BACKUP, or with the newest that a trial has proven.
+    """Restore BACKUP, or the newest verified backup, into a new store.
 
-    Makes the data directory of its first member, and says how to start it; the others join with `--join`. Members of
-    the old store cannot talk to the new one. Revisions begin far above the old ones, so that clients which have seen
-    more than the backup has read everything anew.
+    Creates the data directory of the first member and prints the command that starts it. Other members join with
+    `--join`. Members of the old store cannot connect to the new one. Revisions start far above the old ones, so clients
+    that have seen changes newer than the backup read everything again.
     """
     from plasmacloud.operations.backup import restore as restoring
 
@@ -72,7 +72,7 @@ def restore(
     if settings.output != "table":
         emit({"backup": chosen.name, **done}, settings.output)
         return
-    click.echo(f"{data_dir}: member {member} of a new store, with {done['total_keys']} records of {chosen.name}")
+    click.echo(f"{data_dir}: member {member} of a new store, with {done['total_keys']} records from {chosen.name}")
     errors.say("start it with:")
     click.echo(f"  {done['start']} --listen-client HOST:PORT")
 
@@ -81,8 +81,8 @@ def restore(
 @click.argument("place")
 @click.argument("vm")
 @click.argument("name", required=False, metavar="[BACKUP]")
-@click.option("--as", "new_name", metavar="NAME", help="Of the new VM.  [default: the same, if that is free]")
-@click.option("--start", is_flag=True, help="Let it run at once.")
+@click.option("--as", "new_name", metavar="NAME", help="Name of the new VM.  [default: the original name, if unused]")
+@click.option("--start", is_flag=True, help="Start the VM after restoring it.")
 @_KEY
 @CREDENTIALS
 @cluster_command
@@ -96,9 +96,9 @@ def restore_vm(
     start: bool,
     **files: Path | None,
 ) -> None:
-    """Make a new VM of BACKUP, or of the newest that a trial has proven. No VM is overwritten.
+    """Restore BACKUP, or the newest verified backup, as a new VM. Existing VMs are never overwritten.
 
-    It has the settings and the disk of then, as after a power cut, and a new address.
+    The VM gets the backed-up settings, a crash-consistent disk and a new address.
     """
     from plasmacloud.operations.backup import vm_backup
     from plasmacloud.operations.backup.creation import fetched
@@ -109,14 +109,16 @@ def restore_vm(
 
     async def work(client: "Client") -> None:
         if wanted in (await read_inventory(client)).vms:
-            raise ConfigError(f"there is a VM {wanted}", hint="delete it, or say --as NAME")
+            raise ConfigError(f"VM {wanted} already exists", hint="delete it, or choose another name with --as NAME")
         errors.say(f"reading {chosen.name}")
         async with fetched(*found) as file:
             await vm_backup.restore_vm(client, file, wanted, image, settings.tls, start=start)
 
     settings.run(work)
-    click.echo(f"{wanted} is made of {chosen.name}" + ("" if start else f"; plasma vm start {wanted}"))
-    errors.say(f"once it has run: plasma image delete {image}")
+    click.echo(
+        f"restored {wanted} from {chosen.name}" + ("" if start else f"; start it with: plasma vm start {wanted}")
+    )
+    errors.say(f"after the VM's first start, remove the restore image with: plasma image delete {image}")
 
 
 @click.command(
@@ -133,7 +135,7 @@ def restore_vm(
 @_KEY
 @CREDENTIALS
 def fetch(place: str, name: str | None, of: str, target: Path, **files: Path | None) -> None:
-    """Write what is in BACKUP, or in the newest that a trial has proven, to a file: checked, and not encrypted."""
+    """Verify and decrypt BACKUP, or the newest verified backup, and write its contents to a file."""
     from plasmacloud.operations.backup.creation import fetched
 
     _, chosen, _ = found = find_backup(place, of, name, **files)
@@ -144,4 +146,4 @@ def fetch(place: str, name: str | None, of: str, target: Path, **files: Path | N
                 shutil.copyfileobj(source, output)
 
     asyncio.run(work())
-    errors.say(f"{target}: {chosen.name}")
+    errors.say(f"wrote {chosen.name} to {target}")

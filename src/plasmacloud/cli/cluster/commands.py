@@ -1,4 +1,4 @@
-"""`plasma cluster`: machines that form a cloud."""
+"""`plasma cluster`: create a cluster and manage its machines."""
 
 import click
 
@@ -9,12 +9,12 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 @click.group(
     cls=LazyGroup,
     lazy={
-        "init": Lazy("plasmacloud.cli.cluster.init:init", "Make this machine the first one of a cloud."),
-        "join": Lazy("plasmacloud.cli.cluster.join:join", "Bring this machine into a cloud."),
-        "token": Lazy("plasmacloud.cli.cluster.token:token", "Make a token that lets one machine in."),
-        "members": Lazy("plasmacloud.cli.cluster.members:members", "List the machines and what they run."),
+        "init": Lazy("plasmacloud.cli.cluster.init:init", "Create a cluster on this machine."),
+        "join": Lazy("plasmacloud.cli.cluster.join:join", "Join this machine to a cluster."),
+        "token": Lazy("plasmacloud.cli.cluster.token:token", "Create a single-use join token."),
+        "members": Lazy("plasmacloud.cli.cluster.members:members", "List the machines and their roles."),
         "monitoring": Lazy("plasmacloud.cli.cluster.monitoring:monitoring", "Write files for Prometheus and Grafana."),
-        "leave": Lazy("plasmacloud.cli.cluster.leave:leave", "Take a machine out."),
+        "leave": Lazy("plasmacloud.cli.cluster.leave:leave", "Remove a machine from the cluster."),
     },
     epilog=examples(
         "plasma cluster init --address 10.0.0.1     # on the first machine; prints a command for the others",
@@ -23,7 +23,7 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
     ),
 )
 def cluster() -> None:
-    """Make a cloud of several machines, and look after them."""
+    """Create a cluster of several machines and manage its membership."""
 
 
 cluster.add_command(serve)

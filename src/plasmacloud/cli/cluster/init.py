@@ -1,4 +1,4 @@
-"""`plasma cluster init`: the first machine of a cloud."""
+"""`plasma cluster init`: create a cluster on its first machine."""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from plasmacloud.cluster.machine_config import MachineConfig
 
 _ENOUGH = 3
-"""A cloud that survives the death of a machine has so many."""
+"""The number of machines that a cluster needs to survive the loss of one."""
 _LIFETIME_S = 86_400.0
 
 
@@ -28,12 +28,12 @@ _LIFETIME_S = 86_400.0
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Disks, consoles and the memory of guests cross the network between the machines in plain text: it is safe.",
+    help="Send disk, console and guest memory traffic between machines unencrypted. For trusted networks only.",
 )
 @click.option(
     "--from-backup",
     metavar="PLACE",
-    help="All machines are lost: begin with the newest backup of this folder or s3:// that a trial has proven.",
+    help="Recover a lost cluster from the newest verified backup in this directory or s3:// URL.",
 )
 @click.option(
     "--key-file", type=click.Path(dir_okay=False, path_type=Path), help="The key that the backup was encrypted with."
@@ -50,10 +50,10 @@ def init(
     from_backup: str | None,
     key_file: Path | None,
 ) -> None:
-    """Make this machine the first one of a cloud, and start it.
+    """Create a cluster with this machine as its first member, and start it.
 
-    It gets an authority for certificates, a store, and everything else that it needs; then two commands are printed,
-    each of which brings another machine in. An init that was interrupted is finished by the same command.
+    Sets up a certificate authority, the store and the other roles, then prints two join commands, one for each further
+    machine. If init is interrupted, run the same command again to finish it.
     """
     from plasmacloud.base.address import Address
     from plasmacloud.cli.cluster.roles import STORE_PORT
@@ -65,14 +65,14 @@ def init(
         machine, given = read_machine(config, lambda _roles: ())
         if (name or machine.name, address or machine.address) != (machine.name, machine.address):
             raise ConfigError(
-                f"this machine is {machine.name} at {machine.address} already",
-                hint=f"{config} says so; plasma cluster leave",
+                f"this machine is already configured as {machine.name} at {machine.address}",
+                hint=f"see {config}; to start over, run: plasma cluster leave",
             )
         chosen = tuple(given)
     else:
         chosen = parse_roles(roles) or ALL_ROLES
         if STORE not in chosen:
-            raise ConfigError("the first machine keeps the store", hint="--roles store,…")
+            raise ConfigError("the first machine must have the store role", hint="add store to --roles")
         check_machine(chosen, (config.parent, data_dir), systemd=systemd)
         address = address or own_address()
         machine = MachineConfig(
@@ -98,7 +98,7 @@ def init(
 
 
 def _restore(machine: "MachineConfig", where: str, key_file: Path | None) -> None:
-    """Make the data of the machine's member of the store."""
+    """Create the data directory of this machine's store member from a backup."""
     from plasmacloud.base.address import Address
     from plasmacloud.cli.backup.restore import find_backup
     from plasmacloud.cli.cluster.roles import PEER_PORT
@@ -111,11 +111,11 @@ def _restore(machine: "MachineConfig", where: str, key_file: Path | None) -> Non
     asyncio.run(
         restore(place, chosen, key, member=machine.name, data_dir=machine.directory / "store", listen_peer=peer)
     )
-    click.echo(f"The store begins with {chosen.name}.")
+    click.echo(f"Restored the store from {chosen.name}.")
 
 
 async def _invite(machine: "MachineConfig") -> None:
-    """Say how the next machines come in, as long as one of those that there are may not die."""
+    """Print join commands for the machines still needed to survive the loss of one."""
     from plasmacloud.base import pki
     from plasmacloud.cluster.join.token_store import make_token
     from plasmacloud.cluster.records import MACHINES
@@ -124,11 +124,13 @@ async def _invite(machine: "MachineConfig") -> None:
         missing = _ENOUGH - (await client.get(MACHINES, prefix=True, count_only=True)).count
         authority = pki.fingerprint((Path(machine.pki) / "ca.crt").read_bytes())
         tokens = [await make_token(client, authority, _LIFETIME_S) for _ in range(missing)]
-    click.echo(f"The cloud runs, on {machine.name} at {machine.address}.")
+    click.echo(f"The cluster is running on {machine.name} at {machine.address}.")
     if tokens:
         click.echo(
-            "Within a day, enter on two other machines, one line on each:\n" if missing > 1 else "And another one:\n"
+            "Within 24 hours, run one of these commands on each of two other machines:\n"
+            if missing > 1
+            else "Within 24 hours, run this command on one more machine:\n"
         )
         for token in tokens:
             click.echo(f"  plasma cluster join {token}")
-        click.echo("\nThen any one of them may die. Until then nothing is protected.")
+        click.echo("\nWith three machines, the cluster survives the loss of any one. Until then nothing is protected.")

@@ -1,4 +1,4 @@
-"""`plasma cluster join`: one more machine of a cloud."""
+"""`plasma cluster join`: add this machine to a cluster."""
 
 import asyncio
 from pathlib import Path
@@ -33,10 +33,10 @@ def join(
     data_dir: Path,
     systemd: bool,
 ) -> None:
-    """Bring this machine into the cloud that has made TOKEN, and start it.
+    """Join this machine to the cluster that issued TOKEN, and start it.
 
-    The first three machines keep the store; what joins later runs guests and keeps disks. A join that was interrupted
-    is finished by the same command; one that was refused leaves nothing behind.
+    The first three machines run the store; later ones run guests and store disks. If a join is interrupted, run the
+    same command again to finish it. A rejected join leaves nothing behind.
     """
     from plasmacloud.base import pki
     from plasmacloud.cli.cluster.roles import PORTS
@@ -48,11 +48,11 @@ def join(
     known, directory = decode_token(token), config.absolute().parent / "pki"
     if config.exists():
         if pki.fingerprint((directory / "ca.crt").read_bytes()) != known.authority:
-            raise ConfigError("this machine belongs to another cluster", hint="plasma cluster leave")
+            raise ConfigError("this machine belongs to another cluster", hint="first run: plasma cluster leave")
     else:
         if (data_dir / "store").exists():
             raise ConfigError(
-                f"{data_dir} has the store of an earlier cluster", hint="remove it, or name another --data-dir"
+                f"{data_dir} contains the store of an earlier cluster", hint="remove it, or choose another --data-dir"
             )
         own, wanted = name or own_name(), parse_roles(roles)
         check_machine(wanted, (config.parent, data_dir), systemd=systemd)
@@ -70,6 +70,6 @@ def join(
         write_machine(config, render(machine, {role: joins.get(role, {}) for role in answer.roles}))
 
     async def when_ready(machine: "MachineConfig") -> None:
-        click.echo(f"{machine.name} at {machine.address} is a machine of the cloud: plasma cluster members")
+        click.echo(f"{machine.name} at {machine.address} has joined the cluster; see: plasma cluster members")
 
     start(config, when_ready, systemd=systemd)

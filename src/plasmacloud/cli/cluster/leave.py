@@ -1,4 +1,4 @@
-"""`plasma cluster leave`: one machine less."""
+"""`plasma cluster leave`: remove a machine from the cluster."""
 
 import contextlib
 from pathlib import Path
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @click.command(
     epilog=examples(
         "plasma host drain n3 && plasma cluster leave       # on n3",
-        "plasma cluster leave n3                            # on another machine: n3 is gone for good",
+        "plasma cluster leave n3                            # on another machine: n3 is permanently lost",
     )
 )
 @click.argument("name", required=False)
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     default=Path("/etc/plasma/server.toml"),
     show_default=True,
     metavar="FILE",
-    help="The file of `plasma server`.",
+    help="Configuration file of `plasma server`.",
 )
 @cluster_command
 def leave(settings: Settings, name: str | None, config: Path) -> None:
-    """Take this machine out of the cloud; or NAME, which does not come back.
+    """Remove this machine from the cluster, or remove the permanently lost machine NAME.
 
-    Refused while VMs run on it, or while it has the only good copy of a disk. It is stopped; what it kept stays in its
-    data directory. Interrupted, it is finished by the same command.
+    The command refuses while the machine runs VMs or holds the only up-to-date replica of a disk. The machine's
+    services are stopped, and its data directory is kept. If the command is interrupted, run it again to finish.
     """
     from plasmacloud.cluster.machine_config import read_machine
 
@@ -50,24 +50,26 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
         from plasmacloud.cluster.leave import put_away
 
         put_away(own, config)
-        say(f"what it kept is in {own.data_dir}: remove that before it joins again")
+        say(f"this machine's data remains in {own.data_dir}; remove it before joining again")
         _done(settings, own.name)
         return
     if name is None:
-        raise ConfigError("this machine belongs to no cloud", hint="plasma cluster leave NAME, for one that is gone")
+        raise ConfigError(
+            "this machine is not in a cluster", hint="to remove a lost machine: plasma cluster leave NAME"
+        )
     settings.run(lambda client: _bury(client, name))
     _done(settings, name)
 
 
 def _done(settings: Settings, name: str) -> None:
     if settings.output == "table":
-        click.echo(f"{name} is no machine of the cloud any more")
+        click.echo(f"{name} has left the cluster")
     else:
         emit({"name": name, "state": "left"}, settings.output)
 
 
 async def _leave(client: "Client", machine: "MachineConfig") -> None:
-    """Everything that has to be done while the machine still runs."""
+    """Run the checks and removal steps that need the machine to be running."""
     from plasmacloud.base.address import parse_address
     from plasmacloud.cluster.leave import leave_store
     from plasmacloud.vmc.model.replica_status import read_places
@@ -76,17 +78,17 @@ async def _leave(client: "Client", machine: "MachineConfig") -> None:
     inventory = await read_inventory(client)
     vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == machine.name]
     if vms:
-        raise PlasmaError(f"{machine.name} has VMs: {', '.join(vms)}", hint=f"plasma host drain {machine.name}")
+        raise PlasmaError(f"{machine.name} still has VMs: {', '.join(vms)}", hint=f"plasma host drain {machine.name}")
     places = await read_places(client)
     here = {server.name for server in places.servers.values() if parse_address(server.address).host == machine.address}
     alone = [disk for disk, copies in places.copies.items() if copies.server in here and not places.is_safe(copies)]
     if alone:
         raise PlasmaError(
-            f"{machine.name} has the only good copy of {', '.join(sorted(alone))}",
-            hint="wait until `plasma pool list` says that all disks are in sync",
+            f"{machine.name} has the only up-to-date replica of {', '.join(sorted(alone))}",
+            hint="wait until `plasma pool list` shows that all disks are in sync",
         )
     if await leave_store(client, machine.name):
-        say(f"{machine.name} keeps the store no more")
+        say(f"{machine.name} is no longer a member of the store")
 
 
 def _stop(machine: "MachineConfig") -> None:
@@ -97,7 +99,7 @@ def _stop(machine: "MachineConfig") -> None:
 
 
 async def _forget(client: "Client", name: str) -> None:
-    """The machine is stopped."""
+    """Delete the host, network and machine records of a stopped machine."""
     from plasmacloud.cluster.leave import forget
     from plasmacloud.common.network_model.changes import remove_host
     from plasmacloud.common.network_model.errors import UnknownName
@@ -106,23 +108,23 @@ async def _forget(client: "Client", name: str) -> None:
     try:
         await hosts.remove(client, name)
     except hosts.NoSuchHost:
-        pass  # it was none, or has been forgotten already
+        pass  # never a host, or already removed
     with contextlib.suppress(UnknownName):
         await remove_host(client, name)
     await forget(client, name)
 
 
 async def _bury(client: "Client", name: str) -> None:
-    """A machine that does not come back."""
+    """Remove a permanently lost machine from the cluster."""
     from plasmacloud.cluster.leave import leave_store
     from plasmacloud.cluster.members import list_machines
     from plasmacloud.vmc.model.replica_status import read_places
 
     found = {machine.name: machine for machine in await list_machines(client)}
     if name not in found:
-        raise ConfigError(f"there is no machine {name!r}", hint=f"there are {', '.join(found)}")
+        raise ConfigError(f"machine {name!r} does not exist", hint=f"known machines: {', '.join(found)}")
     if found[name].status is not None:
-        raise PlasmaError(f"{name} is alive", hint="enter `plasma cluster leave` there")
+        raise PlasmaError(f"{name} is still running", hint="run `plasma cluster leave` on that machine")
     await _forget(client, name)
     await leave_store(client, name)
     places = await read_places(client)

@@ -1,4 +1,4 @@
-"""`plasma upgrade` and `plasma lab drill`: this machine goes down on purpose."""
+"""`plasma upgrade` and `plasma lab drill`: commands that deliberately take this machine down."""
 
 import asyncio
 import os
@@ -27,7 +27,7 @@ _CONFIG = click.option(
     type=click.Path(path_type=Path, dir_okay=False),
     default=DEFAULT_FILE,
     show_default=True,
-    help="This machine's file of `plasma server`.",
+    help="Configuration file of `plasma server`.",
 )
 
 
@@ -47,20 +47,21 @@ def _duration(flag: str, default: str, text: str) -> Callable[[Callable[..., T]]
     type=click.Path(exists=True, path_type=Path),
     required=True,
     metavar="WHEEL",
-    help="The new release: a wheel, or a virtual environment that has it.",
+    help="The new release: a wheel, or a virtual environment with it installed.",
 )
-@click.option("--dry-run", is_flag=True, help="Install it beside what runs, check it, and say what would happen.")
-@_duration("--within", "10m", "Until all roles are ready and all disks in sync again; else it is taken back.")
-@_duration("--steady", "15s", "For so long all has to stay well.")
-@click.option("--again", is_flag=True, help="Try a release that has failed on some machine.")
+@click.option("--dry-run", is_flag=True, help="Install and check the release, and print the plan without switching.")
+@_duration("--within", "10m", "Roll back unless all roles are ready and all disks in sync within this time.")
+@_duration("--steady", "15s", "How long the machine must stay healthy.")
+@click.option("--again", is_flag=True, help="Retry a release that has failed on a machine.")
 @_CONFIG
 def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bool, config: Path) -> None:
-    """Upgrade this machine: VMs away, the new release on trial, VMs back.
+    """Upgrade this machine: drain its VMs, start the new release on trial, and move the VMs back.
 
-    Enter it on every machine, at the same time if you like: they take turns. A release with which a machine is not well
-    in time is taken back, and no other machine tries it. So it is when this command is interrupted or killed.
+    Run it on every machine. You can start them all at once: they upgrade one at a time. If a machine does not become
+    healthy in time, the release is rolled back and no other machine tries it. It is also rolled back if this command is
+    interrupted or killed.
 
-    Exit code 1: it was taken back. 3: nothing was done. 9: the machine is not well, and stays drained.
+    Exit codes: 1, rolled back; 3, nothing was done; 9, the machine is unhealthy and stays drained.
     """
     from plasmacloud.cluster.supervisor.releases import LINK
     from plasmacloud.operations.maintenance.installation import check_release, install
@@ -88,22 +89,25 @@ def upgrade(source: Path, dry_run: bool, within: float, steady: float, again: bo
     try:
         _on_site(machine, work)
     except KeyboardInterrupt:
-        errors.say(f"a trial is taken back; if {machine.name} is drained, it stays so. With --again this goes on")
+        errors.say(
+            f"interrupted: a release on trial is rolled back; {machine.name} may stay drained. Resume with --again"
+        )
         raise
 
 
 @click.command(epilog=examples("plasma lab drill host-death", "plasma lab drill host-death --max-vms 10 --yes"))
 @click.argument("scenario", type=click.Choice(["host-death"]), expose_value=False)
-@click.option("--max-vms", type=click.IntRange(min=1), default=3, show_default=True, help="Refuse if more run here.")
-@_duration("--within", "30s", "Until its VMs run elsewhere; then the machine starts again in any case.")
-@_duration("--rejoin", "10m", "Until it is well again, and all disks are in sync.")
-@click.option("--yes", is_flag=True, help="Do not ask.", allow_from_autoenv=False)
+@click.option("--max-vms", type=click.IntRange(min=1), default=3, show_default=True, help="Refuse with more VMs here.")
+@_duration("--within", "30s", "Time limit for VM failover; the machine restarts afterwards in any case.")
+@_duration("--rejoin", "10m", "Time limit for the machine to become healthy and all disks to resync.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
 @_CONFIG
 def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -> int:
-    """Kill everything that THIS machine runs for its cloud, for real, and record how its VMs come back.
+    """Kill all PlasmaCloud processes on THIS machine, and record how its VMs fail over.
 
-    Its guests lose what they have not written, as in a power cut. It is refused unless `plasma status` says that any
-    machine may die. The machine starts again by itself, also when this command is killed.
+    This is a real failure: guests lose unwritten data, as in a power cut. The drill refuses to run unless `plasma
+    status` reports that any one host may die. The machine's services restart automatically, even if this command is
+    killed.
     """
     from plasmacloud.operations.maintenance.drill import check_drill, run_drill
 
@@ -115,21 +119,21 @@ def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -
     errors.say(safe(f"{machine.name} will be killed, and these VMs with it: {', '.join(vms)}"))
     if not yes:
         if not sys.stdin.isatty():
-            raise click.UsageError("there is no terminal to ask on: say --yes")
-        click.confirm("Go on?", abort=True, err=True)
+            raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
+        click.confirm("Continue?", abort=True, err=True)
     done = _on_site(machine, lambda site: run_drill(site, vms, within, rejoin))
     if done.problem:
         click.echo(safe(f"FAIL  {done.problem}"))
         return ExitCode.FAILED
-    click.echo(f"PASS  its VMs ran elsewhere after {done.took_ns / 1e9:.1f} s, and {machine.name} is well again")
+    click.echo(f"PASS  its VMs ran elsewhere after {done.took_ns / 1e9:.1f} s, and {machine.name} is healthy again")
     return ExitCode.OK
 
 
 def _own_machine(config: Path) -> MachineConfig:
-    """Raises `ConfigError`."""
+    """Read this machine's configuration. Raises `ConfigError` if its run directory is not writable."""
     machine, _ = read_machine(config, lambda _roles: ())
     if not os.access(machine.run_dir, os.W_OK):
-        raise ConfigError(f"cannot write to {machine.run_dir}", hint="run it as whoever runs `plasma server` here")
+        raise ConfigError(f"cannot write to {machine.run_dir}", hint="run this as the user that runs `plasma server`")
     return machine
 
 

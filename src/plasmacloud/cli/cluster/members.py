@@ -1,4 +1,4 @@
-"""`plasma cluster members`: the machines of a cloud."""
+"""`plasma cluster members`: list the machines of a cluster."""
 
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -19,13 +19,13 @@ _WARN_DAYS = 30
 @click.command(epilog=examples("plasma cluster members", "plasma cluster members -o json"))
 @cluster_command
 def members(settings: Settings) -> None:
-    """List the machines, with what they run.
+    """List the machines and their roles.
 
     \b
-    STATE        ready; the roles that are not; silent: not heard of for ten seconds
-    RUNS         roles, and in brackets how often one was started again
-    PROGRAM      its release of plasmacloud
-    CERTIFICATE  the day on which it ends; it is renewed by itself long before
+     STATE        ready, the roles that are not ready, or silent (no heartbeat for ten seconds)
+     RUNS         the roles, with restart counts in brackets
+     PROGRAM      the PlasmaCloud release
+     CERTIFICATE  the expiry date; certificates are renewed automatically well before it
     """
     from plasmacloud.cluster.members import list_machines
 

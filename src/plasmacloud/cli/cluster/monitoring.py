@@ -19,14 +19,14 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @cluster_command
 def monitoring(settings: Settings, directory: Path) -> None:
-    """Write into DIRECTORY what Prometheus and Grafana need to watch this cloud.
+    """Write the Prometheus and Grafana configuration for this cluster into DIRECTORY.
 
     \b
-    prometheus.yml         scrapes every machine; beside it belongs the cluster's ca.crt
-    plasma-alerts.yml      whom to wake for what; each alert names the command to begin with
-    plasma-dashboard.json  to be imported into Grafana
+     prometheus.yml         scrapes every machine; put the cluster's ca.crt next to it
+     plasma-alerts.yml      alerting rules; each alert names the first command to run
+     plasma-dashboard.json  a dashboard to import into Grafana
 
-    Run it again when machines have come or gone. `plasma notify` tells people without any of this.
+    Run it again after adding or removing machines. `plasma notify` sends alerts without Prometheus.
     """
     import json
 
@@ -39,12 +39,12 @@ def monitoring(settings: Settings, directory: Path) -> None:
 
     urls = {each.name: parse_url(each.status.url) for each in settings.run(list_machines) if each.status is not None}
     if not urls:
-        raise ConfigError("no machine runs `plasma server`", hint="`plasma cluster init` begins a cloud")
+        raise ConfigError("no machine runs `plasma server`", hint="create a cluster with `plasma cluster init`")
     machines = {name: Address(url.host, url.port) for name, url in urls.items()}
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(f"cannot make {directory}: {error.strerror}") from error
+        raise ConfigError(f"cannot create {directory}: {error.strerror}") from error
     texts = {
         "prometheus.yml": yaml.safe_dump(
             scraping(machines, secure=any(url.secure for url in urls.values())), sort_keys=False

@@ -16,7 +16,7 @@ _WARN_DAYS = 30.0
 
 
 class _Row(msgspec.Struct, frozen=True):
-    """What is shown of one certificate."""
+    """One row of `plasma pki list`."""
 
     name: str
     hosts: tuple[str, ...]
@@ -38,15 +38,15 @@ DIRECTORY = click.Path(file_okay=False, path_type=Path)
     ),
 )
 def pki() -> None:
-    """Make and renew the certificates with which members and clients know each other."""
+    """Create and renew the certificates that authenticate members and clients."""
 
 
 @pki.command(epilog=examples("plasma pki init /etc/plasma/pki", "plasma pki init pki --name staging --days 730"))
 @click.argument("directory", type=DIRECTORY)
-@click.option("--name", default="PlasmaCloud", show_default=True, help="Goes into the authority's subject.")
-@click.option("--days", type=int, default=3650, show_default=True, help="How long the authority is valid.")
+@click.option("--name", default="PlasmaCloud", show_default=True, help="Name in the CA's subject.")
+@click.option("--days", type=int, default=3650, show_default=True, help="Validity of the CA in days.")
 def init(directory: Path, name: str, days: int) -> None:
-    """Make a certificate authority in DIRECTORY: ca.crt, which everybody may have, and ca.key, which nobody may."""
+    """Create a certificate authority in DIRECTORY: ca.crt (public) and ca.key (secret)."""
     from plasmacloud.base.pki import init_authority
 
     made = init_authority(directory, name=name, days=days)
@@ -63,15 +63,15 @@ def init(directory: Path, name: str, days: int) -> None:
     )
 )
 @click.argument("name")
-@click.option("--dir", "directory", type=DIRECTORY, required=True, help="Where the authority is; files go there, too.")
-@click.option("--host", "hosts", multiple=True, help="Name or IP address under which it is dialled; repeatable.")
-@click.option("--client", is_flag=True, help="For a client only: nobody will believe it to be a server.")
-@click.option("--days", type=int, default=365, show_default=True, help="How long it is valid.")
+@click.option("--dir", "directory", type=DIRECTORY, required=True, help="CA directory; also receives the new files.")
+@click.option("--host", "hosts", multiple=True, help="DNS name or IP address that clients connect to; repeatable.")
+@click.option("--client", is_flag=True, help="Issue a client certificate, which cannot be used by a server.")
+@click.option("--days", type=int, default=365, show_default=True, help="Validity in days.")
 @click.option("--renew", is_flag=True, help="Replace an existing certificate and its key.")
 def issue(name: str, directory: Path, hosts: tuple[str, ...], client: bool, days: int, renew: bool) -> None:
-    """Issue a certificate for NAME, a member or a client: NAME.crt and NAME.key.
+    """Issue a certificate for the member or client NAME, as NAME.crt and NAME.key.
 
-    Servers take over replaced files by themselves, at the next connection.
+    Servers reload replaced files automatically on the next connection.
     """
     from plasmacloud.base.pki import issue as sign
 
@@ -82,10 +82,10 @@ def issue(name: str, directory: Path, hosts: tuple[str, ...], client: bool, days
 
 @pki.command(name="list", epilog=examples("plasma pki list --dir pki", "plasma pki list --dir pki -o json"))
 @click.option("--dir", "directory", type=DIRECTORY, required=True, help="The directory of `plasma pki init`.")
-@click.option("-o", "--output", type=click.Choice(["table", "json", "yaml"]), help="How to print it.")
+@click.option("-o", "--output", type=click.Choice(["table", "json", "yaml"]), help="Output format.")
 @click.pass_context
 def list_(ctx: click.Context, directory: Path, output: str | None) -> None:
-    """List the certificates with the days they have left. Exit status 1 when one has expired."""
+    """List the certificates and their remaining validity. Exits with status 1 if one has expired."""
     from plasmacloud.base.pki import list_certificates, verify_issued
 
     assert isinstance(ctx.obj, Settings)

@@ -1,5 +1,7 @@
-"""The roles that a machine can have: for each the command that it runs, the flags that follow from the machine's
-address and certificates, and how to tell that it is ready. What the machine's file says goes before that.
+"""The roles that a machine can run.
+
+Each role has a command, default flags derived from the machine's address and certificates, and a readiness probe.
+Values in the machine's configuration file override the defaults.
 """
 
 import sys
@@ -24,17 +26,20 @@ from plasmacloud.cluster.supervisor.supervisor import Role
 STORE_PORT, PEER_PORT, DISK_PORT, IMAGE_PORT = 2379, 2380, 10809, 10810
 CLUSTER_PORT, CONSOLE_PORT, IDENTITY_PORT, API_PORT, HOST_PORT = 7350, 7360, 7370, 7380, 7390
 OBJECTS_PORT, METRICS_PORT = 9000, 7400
-"""Their peers use the next ones."""
+"""Client ports of the object and metrics services. Their peer ports are one higher."""
 PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT, IDENTITY_PORT, API_PORT, HOST_PORT, DISK_PORT, IMAGE_PORT)
-"""That machines have to reach on each other."""
+"""The ports that machines must be able to reach on each other."""
 
 Flags = Mapping[str, Any]
 
 
 class RoleKind(NamedTuple):
-    """``words``, ``path``: its command, as it is entered and where it is. ``flags``: what follows from the machine and
-    from what its file says. ``test``, ``stops_within_s``: from all its flags. ``page``: the flag that says where it
-    has /metrics. ``secret``: flags that no list of processes may show."""
+    """The definition of a role.
+
+    ``words`` is its command line and ``path`` the import path of that command. ``flags`` derives default flags from the
+    machine and the configured values. ``test`` and ``stops_within_s`` receive the merged flags. ``page`` names the flag
+    with the address that serves /metrics. ``secret`` lists flags that must not appear in process listings.
+    """
 
     words: tuple[str, ...]
     path: str
@@ -45,7 +50,7 @@ class RoleKind(NamedTuple):
     secret: Collection[str] = ()
 
     def command(self) -> click.Command:
-        """Imported when it is needed."""
+        """Import and return the role's command."""
         return Lazy(self.path, "").load()
 
 
@@ -54,14 +59,14 @@ def _at(machine: MachineConfig, port: int) -> str:
 
 
 def _as_client(machine: MachineConfig) -> Flags:
-    """Of every role that uses the store."""
+    """Return the flags for connecting to the store."""
     tls = machine.tls
     files = {} if tls is None else {"cacert": tls.authority, "cert": tls.certificate, "key": tls.key}
     return {"endpoints": f"@{machine.endpoints_file}", **files}
 
 
 def _as_server(machine: MachineConfig) -> Flags:
-    """Of every HTTP API."""
+    """Return the TLS flags for serving an HTTP API."""
     tls = machine.tls
     return {"insecure": machine.insecure} if tls is None else {"tls-cert": tls.certificate, "tls-key": tls.key}
 
@@ -129,7 +134,7 @@ def _identity(machine: MachineConfig, _given: Flags) -> Flags:
 
 
 def _console(machine: MachineConfig, given: Flags) -> Flags:
-    """Where nobody has to sign in, it is for this machine only."""
+    """Return the console's flags. Without IAM sign-in, the console listens on loopback only."""
     if not given.get("iam"):
         here = machine.address if is_loopback(machine.address) else "127.0.0.1"
         return {"listen": str(Address(here, CONSOLE_PORT)), **_as_client(machine)}
@@ -169,7 +174,7 @@ def _page(name: str) -> Callable[[MachineConfig, Flags], Test]:
 
 
 def _url(flags: Flags, listen: str) -> str:
-    """Of a server with these flags."""
+    """Return the base URL of the address in the flag ``listen``."""
     secure = any(flags.get(flag) for flag in ("tls", "tls-cert", "pki"))
     return f"{'https' if secure else 'http'}://{flags[listen]}"
 
@@ -179,7 +184,7 @@ def _store_test(machine: MachineConfig, flags: Flags) -> Test:
 
 
 def _no_test(_machine: MachineConfig, _flags: Flags) -> Test:
-    """Of a role that serves nobody: it is ready while it runs."""
+    """Return the probe for a role without a listener, which is ready as long as it runs."""
 
     async def test() -> str:
         return ""
@@ -200,7 +205,7 @@ def _host_test(machine: MachineConfig, flags: Flags) -> Test:
 def _network_test(machine: MachineConfig, flags: Flags) -> Test:
     from plasmacloud.common.network_model.records import STATUS
 
-    return _registered(machine, [f"{STATUS}{flags['name']}"], "the network's supervisor")
+    return _registered(machine, [f"{STATUS}{flags['name']}"], "the network supervisor")
 
 
 def _registered(machine: MachineConfig, keys: list[str], who: str) -> Test:
@@ -211,7 +216,7 @@ def _registered(machine: MachineConfig, keys: list[str], who: str) -> Test:
 
 
 def _host_stops(flags: Flags) -> float:
-    """Guests power down first."""
+    """Return the host role's stop timeout, which includes the time for guests to power down."""
     return parse_duration(str(flags.get("stop-timeout", "30s"))) + 10.0
 
 
@@ -242,16 +247,16 @@ KINDS: Final[Mapping[str, RoleKind]] = {
     ),
     "notify": RoleKind(("notify",), "plasmacloud.cli.status.notify:notify", _notify, _no_test, secret={"webhook"}),
 }
-"""In the order in which they start. To stop, each needs those before it."""
+"""All roles in start order. A role needs the earlier ones in order to stop cleanly."""
 _EVERYWHERE: Final = "cluster"
-"""What every machine runs, whether its file has a table for it or not."""
+"""The role that every machine runs, even without a table in its configuration file."""
 
 
 def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
-    """What the machine of this file runs. Raises `ConfigError` that names every mistake with its line."""
+    """Read a machine's configuration and roles. Raises `ConfigError` listing every mistake with its line."""
     machine, given = read_machine(file, lambda roles: chain.from_iterable(starmap(_find, roles.items())))
     if not given:
-        raise ConfigError(f"{file}: this machine has no role", hint=f"a table for each: [{'], ['.join(KINDS)}]")
+        raise ConfigError(f"{file}: no role is configured", hint=f"add a table per role: [{'], ['.join(KINDS)}]")
     if not machine.endpoints:
         own = given.get("store", {}).get("listen-client") or _at(machine, STORE_PORT)
         machine = msgspec.structs.replace(machine, endpoints=(own,))
@@ -259,7 +264,7 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
 
 
 def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
-    """Those that the machine has, in the order in which they start."""
+    """Build the configured roles in start order."""
     roles = []
     for name, kind in KINDS.items():
         if name not in given:
@@ -284,7 +289,7 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
 
 
 def _find(name: str, given: Flags) -> list[Mistake]:
-    """What is wrong with one table."""
+    """Return the mistakes in one role's table."""
     if name not in KINDS:
         return [Mistake((name,), unknown(name, [*KINDS]))]
     command = KINDS[name].command()

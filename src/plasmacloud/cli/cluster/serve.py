@@ -1,4 +1,4 @@
-"""``plasma cluster serve``: the API of a machine, which `plasma server` runs beside its roles."""
+"""`plasma cluster serve`: the machine API, which `plasma server` runs alongside the other roles."""
 
 from pathlib import Path
 
@@ -11,13 +11,11 @@ _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 
 
 @click.command(hidden=True)
-@click.option("--name", required=True, help="Of this machine.")
-@click.option("--run-dir", type=_DIRECTORY, required=True, help="Where `plasma server` says what runs.")
-@click.option("--listen", required=True, metavar="HOST:PORT", help="Address for HTTP, as the other machines reach it.")
-@click.option(
-    "--pki", type=_DIRECTORY, help="Certificates of this machine. With the authority's key it lets others in."
-)
-@click.option("--insecure", is_flag=True, help="The network between the machines is safe.")
+@click.option("--name", required=True, help="Name of this machine.")
+@click.option("--run-dir", type=_DIRECTORY, required=True, help="Directory with the state of `plasma server`.")
+@click.option("--listen", required=True, metavar="HOST:PORT", help="HTTP address, reachable by the other machines.")
+@click.option("--pki", type=_DIRECTORY, help="Certificate directory. If it has the CA key, this machine accepts joins.")
+@click.option("--insecure", is_flag=True, help="Treat the network between the machines as trusted.")
 @log_options
 @cluster_command
 def serve(
@@ -31,7 +29,7 @@ def serve(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Serve /readyz and /metrics of this machine, let others in, and keep its place in the cluster."""
+    """Serve this machine's /readyz and /metrics, accept joins, and keep the machine registered in the cluster."""
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.cluster import machine_api

@@ -1,4 +1,4 @@
-"""`plasma server`: run everything that this machine is there for."""
+"""`plasma server`: run all roles of this machine."""
 
 import os
 import sys
@@ -14,24 +14,24 @@ if TYPE_CHECKING:
     from plasmacloud.cluster.machine_config import MachineConfig
 
 EXAMPLE = """\
-# What this machine does for its cloud. `plasma server --check` finds mistakes.
+# The roles of this machine. Validate this file with `plasma server --check`.
 
-name = "n1"                     # of this machine; no other may have it. If not given: its host name
+name = "n1"                     # unique machine name; default: the host name
 address = "10.0.0.1"            # where the other machines reach it
-data-dir = "/var/lib/plasma"    # everything that it keeps
-pki = "/etc/plasma/pki"         # ca.crt, n1.crt and n1.key: all servers speak TLS. Without it they do not
-insecure = false                # true: disks and guests cross the network in plain text; it has to be safe
-endpoints = ["10.0.0.1:2379"]   # members of the store, to begin with; the machine finds the others
-logs = "auto"                   # "journal", "files", or whichever there is
-log-size = "50MiB"              # for the log of each role, in files
+data-dir = "/var/lib/plasma"    # all persistent data
+pki = "/etc/plasma/pki"         # ca.crt, n1.crt and n1.key: enables TLS on all servers
+insecure = false                # true: disk and guest traffic is unencrypted; trusted networks only
+endpoints = ["10.0.0.1:2379"]   # initial store members; the others are discovered
+logs = "auto"                   # "journal", "files", or "auto": the journal if available
+log-size = "50MiB"              # size limit for each role's log files
 
-# A table for each role. Its keys are the flags of the command; most follow from what stands above.
+# One table per role. Its keys are the flags of the role's command; most are derived from the settings above.
 
 [store]                         # plasma chainfire serve
-bootstrap = true                # found a cluster; or: join = ["10.0.0.2:2379"]
+bootstrap = true                # create a cluster; or: join = ["10.0.0.2:2379"]
 #quota-backend-bytes = "8GiB"
 
-[cluster]                       # this machine's own API: how it is, and joining. Always there
+[cluster]                       # the machine API, for health and joins; always runs
 #listen = "10.0.0.1:7350"
 
 [pool]                          # plasma pool serve
@@ -42,7 +42,7 @@ bootstrap = true                # found a cluster; or: join = ["10.0.0.2:2379"]
 #stop-timeout = "30s"
 
 [api]                           # plasma vm serve
-#iam = true                     # let people in as their roles say, in place of certificates
+#iam = true                     # authorise users by IAM role instead of by certificate
 
 [identity]                      # plasma iam serve
 
@@ -55,10 +55,10 @@ bootstrap = true                # found a cluster; or: join = ["10.0.0.2:2379"]
 #[metrics]                      # plasma flaredb serve; needs the extra `flaredb`
 
 [console]                       # plasma console serve
-#iam = true                     # for other machines, too; whoever comes signs in
+#iam = true                     # allow remote access; users must sign in
 
 [backup]                        # plasma backup serve
-#to = "/mnt/nas/plasma"         # if not given: in data-dir
+#to = "/mnt/nas/plasma"         # default: inside data-dir
 #every = "6h"
 
 [notify]                        # plasma notify
@@ -77,18 +77,18 @@ webhook = ["https://chat.example.org/hooks/SECRET"]
     "--config",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="What this machine runs, in TOML.  [default: /etc/plasma/server.toml]",
+    help="Configuration file (TOML).  [default: /etc/plasma/server.toml]",
 )
-@click.option("--check", is_flag=True, help="Find the mistakes in the file, say what would run, and start nothing.")
-@click.option("--reload", is_flag=True, help="Have the `plasma server` that runs here take up changes of the file.")
-@click.option("--example", is_flag=True, help="Print a file with comments.")
+@click.option("--check", is_flag=True, help="Validate the file and list its roles without starting them.")
+@click.option("--reload", is_flag=True, help="Make the running `plasma server` reload its configuration.")
+@click.option("--example", is_flag=True, help="Print a commented example configuration.")
 @log_options
 def server(config: Path | None, check: bool, reload: bool, example: bool, log_level: str, log_format: str) -> None:
-    """Run everything that this machine is there for, from one file: store, pool, host, APIs.
+    """Run all roles of this machine (store, pool, host, APIs) from one configuration file.
 
-    The roles start in order, each when the one before it is ready. One that ends is started again. SIGTERM stops them
-    in reverse order: guests power down and start on other machines. SIGKILL ends this process only: everything goes on,
-    and the next `plasma server` looks after it.
+    Roles start in order, each after the previous one is ready, and are restarted if they exit. SIGTERM stops them in
+    reverse order: guests power down and restart on other machines. SIGKILL ends only the supervisor: the roles keep
+    running, and the next `plasma server` adopts them.
     """
     if example:
         click.echo(EXAMPLE, nl=False)
@@ -102,7 +102,7 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
     machine, roles = read_server(file)
     if check:
         click.echo(
-            f"{file} is right: {machine.name} at {machine.address} runs {', '.join(role.name for role in roles)}"
+            f"{file} is valid: {machine.name} at {machine.address} runs {', '.join(role.name for role in roles)}"
         )
         return
     if reload:
@@ -120,7 +120,10 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
 
 
 def _become_accepted_release(file: Path) -> None:
-    """After `plasma upgrade` the machine's unit still names the first installation. Raises `ConfigError`."""
+    """Re-execute this command with the machine's accepted release, if that is another installation.
+
+    After `plasma upgrade`, the systemd unit still points to the original installation. Raises `ConfigError`.
+    """
     from plasmacloud.base.errors import ConfigError
     from plasmacloud.cluster.machine_config import read_machine
     from plasmacloud.cluster.supervisor.releases import LINK, accepted_release
@@ -131,7 +134,7 @@ def _become_accepted_release(file: Path) -> None:
         try:
             os.execv(python, [python, "-m", "plasmacloud", *sys.argv[1:]])
         except OSError as error:
-            hint = f"remove {machine.run_dir / LINK} to run this installation in its place"
+            hint = f"remove {machine.run_dir / LINK} to run this installation instead"
             raise ConfigError(f"cannot run {python}, this machine's release: {error.strerror}", hint=hint) from error
 
 
@@ -143,12 +146,12 @@ def _reload(machine: "MachineConfig") -> None:
 
     pid = running_supervisor(machine.run_dir)
     if not pid:
-        raise PlasmaError("no `plasma server` runs here")
+        raise PlasmaError("`plasma server` is not running on this machine")
     os.kill(pid, signal.SIGUSR1)
 
 
 def prepare(machine: "MachineConfig") -> None:
-    """Write down where the store is, unless that is known already. Raises `ConfigError`."""
+    """Create the run directory and, if missing, the store endpoints file. Raises `ConfigError`."""
     from plasmacloud.base.errors import ConfigError
     from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
 
@@ -159,12 +162,12 @@ def prepare(machine: "MachineConfig") -> None:
             write_endpoints(file, machine.endpoints)
     except OSError as error:
         raise ConfigError(
-            f"cannot write to {error.filename}: {error.strerror}", hint="data-dir names a directory of your own"
+            f"cannot write to {error.filename}: {error.strerror}", hint="set data-dir to a writable directory"
         ) from error
 
 
 def log_bytes(machine: "MachineConfig") -> int:
-    """Limit for the log of each role; 0: they write to where this process does."""
+    """Return the size limit for each role's log, or 0 if roles inherit this process's output."""
     from plasmacloud.base.units import parse_size
 
     journal = machine.logs == "journal" or (machine.logs == "auto" and "JOURNAL_STREAM" in os.environ)

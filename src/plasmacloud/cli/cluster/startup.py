@@ -1,4 +1,4 @@
-"""What `plasma cluster init` and `join` have in common: where things are, and starting the machine behind them."""
+"""Options, preflight checks and start-up shared by `plasma cluster init` and `plasma cluster join`."""
 
 import asyncio
 import os
@@ -25,18 +25,16 @@ _LOOK_S = 0.3
 
 
 def machine_options(command: Command) -> Command:
-    """``config``, ``data_dir``, ``name``, ``address``, ``roles`` and ``systemd``."""
+    """Add the options ``config``, ``data_dir``, ``name``, ``address``, ``roles`` and ``systemd`` to a command."""
     from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE
 
     options = (
-        click.option("--name", help="Of this machine; no other may have it.  [default: its host name]"),
-        click.option(
-            "--address", help="Where the other machines reach this one, without a port.  [default: found out]"
-        ),
+        click.option("--name", help="Unique name of this machine.  [default: the host name]"),
+        click.option("--address", help="Address that other machines connect to, without a port.  [default: detected]"),
         click.option(
             "--roles",
             metavar="ROLE,…",
-            help="What it runs, such as store,pool,host,network; `plasma server --example` has all.",
+            help="Roles to run, such as store,pool,host,network; `plasma server --example` lists all.",
         ),
         click.option(
             "--config",
@@ -45,16 +43,16 @@ def machine_options(command: Command) -> Command:
             default=DEFAULT_FILE,
             show_default=True,
             metavar="FILE",
-            help="The file of `plasma server` that is written. Certificates are in pki beside it.",
+            help="Configuration file to write for `plasma server`. Certificates go into pki/ next to it.",
         ),
         click.option(
             "--data-dir",
             type=click.Path(path_type=Path, file_okay=False),
             default=DEFAULT_DATA,
             show_default=True,
-            help="Everything that this machine keeps.",
+            help="Directory for all persistent data of this machine.",
         ),
-        click.option("--systemd", is_flag=True, help="Start it by systemd, now and with the machine, and return."),
+        click.option("--systemd", is_flag=True, help="Install, enable and start a systemd unit, then return."),
     )
     for option in reversed(options):
         command = option(command)
@@ -62,7 +60,7 @@ def machine_options(command: Command) -> Command:
 
 
 def start(config: Path, when_ready: "Callable[[MachineConfig], Awaitable[None]]", *, systemd: bool) -> None:
-    """Run this machine until a signal says stop; or have systemd do it, and wait until it is ready."""
+    """Run the machine's roles until a stop signal, or start them under systemd and wait until they are ready."""
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.cli.cluster.roles import read_server
     from plasmacloud.cluster.supervisor.supervisor import Supervisor
@@ -89,7 +87,7 @@ async def _ready_by_systemd(machine: "MachineConfig", when_ready: "Callable[[Mac
                 await asyncio.sleep(_LOOK_S)
                 state = read_state(machine.run_dir)
     except TimeoutError:
-        problems = ["`plasma server` does not run"] if state is None else state.problems
+        problems = ["`plasma server` is not running"] if state is None else state.problems
         raise PlasmaError(
             f"this machine is not ready after {_READY_S:.0f} s: {'; '.join(problems)}", hint="journalctl -u plasma"
         ) from None
@@ -97,7 +95,7 @@ async def _ready_by_systemd(machine: "MachineConfig", when_ready: "Callable[[Mac
 
 
 def connect(machine: "MachineConfig") -> "Client":
-    """A client of the machine's cluster."""
+    """Return a store client for the machine's cluster."""
     from plasmacloud.base.tls import ClientTls
     from plasmacloud.client import Client
 
@@ -105,24 +103,28 @@ def connect(machine: "MachineConfig") -> "Client":
 
 
 def own_name() -> str:
-    """Of this machine. Raises `ConfigError` where it is called as every new machine is."""
+    """Return the short host name. Raises `ConfigError` if it is empty or ``localhost``."""
     name = socket.gethostname().partition(".")[0]
     if name in ("", "localhost"):
-        raise ConfigError("this machine has no name of its own", hint="hostnamectl hostname NAME, or --name NAME")
+        raise ConfigError(
+            "this machine has no unique host name", hint="run `hostnamectl hostname NAME`, or pass --name"
+        )
     return name
 
 
 def check_machine(roles: Sequence[str], places: Sequence[Path], *, systemd: bool) -> None:
-    """Raise `ConfigError` for what would fail later, when half is done. No roles: the usual ones. ``places``:
-    directories that are written to."""
+    """Run preflight checks, so that setup does not fail halfway. Raises `ConfigError`.
+
+    An empty ``roles`` means the default roles. ``places`` are the directories that must be writable.
+    """
     if systemd:
         check_systemd()
     for place in places:
         there = next(each for each in (place, *place.absolute().parents) if each.exists())
         if not os.access(there, os.W_OK):
             raise ConfigError(
-                f"{there} belongs to somebody else",
-                hint="run it as root; or name places of yours: --config, --data-dir",
+                f"{there} is not writable by this user",
+                hint="run as root, or choose writable paths with --config and --data-dir",
             )
     if not roles or {"pool", "host"} & {*roles}:
         from plasmacloud.vmc.qemu_programs import find_qemu
@@ -131,11 +133,11 @@ def check_machine(roles: Sequence[str], places: Sequence[Path], *, systemd: bool
 
 
 def parse_roles(text: str | None) -> tuple[str, ...]:
-    """Of ``--roles``; nothing when it is not given. Raises `ConfigError`."""
+    """Parse ``--roles``, returning an empty tuple if it was not given. Raises `ConfigError`."""
     from plasmacloud.cluster.join.admission import ALL_ROLES
 
     known = (*ALL_ROLES, "objects", "metrics")
     wanted = [role.strip() for role in (text or "").split(",") if role.strip()]
     if unknown := [role for role in wanted if role not in known]:
-        raise ConfigError(f"there is no role {unknown[0]!r}", hint=f"known are {', '.join(known)}")
+        raise ConfigError(f"unknown role {unknown[0]!r}", hint=f"known roles: {', '.join(known)}")
     return tuple(role for role in known if role in wanted)

@@ -1,4 +1,4 @@
-"""`plasma cluster token`: lets one machine in."""
+"""`plasma cluster token`: create a join token."""
 
 from typing import TYPE_CHECKING
 
@@ -14,20 +14,20 @@ if TYPE_CHECKING:
 
 
 @click.command(epilog=examples("plasma cluster token", "plasma cluster token --lifetime 10m"))
-@click.option("--lifetime", type=Duration(), default="24h", show_default=True, help="It is good for so long.")
+@click.option("--lifetime", type=Duration(), default="24h", show_default=True, help="How long the token is valid.")
 @cluster_command
 def token(settings: Settings, lifetime: float) -> None:
-    """Make a token with which one machine can join.
+    """Create a token that lets one machine join the cluster.
 
-    It has the addresses of machines to ask, a secret that is good once, and the fingerprint of the cluster's authority.
-    Whoever has it can bring in a machine, and a machine may do everything: send it as you would send a password.
+    The token contains the addresses of existing machines, a single-use secret and the fingerprint of the cluster's CA.
+    Its holder can add a machine, and machines have full access, so treat it like a password.
     """
     from plasmacloud.base import pki
     from plasmacloud.cluster.join.token_store import make_token
 
     if settings.tls is None or settings.tls.authority is None:
         raise ConfigError(
-            "a cluster without certificates has no tokens", hint="plasma cluster init makes one with them"
+            "join tokens require a cluster with TLS", hint="create such a cluster with `plasma cluster init`"
         )
     authority = pki.fingerprint(settings.tls.authority.read_bytes())
 

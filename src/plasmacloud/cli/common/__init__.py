@@ -1,1 +1,1 @@
-"""What all commands share: settings, options, output, errors and lazy loading."""
+"""Code shared by all commands: settings, options, output, errors and lazy loading."""

@@ -1,6 +1,4 @@
-"""The flags of a command as keys of a file: what they are called, whether their values will do, and how a process gets
-them.
-"""
+"""Validation of configuration keys against a command's flags, and their conversion to arguments or variables."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -9,7 +7,7 @@ import click
 
 
 def flags_of(command: click.Command) -> dict[str, click.Option]:
-    """By their long names, without the dashes."""
+    """Return the command's options by long name, without the leading dashes."""
     return {
         name.removeprefix("--"): option
         for option in command.params
@@ -20,13 +18,13 @@ def flags_of(command: click.Command) -> dict[str, click.Option]:
 
 
 def find_mistakes(command: click.Command, values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Each value that its flag would refuse, and why. The keys are known."""
+    """Yield the key and the reason for each value that its flag rejects. All keys must be known flags."""
     flags = flags_of(command)
     ctx = click.Context(command, info_name=command.name)
     for key, value in values.items():
         option = flags[key]
         if option.is_flag is not isinstance(value, bool):
-            yield key, "is true or false" if option.is_flag else f"{value} is no value for it"
+            yield key, "must be true or false" if option.is_flag else f"{value} is not a valid value"
             continue
         try:
             option.type_cast_value(ctx, value if isinstance(value, bool) else _texts(option, value))
@@ -35,7 +33,7 @@ def find_mistakes(command: click.Command, values: Mapping[str, Any]) -> Iterator
 
 
 def to_words(command: click.Command, values: Mapping[str, Any]) -> list[str]:
-    """Of a command line with these values."""
+    """Convert flag values to command-line arguments."""
     flags = flags_of(command)
     words: list[str] = []
     for key, value in values.items():
@@ -49,7 +47,7 @@ def to_words(command: click.Command, values: Mapping[str, Any]) -> list[str]:
 
 
 def to_environment(words: Sequence[str], command: click.Command, values: Mapping[str, Any]) -> dict[str, str]:
-    """The same as variables, which other users cannot see. ``words``: the command as it is entered."""
+    """Convert flag values to environment variables, which other users cannot read. ``words`` is the command path."""
     found = {}
     for key, value in values.items():
         option = flags_of(command)[key]
@@ -60,6 +58,6 @@ def to_environment(words: Sequence[str], command: click.Command, values: Mapping
 
 
 def _texts(option: click.Option, value: Any) -> str | list[str]:
-    """As they would come from a command line."""
+    """Format a value as it would be given on the command line."""
     many = [str(each) for each in value] if isinstance(value, list | tuple) else [str(value)]
     return many if option.multiple else ",".join(many)

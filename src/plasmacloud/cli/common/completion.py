@@ -1,7 +1,7 @@
-"""What the shell completes: names of scenarios, targets, VMs and hosts. See `plasma completion`.
+"""Click callbacks for shell completion of scenario, target, VM and host names. See `plasma completion`.
 
-Each function is one that click asks. What cannot be found out at once is not suggested; nothing is said about it,
-because the shell would print it into the command line.
+A lookup that fails or is slow yields no suggestions and no message, because the shell would print the message into the
+command line.
 """
 
 from pathlib import Path
@@ -16,7 +16,7 @@ _ANSWER_S = 0.5
 
 
 def scenarios(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Of the lab."""
+    """Complete the names of lab scenarios and suites."""
     from plasmacloud.lab.registry.scenarios import SCENARIOS
     from plasmacloud.lab.registry.suites import SUITES
 
@@ -24,20 +24,20 @@ def scenarios(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> 
 
 
 def targets(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Systems that the lab can test, and files here that may describe one."""
+    """Complete the names of lab targets and of TOML files in the current directory."""
     from plasmacloud.lab.registry.targets import TARGET_NAMES
 
     return _beginning_with(incomplete, [*TARGET_NAMES, *(file.name for file in Path().glob("*.toml"))])
 
 
 def vms(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Those of the cluster, if one answers quickly."""
+    """Complete VM names, if the cluster answers quickly."""
     inventory = _inventory(ctx)
     return [] if inventory is None else _beginning_with(incomplete, [*inventory.vms])
 
 
 def hosts(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Those of the cluster, if one answers quickly."""
+    """Complete host names, if the cluster answers quickly."""
     inventory = _inventory(ctx)
     return [] if inventory is None else _beginning_with(incomplete, [*inventory.hosts])
 

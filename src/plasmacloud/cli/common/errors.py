@@ -1,6 +1,6 @@
-"""How a command ends: a message and a hint on standard error, and the exit code that says what is known.
+"""Error reporting: a message and a hint on standard error, and an exit code that describes the outcome.
 
-Everything `plasma` raises on purpose passes here once. A bug does not: its traceback is what we want to see.
+Every expected error is handled here. Unexpected exceptions propagate, so that bugs show a traceback.
 """
 
 import contextlib
@@ -19,19 +19,19 @@ _json = False
 
 
 def use_color(wanted: bool) -> None:
-    """Whether messages may be coloured; on a terminal only, in any case."""
+    """Enable or disable coloured messages. Colour is only ever used on a terminal."""
     global _color
     _color = wanted
 
 
 def use_json(wanted: bool) -> None:
-    """Whether the error that ends a command is one line of JSON."""
+    """Choose whether a command's final error is printed as one line of JSON."""
     global _json
     _json = wanted
 
 
 def color_wanted() -> bool:
-    """As last said by `use_color`."""
+    """Return the value last set by `use_color`."""
     return _color
 
 
@@ -40,11 +40,11 @@ BROKEN_PIPE = 128 + 13
 
 
 class ReaderGoneError(Exception):
-    """Nobody reads standard output any more. Click has its own idea of that, so it is named before click sees it."""
+    """Standard output was closed by its reader. Raised instead of `BrokenPipeError`, which click would intercept."""
 
 
 def run(command: Callable[[], Any]) -> int:
-    """Run a command line to its end; return the exit code. ``command`` must not exit by itself."""
+    """Run a command and return its exit code. ``command`` must not exit the process itself."""
     use_json(False)
     try:
         result = command()
@@ -73,7 +73,7 @@ def run(command: Callable[[], Any]) -> int:
 
 
 def report(error: PlasmaError) -> None:
-    """Tell the operator what happened and what to do about it; a program gets the same as one line of JSON."""
+    """Print an error and its hint, as text or as one line of JSON."""
     if _json:
         _say_json(str(error), error.hint, error.exit_code)
         return
@@ -90,14 +90,14 @@ def _say_json(message: str, hint: str | None, exit_code: int) -> None:
 
 
 def say(text: str, *, color: str | None = None) -> None:
-    """One message to standard error, where everything goes that is not data. One that cannot be written is lost."""
-    text = without_commands(text)  # it may quote what others wrote
-    with contextlib.suppress(OSError):  # the exit code still tells
+    """Print a message to standard error. Write errors are ignored."""
+    text = without_commands(text)  # the text may quote untrusted input
+    with contextlib.suppress(OSError):  # the exit code still reports the outcome
         click.echo(click.style(text, fg=color) if _color and color else text, err=True)
 
 
 def flush_messages() -> None:
-    """Before the process ends: the interpreter makes the exit code 120 if it finds one that cannot be written."""
+    """Flush standard error before exit. Python would otherwise exit with 120 if the final flush fails."""
     try:
         if sys.stderr is not None:
             sys.stderr.flush()
@@ -106,7 +106,7 @@ def flush_messages() -> None:
 
 
 def _abandon(stream: TextIO) -> None:
-    """Nobody reads: send what is still buffered nowhere, so that the interpreter can end in peace."""
+    """Redirect a closed stream to /dev/null, so that flushing it at exit does not fail."""
     try:
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     except (OSError, ValueError):

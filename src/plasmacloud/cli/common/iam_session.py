@@ -29,19 +29,19 @@ from plasmacloud.common.http_api.http_client import HttpFailed, client_tls, fetc
 DEFAULT_SERVER: Final = "http://127.0.0.1:7370"
 _ROUNDS: Final = 3
 _PAUSE_S: Final = 0.3
-_AWAY: Final = "what runs goes on without it; only changes and new logins wait"
+_AWAY: Final = "running services are unaffected; only IAM changes and new logins need an identity server"
 _REFUSED_CERTIFICATE: Final = (
-    "it may not accept the certificate of --cert: has it expired, or is it of another authority than --client-ca there?"
+    "the server may have rejected --cert; check that it has not expired and is signed by the server's --client-ca"
 )
-"""TLS 1.3 refuses a client's certificate when the request has been sent, and often by hanging up."""
+"""In TLS 1.3 a client certificate is rejected after the request was sent, often by closing the connection."""
 _EARLY_S: Final = 60.0
-"""An access token is renewed so long before it expires."""
+"""How long before its expiry an access token is renewed."""
 
 _STORE_AWAY: Final = "store-unavailable"
-"""Not executed, because of the one server's way to the store: others may have another."""
+"""The problem type for a request that was not executed because this server cannot reach the store. Others may."""
 
 _ANSWER_S: Final = 1.0
-"""A server that waits for the store as long as we do needs a moment to say that it was in vain."""
+"""Extra time for a server that waits for the store as long as the client does to report its timeout."""
 
 FILE: Final = click.Path(dir_okay=False, path_type=Path)
 SERVER_OPTION: Final = click.option(
@@ -50,25 +50,26 @@ SERVER_OPTION: Final = click.option(
     show_default=True,
     show_envvar=True,
     metavar="URL,…",
-    help="Identity servers; one will do.",
+    help="Identity servers; any one is enough.",
 )
 CA_OPTION: Final = click.option(
-    "--ca", type=FILE, show_envvar=True, help="Authority that signed the servers' certificates."
+    "--ca", type=FILE, show_envvar=True, help="CA certificate used to verify the identity servers."
 )
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class NotLoggedIn(PlasmaError):
-    """There is nothing to prove who calls."""
+    """No usable login is stored on this machine."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one login. ``servers``: one will do. ``ca``: a file; empty: the system's authorities.
+    """A stored login.
 
-    ``expires_s``: when the access token does; ``ends_s``: when the whole login does; 0: not known.
+    Any one of ``servers`` is enough. ``ca`` is a file path, or empty for the system CAs. ``expires_s`` is the expiry of
+    the access token, and ``ends_s`` that of the whole session (0 if unknown).
     """
 
     servers: tuple[str, ...]
@@ -84,23 +85,23 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def credentials_path() -> Path:
-    """In the user's folder for configuration."""
+    """Return the path of the credentials file in the user's configuration directory."""
     folder = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
     return Path(folder) / "plasma" / "credentials.json"
 
 
 def read_credentials() -> Credentials:
-    """Raises `NotLoggedIn`."""
+    """Read the stored login. Raises `NotLoggedIn` if it is missing or unreadable."""
     try:
         return msgspec.json.decode(credentials_path().read_bytes(), type=Credentials)
     except FileNotFoundError:
-        raise NotLoggedIn("nobody is logged in here", hint="plasma login NAME") from None
+        raise NotLoggedIn("not logged in", hint="plasma login NAME") from None
     except (OSError, msgspec.MsgspecError) as error:
         raise NotLoggedIn(f"{credentials_path()} cannot be read: {error}", hint="plasma login NAME") from None
 
 
 def write_credentials(credentials: Credentials) -> None:
-    """Whole or not at all, and for nobody else to read. Raises `ConfigError`."""
+    """Store the login atomically, readable only by the user. Raises `ConfigError`."""
     path = credentials_path()
     new = path.with_suffix(f".{os.getpid()}")
     try:
@@ -114,12 +115,12 @@ def write_credentials(credentials: Credentials) -> None:
 
 
 def forget_credentials() -> None:
-    """There are none any more."""
+    """Delete the stored login, if any."""
     credentials_path().unlink(missing_ok=True)
 
 
 def split_servers(text: str) -> tuple[str, ...]:
-    """As `--server` has them."""
+    """Split the comma-separated value of ``--server``."""
     return tuple(part.strip() for part in text.split(",") if part.strip())
 
 
@@ -136,9 +137,10 @@ async def ask(
     timeout_s: float,
     twice: bool = False,
 ) -> Any:
-    """What the first server says that can be reached, and reaches the store. Raises `Refused` and `Unanswered`.
+    """Send a request and return the JSON from the first server that is reachable and can reach the store.
 
-    Only what has certainly not been executed is sent again, or what may be done ``twice``.
+    A request is retried only if it was certainly not executed, or if it is idempotent (a GET, or ``twice`` is set).
+    Raises `Refused` and `Unanswered`.
     """
     headers = {"authorization": f"Bearer {token}"} if token else {}
     data = None if body is None else msgspec.json.encode(body)
@@ -156,7 +158,7 @@ async def ask(
             except HttpFailed as failed:
                 problem = failed
                 if failed.sent and not (twice or method == "GET"):
-                    raise Unanswered(str(failed), unknown=True, hint="it may have been executed: look first") from None
+                    raise Unanswered(str(failed), unknown=True, hint="check whether the request took effect") from None
                 continue
             said = answer.json() if answer.body else None
             if answer.status < 400:
@@ -169,13 +171,13 @@ async def ask(
         if turn == _ROUNDS - 1 or time.monotonic() - began_s > timeout_s:
             break
         await asyncio.sleep(_PAUSE_S * random.uniform(0.5, 1.5))
-    assert problem is not None, "there is always a server"
+    assert problem is not None, "the server list is never empty"
     hint = problem.hint or (_REFUSED_CERTIFICATE if cert and problem.sent else _AWAY)
     raise Unanswered(f"no identity server answers: {problem}", unknown=False, hint=hint)
 
 
 def keep_tokens(servers: tuple[str, ...], ca: str, said: Any) -> Credentials:
-    """Write down what a server has answered to a login."""
+    """Store the tokens from a login response and return the credentials."""
     now_s = time.time()
     credentials = Credentials(
         servers=servers,
@@ -191,10 +193,11 @@ def keep_tokens(servers: tuple[str, ...], ca: str, said: Any) -> Credentials:
 
 
 async def good_credentials(timeout_s: float, *, refused: str = "") -> Credentials:
-    """With an access token that is good for a while. ``refused``: one that is not, whatever its time.
+    """Return credentials whose access token is not about to expire, renewing it if necessary.
 
-    Where no identity server answers, it is the last one: services take it as long as nobody can renew it. Raises
-    `NotLoggedIn` and `Refused`.
+    ``refused`` is a token that a server has rejected; it is renewed regardless of its expiry. If no identity server
+    answers, the old token is returned, since services accept it while it cannot be renewed. Raises `NotLoggedIn` and
+    `Refused`.
     """
 
     def is_good(found: Credentials) -> bool:
@@ -204,7 +207,7 @@ async def good_credentials(timeout_s: float, *, refused: str = "") -> Credential
     if is_good(found):
         return found
     with _alone():
-        found = read_credentials()  # somebody else may have renewed them
+        found = read_credentials()  # another process may have renewed them
         if is_good(found):
             return found
         request = {"grant_type": "refresh_token", "refresh_token": found.refresh_token}
@@ -213,7 +216,7 @@ async def good_credentials(timeout_s: float, *, refused: str = "") -> Credential
         except Unanswered:
             return found
         if not credentials_path().exists():
-            raise NotLoggedIn("nobody is logged in here any more", hint="plasma login NAME")
+            raise NotLoggedIn("logged out while the token was being renewed", hint="plasma login NAME")
         return keep_tokens(found.servers, found.ca, said)
 
 
@@ -225,22 +228,22 @@ def _alone() -> Iterator[None]:
 
 
 def at(*parts: str) -> str:
-    """The path of something by its names, none of which can lead elsewhere. Raises `BadName`."""
+    """Build an API path from names, rejecting any that could escape its segment. Raises `BadName`."""
     for part in parts:
         if "/" in part or part in ("", ".", ".."):
-            raise BadName(f"{part!r} cannot be a name here")
+            raise BadName(f"{part!r} is not a valid name")
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 
 class IamClient:
-    """Asks as the user who is logged in here. ``output``: how to print what comes back."""
+    """An IAM API client that uses the stored login. ``output`` is the requested output format."""
 
     def __init__(self, output: str, timeout_s: float) -> None:
         self.output = output
         self._timeout_s = timeout_s
 
     def call(self, method: str, path: str, body: object = None) -> Any:
-        """The JSON of the answer. Raises `PlasmaError`."""
+        """Send a request and return the JSON response. Raises `PlasmaError`."""
 
         async def calling() -> Any:
             own = await good_credentials(self._timeout_s)
@@ -259,16 +262,16 @@ class IamClient:
 
 
 def iam_command(command: Command) -> Command:
-    """Give a command an `IamClient` as its first argument, and ``-o`` behind its own options."""
+    """Pass an `IamClient` to a command as its first argument, and add the ``-o`` option."""
 
     @functools.wraps(command)
     def with_client(*args: Any, output: str | None, **kwargs: Any) -> Any:
         root = click.get_current_context().find_object(Settings)
-        assert root is not None, "the root command makes the settings"
+        assert root is not None, "the root command creates the settings"
         errors.use_json((output or root.output) == "json")
         return command(IamClient(output or root.output, root.timeout_s), *args, **kwargs)
 
     option = click.option(
-        "-o", "--output", type=click.Choice(FORMATS), help="Form of the output.", allow_from_autoenv=False, default=None
+        "-o", "--output", type=click.Choice(FORMATS), help="Output format.", allow_from_autoenv=False, default=None
     )
     return option(with_client)  # type: ignore[return-value]

@@ -1,6 +1,6 @@
 """Command groups that import a command only when it is used, so that `plasma kv get` starts fast.
 
-The one-line summaries of the group's help stand beside the import paths, for the same reason.
+For the same reason, the one-line summaries for the group's help are stored next to the import paths.
 """
 
 import importlib
@@ -12,7 +12,7 @@ from click.core import ParameterSource
 
 
 class Lazy(NamedTuple):
-    """Where a command lives (``module:attribute``) and what it does, in a few words."""
+    """The import path (``module:attribute``) and one-line summary of a command."""
 
     path: str
     summary: str
@@ -22,7 +22,7 @@ class Lazy(NamedTuple):
         return self.path.partition(":")[0]
 
     def load(self) -> click.Command:
-        """Import it."""
+        """Import and return the command."""
         command = getattr(importlib.import_module(self.module), self.path.partition(":")[2])
         assert isinstance(command, click.Command), self.path
         command.short_help = self.summary
@@ -37,11 +37,11 @@ class LazyGroup(click.Group):
         self.lazy = dict(lazy or {})
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """All names, in the order they were given: the order in which to read about them."""
+        """Return the command names in definition order, which is the intended reading order."""
         return [*self.commands, *(name for name in self.lazy if name not in self.commands)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command, imported if need be."""
+        """Return the command, importing it on first use."""
         if cmd_name not in self.commands and cmd_name in self.lazy:
             self.add_command(self.lazy[cmd_name].load(), cmd_name)
         return self.commands.get(cmd_name)
@@ -49,7 +49,7 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Refuses a form of output that was asked for in front of a command which has only one."""
+        """Resolve a subcommand, rejecting a global ``-o`` if the subcommand prints only text."""
         name, command, rest = super().resolve_command(ctx, args)
         root = ctx.find_root()
         if (
@@ -64,7 +64,7 @@ class LazyGroup(click.Group):
         return name, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The list of commands in the help, without importing any."""
+        """Write the command list of the help text without importing any command."""
         hidden = {name for name, command in self.commands.items() if command.hidden}
         rows = [(name, self._summary(name)) for name in self.list_commands(ctx) if name not in hidden]
         if rows:
@@ -78,5 +78,5 @@ class LazyGroup(click.Group):
 
 
 def examples(*lines: str) -> str:
-    """An epilog with examples, kept line by line."""
+    """Return a help epilog with examples that click does not re-wrap."""
     return "\n".join(("\b", "Examples:", *(f"  {line}" for line in lines)))

@@ -1,4 +1,4 @@
-"""The cluster that this machine belongs to: whom commands talk to here, unless they are told otherwise."""
+"""Default endpoints and certificates for commands that run on a machine of an installed cluster."""
 
 import os
 from pathlib import Path
@@ -6,12 +6,12 @@ from pathlib import Path
 from plasmacloud.cli.common.settings import Settings
 
 VARIABLE = "PLASMA_SERVER_CONFIG"
-"""As `plasma server --config` has it."""
+"""The environment variable for `plasma server --config`."""
 _DEFAULT = "/etc/plasma/server.toml"
 
 
 def own_cluster(settings: Settings) -> Settings:
-    """The same settings, with the endpoints and the certificate of `plasma server`, where this machine has its file."""
+    """Return the settings with this machine's endpoints and certificate, if it has a `plasma server` configuration."""
     file = Path(os.environ.get(VARIABLE) or _DEFAULT)
     if not os.access(file, os.R_OK):
         return settings
@@ -20,7 +20,7 @@ def own_cluster(settings: Settings) -> Settings:
 
     try:
         machine, _ = read_machine(file, lambda _roles: ())
-    except ConfigError:  # `plasma server` says what is wrong with it
+    except ConfigError:  # `plasma server` reports configuration errors
         return settings
     return Settings(
         endpoints=f"@{machine.endpoints_file}",

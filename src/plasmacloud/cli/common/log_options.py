@@ -1,4 +1,4 @@
-"""What every command that keeps running lets its user say about its log."""
+"""Logging options for long-running commands."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -9,19 +9,19 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def log_options(command: F) -> F:
-    """``--log-level`` and ``--log-format``, as ``log_level`` and ``log_format``."""
+    """Add ``--log-level`` and ``--log-format`` to a command."""
     level = click.option(
         "--log-level",
         type=click.Choice(["debug", "info", "warning", "error"]),
         default="info",
         show_default=True,
-        help="Leave out log lines below this level.",
+        help="Minimum level to log.",
     )
     form = click.option(
         "--log-format",
         type=click.Choice(["text", "json"]),
         default="text",
         show_default=True,
-        help="Log lines for people, or one JSON object a line.",
+        help="Log as text, or as one JSON object per line.",
     )
     return level(form(command))

@@ -1,4 +1,4 @@
-"""Files under names that the user gave. A pipe, a device or a link there stays what it is."""
+"""Writing to user-specified paths without replacing pipes, devices or symlinks."""
 
 import os
 import shutil
@@ -13,12 +13,11 @@ from plasmacloud.base.errors import ConfigError, StorageError
 
 @contextmanager
 def private_file(target: Path) -> Iterator[BinaryIO]:
-    """For a backup: whole or not at all, and readable by its owner only.
+    """Write ``target`` atomically and durably, readable only by its owner.
 
-    The file may be read again while it is filled. It takes the name ``target``, durably, when the block ends well.
-
-    What is no file, such as a pipe or a device, is written to then, and not replaced; of a link, what it leads to.
-    Raises `StorageError` where a file cannot be written, inside the block, too.
+    The yielded file is also readable. It is renamed to ``target`` when the block exits without an error. If ``target``
+    is a pipe or a device, the data is copied into it at that point instead. Symlinks are followed. Raises
+    `StorageError` for any `OSError`, including one raised inside the block.
     """
     try:
         if target.exists() and not target.is_file():
@@ -30,7 +29,7 @@ def private_file(target: Path) -> Iterator[BinaryIO]:
             return
         target = target.resolve()
         part = target.with_name(target.name + ".part")
-        part.unlink(missing_ok=True)  # it may be everybody's to read
+        part.unlink(missing_ok=True)  # a leftover file may be world-readable
         try:
             with open(part, "x+b", opener=lambda path, flags: os.open(path, flags, 0o600)) as output:
                 yield output
@@ -45,7 +44,7 @@ def private_file(target: Path) -> Iterator[BinaryIO]:
 
 
 def write_page(target: Path, text: str) -> None:
-    """For people to look at, who may be others. Raises `ConfigError`."""
+    """Write a text file with default permissions, so that others can read it. Raises `ConfigError`."""
     try:
         target.write_text(text, encoding="utf-8")
     except OSError as error:
@@ -53,7 +52,7 @@ def write_page(target: Path, text: str) -> None:
 
 
 def is_standard_output(target: Path) -> bool:
-    """Whether the command's own words would land in the backup."""
+    """Return whether ``target`` is standard output, where the command's messages would corrupt a backup."""
     try:
         return target.exists() and os.path.samestat(target.stat(), os.fstat(1))
     except OSError:

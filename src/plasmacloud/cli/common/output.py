@@ -1,8 +1,8 @@
-"""The one place that writes data to standard output: a table for people, JSON or YAML for programs.
+"""Data output on stdout: tables for people, JSON or YAML for programs.
 
-Keys and values are bytes. Where they are UTF-8 they are shown as text. Where not, a table escapes them, and JSON and
-YAML carry ``{"base64": "…"}`` in place of the text, so that a program can tell the two apart and lose nothing. IDs are
-64-bit numbers, more than a JSON number safely holds, and appear everywhere as hexadecimal text.
+Keys and values are bytes, shown as text if they are valid UTF-8. Otherwise a table escapes them, and JSON and YAML
+carry ``{"base64": "…"}`` instead, so that programs can distinguish the two without loss. IDs are 64-bit numbers, too
+large for a JSON number, and are always printed in hexadecimal.
 """
 
 import os
@@ -17,17 +17,17 @@ from plasmacloud.base.printable import without_commands
 from plasmacloud.cli.common import errors
 
 _CONTROLS = re.compile(r"[\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
-"""JSON may carry them as they are, but a terminal takes them for commands, or turns the text around."""
+"""Characters that JSON allows unescaped but that terminals treat as control codes or bidirectional overrides."""
 
 _NOT_UTF8 = re.compile(r"[\ud800-\udfff]")
-"""How Python holds the bytes of an argument or a path that are not UTF-8."""
+"""Surrogates, which Python uses for non-UTF-8 bytes in arguments and paths."""
 
 _CUT_TO = 24
-"""A column of a table is cut to what the terminal has room for, but not below so many characters."""
+"""The minimum width to which a table column is truncated to fit the terminal."""
 
 
 def printable(data: bytes) -> str:
-    """Bytes for a table: text with control characters escaped, or all of it escaped if it is not UTF-8."""
+    """Format bytes for a table cell, escaping control characters and, if the data is not UTF-8, all non-ASCII bytes."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -44,7 +44,7 @@ def _escaped(char: str) -> str:
 
 
 def readable(data: bytes) -> str:
-    """Bytes for a terminal that are not in a table: as `printable`, but with their lines and tabs."""
+    """Format bytes for a terminal like `printable`, but keep newlines and tabs."""
     try:
         text = data.decode().replace("\r\n", "\n")
     except UnicodeDecodeError:
@@ -53,7 +53,7 @@ def readable(data: bytes) -> str:
 
 
 def plain(data: bytes) -> str | dict[str, str]:
-    """Bytes for JSON and YAML: text, or marked base64."""
+    """Convert bytes for JSON and YAML: to text if they are UTF-8, otherwise to ``{"base64": …}``."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -67,7 +67,7 @@ def _as_base64(data: bytes) -> dict[str, str]:
 
 
 def hex_id(number: int) -> str:
-    """An ID as people and logs write it."""
+    """Format an ID in hexadecimal, as the logs do."""
     return f"{number:x}"
 
 
@@ -76,7 +76,7 @@ def _as_escape(control: "re.Match[str]") -> str:
 
 
 def json_text(value: Any, *, indent: int | None = None) -> str:
-    """Plain values as JSON that a terminal can show and that loses nothing."""
+    """Serialise plain values as lossless JSON that is safe to print on a terminal."""
     import json
 
     text = json.dumps(value, indent=indent, ensure_ascii=False)
@@ -86,7 +86,7 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
 
 
 def _lossless(value: Any) -> Any:
-    """With arguments and paths that are not UTF-8 as marked base64."""
+    """Replace strings that contain non-UTF-8 bytes with ``{"base64": …}``, recursively."""
     if isinstance(value, dict):
         return {key: _lossless(each) for key, each in value.items()}
     if isinstance(value, list | tuple):
@@ -106,10 +106,10 @@ def emit(value: Any, output: str) -> None:
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[object]], *, details: Collection[str] = ()) -> None:
-    """Write aligned columns with a head; numbers to the right.
+    """Print an aligned table with a header. Numeric columns are right-aligned.
 
-    On a terminal long cells are cut to its width. Where that is not enough, the columns called ``details`` are left
-    out, or else each row becomes a paragraph.
+    On a terminal, long cells are truncated to fit. If the table is still too wide, the columns in ``details`` are
+    dropped, and as a last resort each row is printed as a paragraph.
     """
     cells = [[_cell(cell) for cell in row] for row in rows]
     widths = [max(map(_columns, column)) for column in zip(header, *cells, strict=True)]
@@ -133,13 +133,13 @@ def table(header: Sequence[str], rows: Iterable[Sequence[object]], *, details: C
 
 
 def _are_numbers(column: Sequence[str]) -> bool:
-    """Whether there are any, and nothing else but gaps."""
+    """Return whether a column has at least one number and otherwise only ``-``."""
     values = [cell for cell in column if cell != "-"]
     return bool(values) and all(value.lstrip("-").isdecimal() for value in values)
 
 
 def on_terminal() -> bool:
-    """Whether standard output is read by a person, and by a terminal that obeys control characters."""
+    """Return whether standard output is a terminal."""
     return sys.stdout.isatty()
 
 
@@ -150,7 +150,7 @@ def _terminal_columns() -> int:
 
 
 def _fitted(widths: list[int], room: int) -> list[int]:
-    """Widths of columns with the widest cut, as far as that is needed and allowed."""
+    """Shrink the widest columns until the table fits or they reach the minimum width."""
     fitted = list(widths)
     while (excess := sum(fitted) + 2 * (len(fitted) - 1) - room) > 0:
         widest = max(fitted)
@@ -172,7 +172,7 @@ def _paragraphs(header: Sequence[str], cells: list[list[str]], room: int) -> Non
 
 
 def _cell(value: object) -> str:
-    """One line, whatever it is."""
+    """Format a value as a single line."""
     return without_commands(str(value)).replace("\n", "\\n").replace("\t", "\\t")
 
 
@@ -181,7 +181,7 @@ def _bold(text: str) -> str:
 
 
 def _columns(text: str) -> int:
-    """How wide a terminal shows it: some characters take two columns, some none."""
+    """Return the display width of the text, accounting for wide and combining characters."""
     if text.isascii():
         return len(text)
     import unicodedata
@@ -205,7 +205,7 @@ def _padded(text: str, columns: int, right: bool) -> str:
 
 
 def raw(data: bytes) -> None:
-    """Write bytes as they are."""
+    """Write bytes to standard output unmodified."""
     sys.stdout.flush()
     sys.stdout.buffer.write(data)
     sys.stdout.buffer.flush()

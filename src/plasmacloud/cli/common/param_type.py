@@ -1,4 +1,4 @@
-"""`click.ParamType` with the type of its values, which click itself takes from 8.4 on only."""
+"""A generic `click.ParamType` for click versions before 8.4, where it is not subscriptable."""
 
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 else:
 
     class ParamType(click.ParamType):
-        """The type is for type checkers."""
+        """A parameter type whose type argument is ignored at run time."""
 
         def __class_getitem__(cls, _values: type) -> type:
             return cls

@@ -1,4 +1,4 @@
-"""What the commands have in common that serve data: their addresses, their TLS, and their event loop."""
+"""Address and TLS options, and the event loop, shared by the data service commands."""
 
 import socket
 from collections.abc import Awaitable, Callable
@@ -17,7 +17,7 @@ FOLDER = click.Path(file_okay=False, path_type=Path)
 
 
 def server_options(port: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """``name``, ``listen``, ``listen_peer`` (on the next port), ``certificate``, ``private_key`` and ``insecure``."""
+    """Add ``name``, ``listen``, ``listen_peer`` (the next port), ``certificate``, ``private_key`` and ``insecure``."""
     address: dict[str, Any] = {"show_default": True, "metavar": "HOST:PORT"}
     options = (
         click.option("--name", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
@@ -25,10 +25,10 @@ def server_options(port: int) -> Callable[[Callable[..., Any]], Callable[..., An
         click.option(
             "--listen-peer",
             default=f"127.0.0.1:{port + 1}",
-            help="Address for the other servers, which know this one by --cert as the store does.",
+            help="Address for peer servers. Like the store, they authenticate this server by --cert.",
             **address,
         ),
-        click.option("--tls-cert", "certificate", type=FILE, help="Serve clients TLS with this certificate (PEM)."),
+        click.option("--tls-cert", "certificate", type=FILE, help="TLS certificate for client connections (PEM)."),
         click.option("--tls-key", "private_key", type=FILE, help="The key of --tls-cert."),
         click.option("--insecure", is_flag=True, help="Let other machines connect without TLS."),
     )
@@ -42,7 +42,7 @@ def server_options(port: int) -> Callable[[Callable[..., Any]], Callable[..., An
 
 
 def run_service(settings: Settings, component: str, serve: "Callable[[Client], Awaitable[None]]") -> None:
-    """Until a signal cancels it. Raises what it raises."""
+    """Run ``serve`` with a store client until a stop signal cancels it."""
     import asyncio
     import gc
 

@@ -1,8 +1,8 @@
-"""What every command that talks to a cluster needs to know, and the three places it can come from.
+"""Connection and output settings shared by all commands that talk to a cluster.
 
-A flag wins over its environment variable, which wins over the configuration file. The name is the same in all three:
-``--data-dir`` of `plasma up` is ``PLASMA_UP_DATA_DIR`` and ``data-dir`` under ``[up]``. The shared flags may stand
-behind any command as well as behind `plasma`.
+A flag overrides its environment variable, which overrides the configuration file. The name is the same in all three:
+``--data-dir`` of `plasma up` is ``PLASMA_UP_DATA_DIR`` and ``data-dir`` under ``[up]``. The shared flags may follow
+either `plasma` or the subcommand.
 """
 
 import functools
@@ -37,7 +37,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class Settings:
-    """The shared settings of one invocation. ``timeout_s``: seconds for each request."""
+    """The shared settings of one invocation. ``timeout_s`` applies to each request."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Settings:
         password_file: Path | None = None,
         own_cluster: bool = False,
     ) -> None:
-        """``own_cluster``: nobody has named one, and this machine belongs to it."""
+        """``own_cluster`` is true if no endpoints were given and those of this machine's cluster are used."""
         self.own_cluster = own_cluster
         self.endpoints = endpoints
         self.tls = tls
@@ -72,7 +72,7 @@ class Settings:
         user: str | None = None,
         password_file: Path | None = None,
     ) -> "Settings":
-        """These settings with what was said behind the command."""
+        """Return these settings overridden by the flags that follow the subcommand."""
         if no_color:
             errors.use_color(False)
         errors.use_json((output or self.output) == "json")
@@ -88,20 +88,20 @@ class Settings:
         )
 
     def with_endpoints(self, endpoints: str | None) -> "Settings":
-        """These settings for another cluster, if one is named."""
+        """Return a copy with other endpoints, if any are given."""
         changed = copy(self)
         changed.endpoints = endpoints or self.endpoints
         return changed
 
     @property
     def endpoint_list(self) -> tuple[str, ...]:
-        """The endpoints, one by one."""
         return tuple(text.strip() for text in self.endpoints.split(",") if text.strip())
 
     def client_maker(self, *, service: bool = False) -> "Callable[[], Client]":
-        """Makes a client of the cluster, on an event loop. The password is asked for at once. Raises `ConfigError`.
+        """Return a client factory to call on an event loop. Prompts for the password now if needed.
 
-        ``service``: it runs on when whoever started it has logged out, so it does not use his login.
+        With ``service``, the client does not use the user's login, because a service outlives the session that started
+        it. Raises `ConfigError`.
         """
         from plasmacloud.base.tls import ClientTls
         from plasmacloud.cli.common.user_options import read_user
@@ -113,7 +113,7 @@ class Settings:
         return lambda: Client(self.endpoint_list, timeout=self.timeout_s, tls=tls, user=user, token=token)
 
     def run(self, work: "Callable[[Client], Awaitable[T]]", *, service: bool = False) -> T:
-        """Run something with a client of the cluster, made by `client_maker`. Raises what it raises."""
+        """Run ``work`` on a new event loop with a client from `client_maker`, and return its result."""
         import asyncio
 
         make_client = self.client_maker(service=service)
@@ -126,7 +126,7 @@ class Settings:
 
 
 def _own_token() -> "Callable[[float], Awaitable[str]]":
-    """Gets the token of `plasma login`; another one each time, for the last one was refused."""
+    """Return a provider of the `plasma login` token. Each repeated call renews it, since the last was rejected."""
     last = ""
 
     async def get(timeout_s: float) -> str:
@@ -143,12 +143,11 @@ def _own_token() -> "Callable[[float], Awaitable[str]]":
 
 
 class Duration(ParamType[float]):
-    """A time with its unit, in seconds."""
+    """A duration with a unit, converted to seconds. Zero is rejected."""
 
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Seconds; refuses zero."""
         if isinstance(value, float):
             return value
         try:
@@ -156,17 +155,16 @@ class Duration(ParamType[float]):
         except ConfigError as error:
             self.fail(f"{error}: {error.hint}", param, ctx)
         if seconds <= 0:
-            self.fail(f"{value!r} is not longer than zero", param, ctx)
+            self.fail(f"{value!r} must be greater than zero", param, ctx)
         return seconds
 
 
 class Size(ParamType[int]):
-    """A size with its unit, in bytes; ``0`` needs none."""
+    """A size with a unit, converted to bytes. ``0`` needs no unit."""
 
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Bytes."""
         if isinstance(value, int):
             return value
         if str(value).strip() == "0":
@@ -178,7 +176,7 @@ class Size(ParamType[int]):
 
 
 def root_options(command: Command) -> Command:
-    """The shared options, as `plasma` itself takes them."""
+    """Add the shared options to the root command."""
     options = (
         click.option(
             "--endpoints",
@@ -186,7 +184,7 @@ def root_options(command: Command) -> Command:
             default=DEFAULT_ENDPOINTS,
             show_default=True,
             show_envvar=True,
-            help="Members of the cluster to talk to.",
+            help="Store members to connect to.",
         ),
         click.option(
             "--timeout",
@@ -195,7 +193,7 @@ def root_options(command: Command) -> Command:
             default="5s",
             show_default=True,
             show_envvar=True,
-            help="Time for each request, over all attempts.",
+            help="Timeout for each request, including retries.",
         ),
         click.option(
             "-o",
@@ -204,12 +202,12 @@ def root_options(command: Command) -> Command:
             default="table",
             show_default=True,
             show_envvar=True,
-            help="Form of what goes to standard output.",
+            help="Output format.",
         ),
         *(
             click.option(f"--{name}", type=_FILE, metavar="FILE", show_envvar=True, help=text)
             for name, text in (
-                ("cacert", "TLS: the authority (ca.crt) that servers must have a certificate of."),
+                ("cacert", "TLS: CA certificate (ca.crt) used to verify servers."),
                 ("cert", "TLS: this client's certificate."),
                 ("key", "TLS: the key of --cert."),
             )
@@ -218,11 +216,11 @@ def root_options(command: Command) -> Command:
             "--user",
             metavar="NAME[:PASSWORD]",
             show_envvar=True,
-            help="Who asks, where the cluster has users. Others on this machine can read a password that stands here: "
-            "put it into --password-file or PLASMA_PASSWORD, or type it in.",
+            help="User name, if the cluster has authentication. Other local users can see a password given here: "
+            "prefer --password-file, PLASMA_PASSWORD or the prompt.",
         ),
         click.option(
-            "--password-file", type=_FILE, metavar="FILE", show_envvar=True, help="The password of --user, in a line."
+            "--password-file", type=_FILE, metavar="FILE", show_envvar=True, help="File with the password of --user."
         ),
         click.option("--no-color", is_flag=True, show_envvar=True, help="Plain text; also when NO_COLOR is set."),
         click.option(
@@ -232,7 +230,7 @@ def root_options(command: Command) -> Command:
             expose_value=False,
             show_envvar=True,
             callback=_read_config,
-            help="TOML file with settings; its keys are named as the flags.",
+            help="TOML file with settings; keys have the same names as flags.",
         ),
     )
     for option in reversed(options):
@@ -241,7 +239,7 @@ def root_options(command: Command) -> Command:
 
 
 def print_version(ctx: click.Context, _param: click.Parameter, asked: bool) -> None:
-    """What ``plasma --version`` does; `plasma version` says more."""
+    """Handle ``plasma --version``."""
     if asked and not ctx.resilient_parsing:
         from plasmacloud import __version__
 
@@ -261,7 +259,7 @@ def make_settings(
     user: str | None = None,
     password_file: Path | None = None,
 ) -> Settings:
-    """From the root's options."""
+    """Build the settings from the root command's options."""
     errors.use_color(not (no_color or os.environ.get("NO_COLOR")))
     errors.use_json(output == "json")
     tls = _tls_files(cacert, cert, key, None)
@@ -273,7 +271,7 @@ def make_settings(
 def _tls_files(
     cacert: Path | None, cert: Path | None, key: Path | None, before: "TlsFiles | None"
 ) -> "TlsFiles | None":
-    """What is said here goes before what was said before, file by file."""
+    """Override the TLS files in ``before`` with those that are given."""
     if not (cacert or cert or key):
         return before
     from plasmacloud.base.tls import TlsFiles
@@ -283,9 +281,9 @@ def _tls_files(
 
 
 def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
-    """Give a command ``settings`` as its first argument, and the shared options again behind its own.
+    """Pass ``settings`` to a command as its first argument, and let it accept the shared options.
 
-    ``own_timeout``: but for ``--timeout``, which is the command's and means something else.
+    With ``own_timeout``, the shared ``--timeout`` is omitted because the command defines its own.
     """
 
     @functools.wraps(command)
@@ -303,7 +301,7 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
         **kwargs: Any,
     ) -> Any:
         root = click.get_current_context().find_object(Settings)
-        assert root is not None, "the root command makes the settings"
+        assert root is not None, "the root command creates the settings"
         settings = root.with_changes(
             endpoints=endpoints,
             timeout=timeout,
@@ -318,17 +316,17 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
         return command(settings, *args, **kwargs)
 
     shared: dict[str, Any] = {"allow_from_autoenv": False, "default": None}
-    timeout_option = click.option("--timeout", type=Duration(), metavar="TIME", help="Time for each request.", **shared)
+    timeout_option = click.option("--timeout", type=Duration(), metavar="TIME", help="Request timeout.", **shared)
     options = (
-        click.option("--endpoints", metavar="HOST:PORT,…", help="Members of the cluster to talk to.", **shared),
+        click.option("--endpoints", metavar="HOST:PORT,…", help="Store members to connect to.", **shared),
         *(() if own_timeout else (timeout_option,)),
-        click.option("-o", "--output", type=click.Choice(FORMATS), help="Form of the output.", **shared),
+        click.option("-o", "--output", type=click.Choice(FORMATS), help="Output format.", **shared),
         click.option("--no-color", is_flag=True, allow_from_autoenv=False, hidden=True),
         *(
             click.option(f"--{name}", f"tls_{name}", type=_FILE, hidden=True, **shared)
             for name in ("cacert", "cert", "key")
         ),
-        click.option("--user", "as_user", metavar="NAME[:PASSWORD]", help="Who asks.", **shared),
+        click.option("--user", "as_user", metavar="NAME[:PASSWORD]", help="User to authenticate as.", **shared),
         click.option("--password-file", "as_user_file", type=_FILE, hidden=True, **shared),
     )
     wrapped: Any = with_settings
@@ -338,7 +336,7 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
 
 
 def _read_config(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
-    """Load the file into click's defaults. Raises `ConfigError` for a file that cannot be used as it is."""
+    """Load the configuration file into click's defaults. Raises `ConfigError` if it is unreadable or invalid."""
     if path is None or ctx.resilient_parsing:
         return
     import tomllib
@@ -356,7 +354,7 @@ def _read_config(ctx: click.Context, _param: click.Parameter, path: Path | None)
 def _defaults(
     command: click.Command, values: dict[str, Any], ctx: click.Context, file: str, section: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Values by parameter name, checked against the flags that exist. Imports only commands the file names."""
+    """Map configuration keys to parameter names, rejecting unknown ones. Imports only the commands in the file."""
     flags = flags_of(command)
     place = f"{file}, [{'.'.join(section)}]" if section else file
     defaults: dict[str, Any] = {}
@@ -364,11 +362,11 @@ def _defaults(
         if isinstance(value, dict):
             child = command.get_command(ctx, key) if isinstance(command, click.Group) else None
             if child is None:
-                raise ConfigError(f"{place}: there is no command {key!r}")
+                raise ConfigError(f"{place}: unknown command {key!r}")
             defaults[key] = _defaults(child, value, ctx, file, (*section, key))
         elif key not in flags or key in _NO_SETTINGS:
             known = ", ".join(sorted(set(flags) - _NO_SETTINGS))
-            raise ConfigError(f"{place}: there is no flag --{key}", hint=f"known here: {known}" if known else None)
+            raise ConfigError(f"{place}: unknown flag --{key}", hint=f"known flags: {known}" if known else None)
         else:
             option = flags[key]
             assert option.name is not None

@@ -1,7 +1,6 @@
-"""Whose requests the commands send: ``--user``, and where his password comes from.
+"""Password input for ``--user`` and for commands that set a password.
 
-What stands on a command line, every user of the machine can read (``ps``). So the password is better in a file, in the
-environment, or typed in.
+Every local user can read a command line with ``ps``, so a file, the environment or a prompt is preferable.
 """
 
 import os
@@ -15,19 +14,18 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.settings import Duration
 
 PASSWORD_VARIABLE = "PLASMA_PASSWORD"
-_HINT = f"--password-file FILE, the environment variable {PASSWORD_VARIABLE}, or a terminal to ask at"
+_HINT = f"pass --password-file FILE, set {PASSWORD_VARIABLE}, or run in a terminal to be prompted"
 
 
 class Seconds(Duration):
-    """As `Duration`; a bare number counts seconds, as in etcd's flag of the same name."""
+    """A `Duration` in which a bare number means seconds, as in etcd's flags."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Seconds; refuses zero."""
         return super().convert(f"{value}s" if str(value).isdigit() else value, param, ctx)
 
 
 def read_user(user: str | None, password_file: Path | None) -> tuple[str, str] | None:
-    """Name and password; None: nobody was named. Raises `ConfigError` when there is no password."""
+    """Return the user name and password, or None if no user was given. Raises `ConfigError` without a password."""
     if not user:
         return None
     name, colon, password = user.partition(":")
@@ -38,12 +36,12 @@ def read_user(user: str | None, password_file: Path | None) -> tuple[str, str] |
     if PASSWORD_VARIABLE in os.environ:
         return name, os.environ[PASSWORD_VARIABLE]
     if not sys.stdin.isatty():
-        raise ConfigError(f"there is no password for the user {name}", hint=_HINT)
+        raise ConfigError(f"no password given for user {name}", hint=_HINT)
     return name, click.prompt(f"password of {name}", hide_input=True, err=True)
 
 
 def read_password(file: Path) -> str:
-    """The first line of a file; ``-``: of standard input. Raises `ConfigError`."""
+    """Return the first line of a file, or of standard input for ``-``. Raises `ConfigError`."""
     try:
         text = sys.stdin.readline() if str(file) == "-" else file.read_text()
     except (OSError, UnicodeDecodeError) as error:
@@ -52,14 +50,14 @@ def read_password(file: Path) -> str:
 
 
 def new_password(name: str, file: Path | None) -> str:
-    """What a user shall have as his password: of a file, or typed in twice. Raises `ConfigError`."""
+    """Read a new password from a file, or prompt for it twice. Raises `ConfigError`."""
     if file is not None:
         password = read_password(file)
     elif sys.stdin.isatty():
         password = click.prompt(f"new password of {name}", hide_input=True, confirmation_prompt=True, err=True)
     else:
         raise ConfigError(
-            f"there is no new password for {name}", hint="--new-password-file FILE (- is standard input), or a terminal"
+            f"no new password given for {name}", hint="pass --new-password-file FILE (- for stdin), or use a terminal"
         )
     if not password:
         raise ConfigError(f"the new password of {name} is empty")

@@ -1,4 +1,4 @@
-"""Talking to election servers from the command line: which, as whom, and what their refusals mean for the exit code."""
+"""The HTTP client and shared options of `plasma ha`, for talking to election servers."""
 
 import asyncio
 import functools
@@ -25,7 +25,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class Refused(PlasmaError):
-    """A server said no. ``kind``: the last part of the problem's type; ``document``: all that it said."""
+    """A server rejected the request. ``document`` is its problem document, and ``kind`` the last part of its type."""
 
     def __init__(self, where: str, status: int, document: Mapping[str, Any]) -> None:
         self.kind = str(document.get("type", "")).removeprefix(_PROBLEM)
@@ -37,7 +37,7 @@ class Refused(PlasmaError):
 
 
 class Unanswered(PlasmaError):
-    """No answer; and if the request was sent and changes something, nobody knows whether it was executed."""
+    """No server answered. With ``unknown``, a mutating request was sent and may have been executed."""
 
     def __init__(self, message: str, *, unknown: bool, hint: str | None = None) -> None:
         super().__init__(message, hint=hint)
@@ -45,7 +45,7 @@ class Unanswered(PlasmaError):
 
 
 class HaSettings:
-    """The shared settings of `plasma ha`. ``timeout_s``: seconds for each request."""
+    """The shared settings of `plasma ha`. ``timeout_s`` applies to each request."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class HaSettings:
         self.timeout_s = timeout_s
 
     def overridden(self, said: Mapping[str, Any]) -> "HaSettings":
-        """These settings with what was said behind the command."""
+        """Return these settings overridden by the flags that follow the subcommand."""
         return HaSettings(
             servers=said["server"] or self.servers,
             token_file=said["token_file"] or self.token_file,
@@ -79,17 +79,17 @@ class HaSettings:
         )
 
     def client(self) -> "HaClient":
-        """Ready to ask. Raises `ConfigError`."""
+        """Create a client for the election servers. Raises `ConfigError`."""
         return HaClient(self)
 
     def run(self, work: Callable[["HaClient"], Coroutine[Any, Any, T]]) -> T:
-        """Run something with a client of the servers. Raises what it raises."""
+        """Run ``work`` with a client on a new event loop, and return its result."""
         client = self.client()
         return asyncio.run(work(client))
 
 
 class HaClient:
-    """Asks election servers. One that asks for an identity gets the login of this machine (`plasma login`)."""
+    """A client for election servers. If a server requires authentication, it uses the `plasma login` token."""
 
     def __init__(self, settings: HaSettings) -> None:
         from plasmacloud.common.http_api.http_client import client_tls, parse_url
@@ -114,7 +114,7 @@ class HaClient:
         headers: Mapping[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> Any:
-        """The JSON of the answer. Raises `Refused` or `Unanswered`."""
+        """Send a request and return the JSON response. Raises `Refused` or `Unanswered`."""
         sent = self._headers
         try:
             return await self._call(url, method, path, body, headers, timeout_s)
@@ -124,7 +124,7 @@ class HaClient:
         return await self._call(url, method, path, body, headers, timeout_s)
 
     async def _log_in(self, refused: Mapping[str, str]) -> bool:
-        """Whether there is another token than the one that was refused, or none before."""
+        """Get a token from the stored login, and return whether it differs from the rejected one."""
         from plasmacloud.cli.common.iam_session import NotLoggedIn, good_credentials
 
         if not self._logs_in:
@@ -166,14 +166,14 @@ class HaClient:
             said = answer.json()
         except HttpFailed as error:
             unknown = method != "GET" and error.sent
-            hint = "it may have been executed: look at `plasma ha status`" if unknown else error.hint
+            hint = "it may have been executed; check `plasma ha status`" if unknown else error.hint
             raise Unanswered(str(error), unknown=unknown, hint=hint) from None
         if answer.status >= 400:
             raise Refused(url.netloc, answer.status, said if isinstance(said, dict) else {})
         return said
 
     async def ask_all(self, path: str) -> list[tuple["Url", Any]]:
-        """What every server says to a GET, in the order of --server: JSON, or the error."""
+        """Send a GET to every server, and return each JSON response or error in ``--server`` order."""
 
         async def ask(url: "Url") -> Any:
             try:
@@ -185,14 +185,14 @@ class HaClient:
         return list(zip(self.urls, answers, strict=True))
 
     async def ask_any(self, path: str, *, timeout_s: float | None = None) -> Any:
-        """What the first server that answers says to a GET. Raises the last error when none does."""
+        """Return the first successful response to a GET. Raises the last error if all servers fail."""
         problem: PlasmaError | None = None
         for url in self.urls:
             try:
                 return await self.call(url, "GET", path, timeout_s=timeout_s)
             except PlasmaError as error:
                 problem = error
-        assert problem is not None, "there is always a server"
+        assert problem is not None, "the server list is never empty"
         raise problem
 
 
@@ -203,7 +203,7 @@ def _token(path: Path) -> str:
 
 
 def ha_options(*, root: bool) -> Callable[[Command], Command]:
-    """The shared options: ``root``: as `plasma ha` itself takes them, with environment and defaults."""
+    """Add the shared options. With ``root``, they also read environment variables, as on `plasma ha` itself."""
     kind: dict[str, Any] = {"show_envvar": True} if root else {"allow_from_autoenv": False}
     options = (
         click.option(
@@ -214,11 +214,11 @@ def ha_options(*, root: bool) -> Callable[[Command], Command]:
             **kind,
         ),
         click.option("--token-file", type=FILE, help="File with the bearer token.", **kind),
-        click.option("--ca", type=FILE, help="Authority that signed the servers' certificates.", **kind),
+        click.option("--ca", type=FILE, help="CA certificate used to verify the servers.", **kind),
         click.option("--cert", type=FILE, help="Client certificate (PEM).", **kind),
         click.option("--key", type=FILE, help="Key of --cert.", **kind),
-        click.option("--timeout", type=Duration(), metavar="TIME", help="Time for each request.", **kind),
-        click.option("-o", "--output", type=click.Choice(FORMATS), help="Form of the output.", **kind),
+        click.option("--timeout", type=Duration(), metavar="TIME", help="Request timeout.", **kind),
+        click.option("-o", "--output", type=click.Choice(FORMATS), help="Output format.", **kind),
     )
 
     def decorate(command: Command) -> Command:
@@ -230,14 +230,14 @@ def ha_options(*, root: bool) -> Callable[[Command], Command]:
 
 
 def ha_command(command: Command) -> Command:
-    """Give a command `HaSettings` as its first argument, and the shared options again behind its own."""
+    """Pass `HaSettings` to a command as its first argument, and let it accept the shared options."""
 
     @functools.wraps(command)
     def with_settings(*args: Any, no_color: bool, **kwargs: Any) -> Any:
         if no_color:
             errors.use_color(False)
         shared = click.get_current_context().find_object(HaSettings)
-        assert shared is not None, "the group makes the settings"
+        assert shared is not None, "the group creates the settings"
         names = ("server", "token_file", "ca", "cert", "key", "timeout", "output")
         settings = shared.overridden({name: kwargs.pop(name) for name in names})
         errors.use_json(settings.output == "json")
@@ -248,7 +248,7 @@ def ha_command(command: Command) -> Command:
 
 
 def make_ha_settings(root: Settings, said: Mapping[str, Any]) -> HaSettings:
-    """From the options of `plasma` and of `plasma ha`."""
+    """Build the settings from the options of `plasma` and `plasma ha`."""
     return HaSettings(
         servers=said["server"],
         token_file=said["token_file"],

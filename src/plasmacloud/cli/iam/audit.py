@@ -1,4 +1,4 @@
-"""`plasma audit`: who has changed what, who was refused, and whether that log is as it was written."""
+"""`plasma audit`: show, verify and export the audit log."""
 
 import time
 from collections.abc import Iterator
@@ -30,10 +30,10 @@ class _LinkType(ParamType[Link]):
     name = "number:digest"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Link:
-        """As `verify` prints it."""
+        """Parse ``NUMBER:DIGEST``, as printed by `verify`."""
         number, _, digest = str(value).partition(":")
         if not number.isdecimal() or len(digest) != 64:
-            self.fail(f"{value!r} is not a head as `plasma audit verify` prints it, such as 17:3fa9…", param, ctx)
+            self.fail(f"{value!r} is not a log head from `plasma audit verify`, such as 17:3fa9…", param, ctx)
         return Link(int(number), digest)
 
 
@@ -42,19 +42,19 @@ class _LinkType(ParamType[Link]):
     invoke_without_command=True,
     epilog=examples(
         "plasma audit --since 1h",
-        "plasma audit verify                     # exit code 1, and where, if it was changed",
+        "plasma audit verify                     # exits with 1 if the log was altered",
         "plasma audit export > audit.jsonl",
     ),
 )
-@click.option("--since", "since_s", type=Duration(), metavar="TIME", help="All of the last so many hours or minutes.")
+@click.option("--since", "since_s", type=Duration(), metavar="TIME", help="Show all entries newer than this.")
 @click.option(
-    "--limit", type=click.IntRange(1, 100_000), default=20, show_default=True, help="Without --since: so many."
+    "--limit", type=click.IntRange(1, 100_000), default=20, show_default=True, help="Entries to show without --since."
 )
 @iam_command
 def audit(client: IamClient, since_s: float | None, limit: int) -> None:
-    """Say who has changed what, and who was refused, the newest first.
+    """Show the audit log, newest first.
 
-    It has the changes and refusals of all services that know their callers.
+    The log records changes and denied requests from all services that authenticate their callers.
     """
     if click.get_current_context().invoked_subcommand is not None:
         return
@@ -88,7 +88,7 @@ def _ends(client: IamClient) -> _Ends:
 
 
 def _pages_back(client: IamClient) -> Iterator[list[bytes]]:
-    """From the newest entries to the oldest; each page in the order of the log."""
+    """Yield pages from newest to oldest. Entries within a page are in log order."""
     before = _ends(client).head.number + 1
     while before > 1 and (page := _lines(client, f"before?before={before}")):
         yield page
@@ -102,21 +102,19 @@ def _lines(client: IamClient, query: str) -> list[bytes]:
 @audit.command(
     epilog=examples(
         "plasma audit verify",
-        "plasma audit verify --known 17:3fa9…    # the head that it printed another time, on whatever machine",
+        "plasma audit verify --known 17:3fa9…    # a head printed by an earlier run on any machine",
         "plasma audit verify audit.jsonl         # an export",
     )
 )
 @click.argument("file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--known", type=_LinkType(), help="An entry that has to be there, as this command has printed it.")
-@click.option(
-    "--anew", is_flag=True, help="Forget what this machine remembers: after the store was set back to a backup."
-)
+@click.option("--known", type=_LinkType(), help="A previously printed head that the log must still contain.")
+@click.option("--anew", is_flag=True, help="Discard the remembered head, after restoring the store from a backup.")
 @iam_command
 def verify(client: IamClient, file: Path | None, known: Link | None, anew: bool) -> None:
-    """Say whether the log, or FILE, is as it was written.
+    """Verify that the audit log, or the export FILE, has not been altered.
 
-    Each entry has the digest of the one before it. Who can write to the store could still write all of them anew: so
-    this command remembers the newest entry on this machine, and looks the next time whether it is there.
+    Each entry contains the digest of the previous one. Anyone with write access to the store could still rewrite the
+    whole chain, so this command remembers the newest entry on this machine and checks for it on the next run.
     """
     if file is not None:
         first, head = _verify_file(file, known)
@@ -128,11 +126,11 @@ def verify(client: IamClient, file: Path | None, known: Link | None, anew: bool)
     elif not head.number:
         click.echo("the log is empty")
     else:
-        click.echo(f"entries {first} to {head.number} are as they were written; head {said['head']}")
+        click.echo(f"entries {first} to {head.number} are intact; head {said['head']}")
 
 
 def _verify_log(client: IamClient, known: Link | None, *, anew: bool) -> tuple[int, Link]:
-    """(the first entry that is kept, the last one). Raises `Broken`."""
+    """Verify the stored log, and return the first retained entry's number and the last link. Raises `Broken`."""
     ends = _ends(client)
     memory = _Memory()
     remembered = None if anew or known is not None else memory.heads.get(ends.log)
@@ -142,26 +140,26 @@ def _verify_log(client: IamClient, known: Link | None, *, anew: bool) -> tuple[i
             break
         except Broken as broken:
             before, ends = ends, _ends(client)
-            if before.forgotten != ends.forgotten:  # entries were removed for their age meanwhile
+            if before.forgotten != ends.forgotten:  # entries expired in the meantime
                 continue
             if remembered is not None and broken.number in (remembered.number, ends.head.number + 1):
-                broken.hint = "was the store set back to a backup? Then begin anew: plasma audit verify --anew"
+                broken.hint = "if the store was restored from a backup, run: plasma audit verify --anew"
             raise
     memory.keep(ends.log, last)
     return ends.forgotten.number + 1, last
 
 
 def _verify_kept(client: IamClient, ends: _Ends, known: Link) -> Link:
-    """The last entry: the head, or one that was written meanwhile."""
+    """Verify the retained entries and return the last link, which may be newer than the head in ``ends``."""
     verification = Verification(ends.forgotten, ends.head, known)
     while lines := _lines(client, f"after?after={verification.at.number}"):
         verification.go_on(lines)
     there, been = verification.at.number, max(ends.head.number, known.number)
     if there < been:
-        raise Broken(there + 1, f"entry {there + 1} is missing: there have been {been}")
+        raise Broken(there + 1, f"entry {there + 1} is missing: the log had {been} entries")
     if ends.forgotten.number and verification.forgotten != ends.forgotten:
         number = ends.forgotten.number
-        raise Broken(number, f"the entries up to {number} were removed, and not for their age")
+        raise Broken(number, f"entries up to {number} were removed, but not by the retention policy")
     return verification.at
 
 
@@ -174,7 +172,7 @@ def _verify_file(file: Path, known: Link | None) -> tuple[int, Link]:
                 try:
                     start = read(line).before
                 except msgspec.MsgspecError as error:
-                    raise PlasmaError(f"{file} is no export of the log: {error}") from None
+                    raise PlasmaError(f"{file} is not an audit log export: {error}") from None
                 verification, first = Verification(start, *([known] if known else [])), start.number + 1
             verification.go_on([line.rstrip(b"\n")])
     if verification is None:
@@ -183,7 +181,7 @@ def _verify_file(file: Path, known: Link | None) -> tuple[int, Link]:
 
 
 class _Memory:
-    """The newest entry of each log that this machine has verified: nobody who changes the store can change it here."""
+    """The newest verified entry of each log, kept in a local file that an attacker in the store cannot change."""
 
     def __init__(self) -> None:
         self._path = credentials_path().with_name("audit-heads.json")
@@ -192,11 +190,11 @@ class _Memory:
             try:
                 self.heads = msgspec.json.decode(self._path.read_bytes(), type=dict[str, Link])
             except (OSError, msgspec.MsgspecError) as error:
-                hint = "it has the newest entry that was verified here; remove it to begin anew"
+                hint = "it holds the last entry verified on this machine; remove it to start over"
                 raise ConfigError(f"{self._path} cannot be read: {error}", hint=hint) from None
 
     def keep(self, log: str, head: Link) -> None:
-        """Whole or not at all."""
+        """Store the new head atomically."""
         new = self._path.with_suffix(".new")
         try:
             new.write_bytes(msgspec.json.encode({**self.heads, log: head}))
@@ -206,13 +204,13 @@ class _Memory:
 
 
 @audit.command(epilog=examples("plasma audit export > audit.jsonl", "plasma audit export --after 4711 >> audit.jsonl"))
-@click.option("--since", "since_s", type=Duration(), metavar="TIME", help="Only of the last so many hours or minutes.")
-@click.option("--after", type=click.IntRange(min=0), help="Only what comes behind this entry.")
+@click.option("--since", "since_s", type=Duration(), metavar="TIME", help="Export only entries newer than this.")
+@click.option("--after", type=click.IntRange(min=0), help="Export only entries after this number.")
 @iam_command
 def export(client: IamClient, since_s: float | None, after: int | None) -> int:
-    """Write the log to standard output, one JSON document a line, the oldest first.
+    """Write the audit log to standard output as JSON lines, oldest first.
 
-    Each has the SHA-256 of the line before it as `previous`.
+    The `previous` field of each line is the SHA-256 of the line before it.
     """
     if since_s is not None:
         after = max(after or 0, _last_before(client, time.time() - since_s))
@@ -225,7 +223,7 @@ def export(client: IamClient, since_s: float | None, after: int | None) -> int:
 
 
 def _last_before(client: IamClient, at_s: float) -> int:
-    """The last entry that is older; 0: none is."""
+    """Return the number of the last entry older than ``at_s``, or 0 if there is none."""
     for page in _pages_back(client):
         for line in reversed(page):
             entry = read(line)

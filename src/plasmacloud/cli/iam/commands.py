@@ -14,13 +14,13 @@ from plasmacloud.cli.common.output import emit, table
 @click.group(
     cls=LazyGroup,
     lazy={
-        "serve": Lazy("plasmacloud.cli.iam.serve:serve", "Serve the HTTP API of users, roles and tokens."),
-        "init": Lazy("plasmacloud.cli.iam.serve:init", "Make the first administrator."),
+        "serve": Lazy("plasmacloud.cli.iam.serve:serve", "Run an identity server."),
+        "init": Lazy("plasmacloud.cli.iam.serve:init", "Create the first administrator."),
         "user": Lazy("plasmacloud.cli.iam.user:user", "Add, delete and disable users."),
-        "group": Lazy("plasmacloud.cli.iam.group:group", "Put users into groups."),
-        "project": Lazy("plasmacloud.cli.iam.group:project", "Make and delete projects."),
-        "policy": Lazy("plasmacloud.cli.iam.policy:policy", "Permit and forbid more exactly than roles do."),
-        "provider": Lazy("plasmacloud.cli.iam.provider:provider", "Let users log in at an OpenID provider."),
+        "group": Lazy("plasmacloud.cli.iam.group:group", "Manage groups of users."),
+        "project": Lazy("plasmacloud.cli.iam.group:project", "Create and delete projects."),
+        "policy": Lazy("plasmacloud.cli.iam.policy:policy", "Manage fine-grained access policies."),
+        "provider": Lazy("plasmacloud.cli.iam.provider:provider", "Manage OpenID providers for single sign-on."),
     },
     epilog=examples(
         "plasma iam init ann                     # the first administrator",
@@ -32,14 +32,15 @@ from plasmacloud.cli.common.output import emit, table
     ),
 )
 def iam() -> None:
-    """Say who may do what.
+    """Manage users, roles and access policies.
 
-    Services decide by themselves, from a copy of what is said here: they go on while no identity server runs.
+    Services authorise requests from their own cached copy of this data, so they keep working while no identity server
+    is running.
     """
 
 
 def done(client: IamClient, text: str, said: Any) -> None:
-    """Say that it is done."""
+    """Print ``text`` in table mode, or the response in the requested format."""
     if client.output != "table":
         emit(said, client.output)
     else:
@@ -57,14 +58,14 @@ def done(client: IamClient, text: str, said: Any) -> None:
 @click.argument("project")
 @iam_command
 def bind(client: IamClient, subject: str, role: str, project: str) -> None:
-    """Make SUBJECT, a user or group:NAME, ROLE of PROJECT.
+    """Grant ROLE on PROJECT to SUBJECT, which is a user or group:NAME.
 
     \b
-    viewer    reads
-    operator  starts, stops and migrates, too
-    admin     makes and deletes, too, and gives roles
+     viewer    can read
+     operator  can also start, stop and migrate
+     admin     can also create and delete, and grant roles
 
-    The project * stands for everything, also for what belongs to no project, such as hosts and users.
+    The project * covers all projects and the resources outside any project, such as hosts and users.
     """
     said = client.call("PUT", at("bindings", project, subject), {"role": role})
     done(client, f"{subject} is {role} of {'everything' if project == '*' else project}", said)
@@ -75,15 +76,15 @@ def bind(client: IamClient, subject: str, role: str, project: str) -> None:
 @click.argument("project")
 @iam_command
 def unbind(client: IamClient, subject: str, project: str) -> None:
-    """Take SUBJECT's role of PROJECT."""
+    """Revoke SUBJECT's role on PROJECT."""
     client.call("DELETE", at("bindings", project, subject))
-    done(client, f"{subject} has no role of its own in {project}", {"subject": subject, "project": project})
+    done(client, f"{subject} no longer has a direct role in {project}", {"subject": subject, "project": project})
 
 
 @iam.command(epilog=examples("plasma iam bindings", "plasma iam bindings -o json"))
 @iam_command
 def bindings(client: IamClient) -> None:
-    """List who has which role where."""
+    """List the role bindings."""
     said = client.call("GET", "/v1/bindings")
     if client.output != "table":
         emit(said, client.output)
@@ -99,10 +100,10 @@ def bindings(client: IamClient) -> None:
 @click.argument("resource")
 @iam_command
 def can(client: IamClient, user: str, action: str, resource: str) -> int:
-    """Say whether USER may do ACTION to RESOURCE, and why.
+    """Check whether USER may perform ACTION on RESOURCE, and explain why.
 
-    RESOURCE is a project, PROJECT/NAME, or * for what belongs to no project; a word that is no project is a NAME in the
-    project default. The exit code is 1 if he may not.
+    RESOURCE is a project, PROJECT/NAME, or * for resources outside any project. A word that is not a project is read as
+    a NAME in the default project. The exit code is 1 if the action is denied.
     """
     from urllib.parse import urlencode
 
@@ -114,10 +115,10 @@ def can(client: IamClient, user: str, action: str, resource: str) -> int:
 
 
 @iam.command(epilog=examples("plasma iam log", "plasma iam log --limit 1000 -o json"))
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="The most to show.")
+@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Entries to show.")
 @iam_command
 def log(client: IamClient, limit: int) -> None:
-    """Say who has changed what, the newest first."""
+    """Show the IAM change log, newest first."""
     said = client.call("GET", f"/v1/log?limit={limit}")
     if client.output != "table":
         emit(said, client.output)

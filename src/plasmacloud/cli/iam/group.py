@@ -12,7 +12,7 @@ from plasmacloud.cli.iam.commands import done
     cls=LazyGroup, epilog=examples("plasma iam group put ops ann bob", "plasma iam bind group:ops viewer default")
 )
 def group() -> None:
-    """Put users into groups, which have roles as users do."""
+    """Manage groups of users. A group can be granted roles like a user."""
 
 
 @group.command("put", epilog=examples("plasma iam group put ops ann bob"))
@@ -20,16 +20,16 @@ def group() -> None:
 @click.argument("members", nargs=-1)
 @iam_command
 def put_group(client: IamClient, name: str, members: tuple[str, ...]) -> None:
-    """Make a group, or say anew who is in it: all MEMBERS."""
+    """Create a group, or replace its member list with MEMBERS."""
     said = client.call("PUT", at("groups", name), {"members": members})
-    done(client, f"group {name}: {', '.join(said['members']) or 'nobody'}", said)
+    done(client, f"group {name}: {', '.join(said['members']) or 'no members'}", said)
 
 
 @group.command("delete", epilog=examples("plasma iam group delete ops"))
 @click.argument("name")
 @iam_command
 def delete_group(client: IamClient, name: str) -> None:
-    """Delete a group with its roles. Its members stay."""
+    """Delete a group and its role bindings. Its members are not deleted."""
     client.call("DELETE", at("groups", name))
     done(client, f"group {name} deleted", {"name": name})
 
@@ -37,7 +37,7 @@ def delete_group(client: IamClient, name: str) -> None:
 @group.command("list", epilog=examples("plasma iam group list"))
 @iam_command
 def list_groups(client: IamClient) -> None:
-    """List the groups and who is in them."""
+    """List the groups and their members."""
     said = client.call("GET", "/v1/groups")
     if client.output != "table":
         emit(said, client.output)
@@ -47,15 +47,15 @@ def list_groups(client: IamClient) -> None:
 
 @click.group(cls=LazyGroup, epilog=examples("plasma iam project put shop --description 'the web shop'"))
 def project() -> None:
-    """Make and delete projects, in which users have roles."""
+    """Create and delete projects, the scopes in which roles are granted."""
 
 
 @project.command("put", epilog=examples("plasma iam project put shop --description 'the web shop'"))
 @click.argument("name")
-@click.option("--description", default="", metavar="TEXT", help="For everybody who looks.")
+@click.option("--description", default="", metavar="TEXT", help="Free-form description of the project.")
 @iam_command
 def put_project(client: IamClient, name: str, description: str) -> None:
-    """Make a project, or describe it anew."""
+    """Create a project, or update its description."""
     done(client, f"project {name}", client.call("PUT", at("projects", name), {"description": description}))
 
 
@@ -63,7 +63,7 @@ def put_project(client: IamClient, name: str, description: str) -> None:
 @click.argument("name")
 @iam_command
 def delete_project(client: IamClient, name: str) -> None:
-    """Delete a project with all roles in it."""
+    """Delete a project and all its role bindings."""
     client.call("DELETE", at("projects", name))
     done(client, f"project {name} deleted", {"name": name})
 

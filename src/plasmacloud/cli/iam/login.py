@@ -31,12 +31,12 @@ from plasmacloud.cli.common.user_options import read_password
 from plasmacloud.cli.iam.login_provider import log_in_by_browser, log_in_by_device
 
 _PROVIDER_S: Final = 20.0
-"""For a server that has to ask a provider, several times perhaps."""
-_END_ALL: Final = "if there is one: log in again once a server answers, and `plasma logout --everywhere`"
+"""The minimum timeout for requests that make the identity server call an OpenID provider, possibly several times."""
+_END_ALL: Final = "to revoke any copies, log in again once a server answers, then run `plasma logout --everywhere`"
 
 
 class StillGood(PlasmaError):
-    """This machine has forgotten a login; the identity service has not."""
+    """The login was deleted on this machine but could not be revoked at the identity service."""
 
     exit_code = ExitCode.INCOMPLETE
 
@@ -47,7 +47,7 @@ class StillGood(PlasmaError):
         "plasma login ann --server https://iam1:7370,https://iam2:7370 --ca ca.crt",
         "plasma login --cert ann.crt --key ann.key --server https://iam1:7370 --ca ca.crt",
         "plasma login --provider corp",
-        "plasma login --provider corp --device       # where there is no browser",
+        "plasma login --provider corp --device       # on a machine without a browser",
     )
 )
 @click.argument("name", required=False)
@@ -55,14 +55,14 @@ class StillGood(PlasmaError):
 @CA_OPTION
 @click.option("--cert", type=FILE, help="Log in as the holder of this certificate (PEM).")
 @click.option("--key", type=FILE, help="The key of --cert.")
-@click.option("--password-file", type=FILE, metavar="FILE", help="The password, in a line; - is standard input.")
-@click.option("--provider", metavar="NAME", help="Log in at an OpenID provider (plasma iam provider).")
-@click.option("--device", is_flag=True, help="With --provider: with the browser of another machine.")
+@click.option("--password-file", type=FILE, metavar="FILE", help="File with the password; - for standard input.")
+@click.option("--provider", metavar="NAME", help="Log in through an OpenID provider (plasma iam provider).")
+@click.option("--device", is_flag=True, help="With --provider: use a browser on another machine.")
 @click.option(
-    "--callback-port", type=click.IntRange(1, 65535), help="With --provider: where the browser comes back to."
+    "--callback-port", type=click.IntRange(1, 65535), help="With --provider: local port for the browser redirect."
 )
 @click.option(
-    "--wait", type=Duration(), default="5m", show_default=True, metavar="TIME", help="With --provider: for the browser."
+    "--wait", type=Duration(), default="5m", show_default=True, metavar="TIME", help="With --provider: login timeout."
 )
 @click.pass_obj
 def login(
@@ -79,16 +79,16 @@ def login(
     callback_port: int | None,
     wait: float,
 ) -> None:
-    """Log in, for all commands that ask the identity service.
+    """Log in to the identity service.
 
-    It lasts 30 days, on this machine; at an OpenID provider, as long as an administrator has said.
+    The login is stored on this machine and lasts 30 days, or the lifetime configured for the OpenID provider.
     """
     if [name, provider, cert].count(None) != 2:
-        raise click.UsageError("who logs in? NAME; or --provider or --cert, which know")
+        raise click.UsageError("give exactly one of NAME, --provider and --cert")
     if (cert is None) != (key is None):
-        raise click.UsageError("--cert and --key belong together")
+        raise click.UsageError("--cert and --key must be given together")
     if provider is None and (device or callback_port):
-        raise click.UsageError("--device and --callback-port belong to --provider")
+        raise click.UsageError("--device and --callback-port require --provider")
     servers = split_servers(server)
     authority = str(ca.absolute()) if ca else ""
 
@@ -97,7 +97,7 @@ def login(
 
     async def post_about_provider(what: str, body: object) -> Any:
         path, timeout_s = at("providers", provider or "", what), max(settings.timeout_s, _PROVIDER_S)
-        return await post(path, body, timeout_s=timeout_s, twice=not what.endswith("token"))  # codes are good once
+        return await post(path, body, timeout_s=timeout_s, twice=not what.endswith("token"))  # codes are single-use
 
     if name is not None:
         request = {"grant_type": "password", "username": name, "password": _own_password(name, password_file)}
@@ -117,16 +117,17 @@ def _own_password(name: str, file: Path | None) -> str:
         return read_password(file)
     if sys.stdin.isatty():
         return str(click.prompt(f"password of {name}", hide_input=True, err=True))
-    raise ConfigError(f"there is no password for {name}", hint="--password-file FILE, or a terminal to ask at")
+    raise ConfigError(f"no password given for {name}", hint="pass --password-file FILE, or run in a terminal")
 
 
 @click.command(epilog=examples("plasma logout", "plasma logout --everywhere"))
-@click.option("--everywhere", is_flag=True, help="End all your logins, on other machines, too.")
+@click.option("--everywhere", is_flag=True, help="End all your sessions, including those on other machines.")
 @click.pass_obj
 def logout(settings: Settings, everywhere: bool) -> None:
-    """End the login that this machine has.
+    """Log out on this machine.
 
-    This machine forgets it at once. Where no identity server can be told, it says what stays good, and until when.
+    The stored login is deleted immediately. If no identity server is reachable, the command reports which tokens remain
+    valid and until when.
     """
     if everywhere:
         IamClient(settings.output, settings.timeout_s).call("POST", "/v1/logout-everywhere")
@@ -136,7 +137,7 @@ def logout(settings: Settings, everywhere: bool) -> None:
     try:
         own = read_credentials()
     finally:
-        forget_credentials()  # also a file that cannot be read
+        forget_credentials()  # even if the file is unreadable
     try:
         asyncio.run(_end_login(own, settings.timeout_s))
     except (PlasmaError, TimeoutError) as problem:
@@ -146,20 +147,20 @@ def logout(settings: Settings, everywhere: bool) -> None:
 
 
 async def _end_login(own: Credentials, timeout_s: float) -> None:
-    each_s = timeout_s / max(len(own.servers), 1)  # so that one which hangs leaves time for the next
+    each_s = timeout_s / max(len(own.servers), 1)  # so that a hung server leaves time for the next
     async with asyncio.timeout(timeout_s):
         request = {"refresh_token": own.refresh_token}
         await ask(own.servers, own.ca, "POST", "/v1/logout", request, timeout_s=each_s, twice=True)
 
 
 def what_stays_good(own: Credentials, why: str, now_s: float) -> str:
-    """For a login that only this machine has forgotten."""
+    """Describe which tokens remain valid after a logout that reached no identity server."""
     login = f"until {_moment(own.ends_s)}" if own.ends_s else "for 30 days at most"
     token = f"until {_moment(own.expires_s)}, or" if own.expires_s > now_s else "only"
     return (
-        f"{own.user} is logged out on this machine, but the identity service does not know: {why}. "
-        f"A copy of the credentials, if there is one, still brings new tokens {login}; "
-        f"the last access token is good {token} while no identity server runs, for 24 hours at most"
+        f"{own.user} is logged out on this machine, but the session was not revoked: {why}. "
+        f"Any copy of the credentials can still obtain new tokens {login}; "
+        f"the last access token is valid {token} while no identity server runs, for 24 hours at most"
     )
 
 
@@ -170,7 +171,7 @@ def _moment(seconds: float) -> str:
 @click.command(epilog=examples("plasma whoami", "plasma whoami -o json"))
 @iam_command
 def whoami(iam: IamClient) -> None:
-    """Say who is logged in, and what he is where."""
+    """Show the logged-in user and their roles."""
     said = iam.call("GET", "/v1/whoami")
     if iam.output != "table":
         emit(said, iam.output)

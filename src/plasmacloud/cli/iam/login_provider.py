@@ -1,7 +1,7 @@
-"""A login at an OpenID provider, from this machine's side: it listens for the browser, or waits for another machine's.
+"""The client side of a login through an OpenID provider: the browser flow and the device flow.
 
-The way of native applications (RFC 8252): the browser comes back to a port on loopback, with a code that is worth
-nothing without what only this process knows (PKCE, RFC 7636).
+The browser flow follows RFC 8252 for native applications. The browser is redirected to a loopback port with a code that
+is useless without the verifier that only this process knows (PKCE, RFC 7636).
 """
 
 import asyncio
@@ -24,17 +24,17 @@ _MAX_REQUEST_BYTES: Final = 65_536
 _SLOWER_S: Final = 5
 
 Ask = Callable[[str, object], Awaitable[Any]]
-"""POST to a path below the provider, and get the answer."""
+"""A function that POSTs to a path under the provider's API and returns the response."""
 
 
 class NotLoggedIn(PlasmaError):
-    """The provider, or its user, has said no, or nothing."""
+    """The provider or the user denied the login, or did not respond."""
 
     exit_code = ExitCode.NOT_EXECUTED
 
 
 class Secrets(NamedTuple):
-    """What one login is known by: nobody else can finish it, or slip another one's answer in."""
+    """The random values of one login, which prevent others from completing it or injecting another login's response."""
 
     state: str
     nonce: str
@@ -42,12 +42,12 @@ class Secrets(NamedTuple):
 
     @property
     def challenge(self) -> str:
-        """The verifier's digest, which may be seen (RFC 7636, 4.2)."""
+        """The PKCE code challenge: the verifier's digest, which may be public (RFC 7636, section 4.2)."""
         return urlsafe_b64encode(hashlib.sha256(self.verifier.encode()).digest()).rstrip(b"=").decode()
 
 
 def read_answer(target: str, state: str) -> dict[str, str] | None:
-    """What a browser brings, from the target of its request; None: it does not belong to this login."""
+    """Return the query parameters of a redirect, or None if the request does not belong to this login."""
     url = urlsplit(target)
     pairs = parse_qsl(url.query, keep_blank_values=True)
     answer = dict(pairs)
@@ -57,18 +57,21 @@ def read_answer(target: str, state: str) -> dict[str, str] | None:
 
 
 def check_answer(answer: dict[str, str], page: dict[str, Any]) -> str:
-    """The code. Raises `NotLoggedIn`. ``page``: where the browser was sent, and who has to have answered (RFC 9207)."""
+    """Return the authorization code from a redirect. Raises `NotLoggedIn`.
+
+    ``page`` describes the authorization request and names the issuer that must have responded (RFC 9207).
+    """
     issuer = answer.get("iss")
     if issuer != page["issuer"] and (issuer is not None or page["issuer_in_response"]):
-        raise NotLoggedIn(f"the answer is not from {page['issuer']}: nobody was logged in")
+        raise NotLoggedIn(f"login aborted: the response is not from {page['issuer']}")
     if "code" in answer:
         return answer["code"]
-    said = answer.get("error_description") or answer.get("error") or "it gave no reason"
-    raise NotLoggedIn(f"the provider has not let you in: {without_commands(said)[:200]}")
+    said = answer.get("error_description") or answer.get("error") or "no reason given"
+    raise NotLoggedIn(f"the provider denied the login: {without_commands(said)[:200]}")
 
 
 async def log_in_by_browser(ask: Ask, port: int, wait_s: float) -> Any:
-    """The tokens. Prints the address to open. Raises `NotLoggedIn` and what ``ask`` raises."""
+    """Run the browser flow and return the tokens. Raises `NotLoggedIn`, and the errors of ``ask``."""
     own = Secrets(*(secrets.token_urlsafe(32) for _ in Secrets._fields))
     came: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
 
@@ -83,14 +86,16 @@ async def log_in_by_browser(ask: Ask, port: int, wait_s: float) -> Any:
             if answer is not None and not came.done():
                 came.set_result(answer)
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError, IndexError, ValueError):
-            pass  # whatever it was, it was not the browser that is waited for
+            pass  # not the expected browser redirect
         finally:
             writer.close()
 
     try:
         server = await asyncio.start_server(serve, "127.0.0.1", port, limit=_MAX_REQUEST_BYTES)
     except OSError as error:
-        raise ConfigError(f"cannot listen on 127.0.0.1:{port}: {error.strerror}", hint="--callback-port") from None
+        raise ConfigError(
+            f"cannot listen on 127.0.0.1:{port}: {error.strerror}", hint="change --callback-port"
+        ) from None
     try:
         redirect_uri = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}{PATH}"
         request = {"state": own.state, "nonce": own.nonce, "code_challenge": own.challenge}
@@ -101,8 +106,8 @@ async def log_in_by_browser(ask: Ask, port: int, wait_s: float) -> Any:
             async with asyncio.timeout(wait_s):
                 answer = await came
         except TimeoutError:
-            hint = "--wait gives more time; --device is for machines without a browser"
-            raise NotLoggedIn(f"no browser came back within {wait_s:g} s", hint=hint) from None
+            hint = "allow more time with --wait, or use --device on a machine without a browser"
+            raise NotLoggedIn(f"the browser login was not completed within {wait_s:g} s", hint=hint) from None
     finally:
         server.close()
     code = check_answer(answer, page)
@@ -110,11 +115,11 @@ async def log_in_by_browser(ask: Ask, port: int, wait_s: float) -> Any:
     try:
         return await ask("token", body)
     except Unanswered as lost:
-        raise NotLoggedIn(f"the login has got lost: {lost}", hint="log in once more") from None
+        raise NotLoggedIn(f"the login could not be completed: {lost}", hint="log in again") from None
 
 
 async def log_in_by_device(ask: Ask, wait_s: float) -> Any:
-    """The tokens. Prints what to do on another machine (RFC 8628). Raises `NotLoggedIn` and what ``ask`` raises."""
+    """Run the device flow (RFC 8628) and return the tokens. Raises `NotLoggedIn`, and the errors of ``ask``."""
     codes = await ask("device-authorization", None)
     click.echo("open this in a browser on any machine, and enter the code:", err=True)
     click.echo(f"\n  {without_commands(codes['verification_uri'])}", err=True)
@@ -133,12 +138,12 @@ async def log_in_by_device(ask: Ask, wait_s: float) -> Any:
                         raise
                     pause_s += _SLOWER_S if refused.kind == "slow-down" else 0
     except TimeoutError:
-        raise NotLoggedIn(f"nobody has entered the code within {lasts_s:g} s", hint="begin again") from None
+        raise NotLoggedIn(f"the code was not entered within {lasts_s:g} s", hint="log in again") from None
 
 
 def _respond(answer: dict[str, str] | None) -> bytes:
-    """For the browser, which is told nothing that came with its request."""
+    """Build the HTTP response for the browser. It never echoes anything from the request."""
     status = "400 Bad Request" if answer is None else "200 OK"
-    text = "This is no answer to the login under way.\n" if answer is None else "Go back to the terminal.\n"
+    text = "This request is not part of the login.\n" if answer is None else "Go back to the terminal.\n"
     head = f"HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncontent-length: {len(text)}\r\nconnection: close\r\n\r\n"
     return (head + text).encode()

@@ -16,9 +16,9 @@ from plasmacloud.cli.iam.commands import done
     cls=LazyGroup, epilog=examples("plasma iam policy put keep-prod keep-prod.cedar", "plasma iam policy list")
 )
 def policy() -> None:
-    """Permit and forbid more exactly than roles do.
+    """Manage policies, which permit and forbid actions at a finer grain than roles.
 
-    A policy is one statement in Cedar. `plasma iam can` says what it changes.
+    A policy is one Cedar statement. Use `plasma iam can` to check its effect.
     """
 
 
@@ -32,12 +32,12 @@ def policy() -> None:
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @iam_command
 def put(client: IamClient, name: str, file: Path) -> None:
-    """Make a policy of what is in FILE, or change it; - is standard input."""
+    """Create or update a policy from FILE; - for standard input."""
     try:
         text = sys.stdin.read() if str(file) == "-" else file.read_text()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"cannot read {file}: {error}") from error
-    done(client, f"policy {name} counts", client.call("PUT", at("policies", name), {"text": text}))
+    done(client, f"policy {name} is in effect", client.call("PUT", at("policies", name), {"text": text}))
 
 
 @policy.command(epilog=examples("plasma iam policy delete keep-prod"))
@@ -52,7 +52,7 @@ def delete(client: IamClient, name: str) -> None:
 @policy.command("list", epilog=examples("plasma iam policy list", "plasma iam policy list -o json"))
 @iam_command
 def list_policies(client: IamClient) -> None:
-    """List the policies and what they say."""
+    """List the policies and their text."""
     said = client.call("GET", "/v1/policies")
     if client.output != "table":
         emit(said, client.output)

@@ -18,47 +18,48 @@ _PUT = "plasma iam provider put corp --issuer https://login.example --client-id 
 
 @click.group(cls=LazyGroup, epilog=examples(_PUT, "plasma login --provider corp"))
 def provider() -> None:
-    """Let users log in at an OpenID provider, such as Keycloak, Entra ID or Google.
+    """Let users log in through an OpenID provider, such as Keycloak, Entra ID or Google.
 
-    There, register a client that may use the code flow with the redirect URI http://127.0.0.1/callback, at any port.
+    At the provider, register a client for the authorization code flow with the redirect URI http://127.0.0.1/callback
+    on any port.
     """
 
 
 @provider.command(epilog=examples(_PUT, f"{_PUT} --make-users --group 'Cloud Team=ops'"))
 @click.argument("name")
-@click.option("--issuer", required=True, metavar="URL", help="What stands before /.well-known/openid-configuration.")
-@click.option("--client-id", required=True, metavar="ID", help="Under which the provider knows this service.")
+@click.option("--issuer", required=True, metavar="URL", help="Base URL of /.well-known/openid-configuration.")
+@click.option("--client-id", required=True, metavar="ID", help="Client ID registered at the provider.")
 @click.option(
     "--client-secret-file",
     type=_FILE,
     metavar="FILE",
-    help="In a line; - is standard input. Without it, the secret stays.",
+    help="File with the client secret; - for standard input. If omitted, the secret is unchanged.",
 )
 @click.option(
     "--user-claim",
     default="preferred_username",
     show_default=True,
     metavar="CLAIM",
-    help="What is the user's name here.",
+    help="Claim that holds the user name.",
 )
-@click.option("--make-users", is_flag=True, help="Whoever logs in there becomes a user, who may do nothing yet.")
+@click.option("--make-users", is_flag=True, help="Create users on their first login, without any roles.")
 @click.option(
-    "--groups-claim", default="groups", show_default=True, metavar="CLAIM", help="Where the provider lists groups."
+    "--groups-claim", default="groups", show_default=True, metavar="CLAIM", help="Claim that lists the groups."
 )
 @click.option(
     "--group",
     "groups",
     multiple=True,
     metavar="THEIRS=OURS",
-    help="Who is in THEIRS is in our group OURS from his next login on; who is not, is not. Repeatable.",
+    help="Sync membership of the local group OURS with the provider's group THEIRS at each login. Repeatable.",
 )
 @click.option(
-    "--scope", default="openid profile email", show_default=True, metavar="TEXT", help="What to ask the provider for."
+    "--scope", default="openid profile email", show_default=True, metavar="TEXT", help="OpenID scopes to request."
 )
 @click.option(
     "--lifetime", type=Duration(), default="24h", show_default=True, metavar="TIME", help="How long logins last."
 )
-@click.option("--ca", type=_FILE, help="Authority that signed the provider's certificate; without it, the system's.")
+@click.option("--ca", type=_FILE, help="CA certificate used to verify the provider; by default the system CAs.")
 @iam_command
 def put(
     client: IamClient,
@@ -75,7 +76,7 @@ def put(
     lifetime: float,
     ca: Path | None,
 ) -> None:
-    """Make a provider, or say anew how it is used. It has to answer."""
+    """Create or update a provider. The provider must be reachable."""
     body = {
         "issuer": issuer,
         "client_id": client_id,
@@ -95,7 +96,7 @@ def put(
 @click.argument("name")
 @iam_command
 def delete(client: IamClient, name: str) -> None:
-    """Delete a provider. Its users stay; their logins go on until they are over."""
+    """Delete a provider. Its users remain, and their sessions last until they expire."""
     client.call("DELETE", at("providers", name))
     done(client, f"provider {name} deleted", {"name": name})
 

@@ -1,4 +1,4 @@
-"""`plasma iam serve` and `plasma iam init`: the two commands that need the store, not a login."""
+"""`plasma iam serve` and `plasma iam init`, which need access to the store instead of a login."""
 
 from pathlib import Path
 
@@ -22,15 +22,15 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.option("--tls-cert", "certificate", type=_FILE, help="Serve TLS with this certificate (PEM).")
 @click.option("--tls-key", "private_key", type=_FILE, help="The key of --tls-cert.")
 @click.option(
-    "--client-ca", type=_FILE, help="Believe certificates of this authority: each is good for a login as its holder."
+    "--client-ca", type=_FILE, help="Accept client certificates signed by this CA as logins of their holders."
 )
-@click.option("--insecure", is_flag=True, help="Let other machines send their passwords without TLS.")
+@click.option("--insecure", is_flag=True, help="Accept passwords from other machines without TLS.")
 @click.option(
     "--audit-days",
     type=click.IntRange(min=1),
     default=90,
     show_default=True,
-    help="How long entries of the audit log are kept. The same for all identity servers.",
+    help="Audit log retention in days. Use the same value on all identity servers.",
 )
 @log_options
 @cluster_command
@@ -46,10 +46,10 @@ def serve(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Serve the HTTP API of users, roles and tokens, in the foreground.
+    """Run an identity server (the HTTP API for users, roles and tokens) in the foreground.
 
-    It keeps nothing: any number of them may run, on any machine that reaches the store. /schema/openapi.json
-    describes the API. The log goes to stderr.
+    The server is stateless: run any number of them on machines that can reach the store. The API is described at
+    /schema/openapi.json. Logs go to stderr.
     """
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.common.http_api.access import make_access
@@ -69,13 +69,13 @@ def serve(
 
 @click.command(epilog=examples("plasma iam init ann", "plasma iam init ann --new-password-file - < password"))
 @click.argument("name")
-@click.option("--new-password-file", type=_FILE, metavar="FILE", help="His password, in a line; - is standard input.")
-@click.option("--again", is_flag=True, help="Also where there is an administrator: for those who have lost theirs.")
+@click.option("--new-password-file", type=_FILE, metavar="FILE", help="File with the password; - for standard input.")
+@click.option("--again", is_flag=True, help="Proceed even if an administrator exists, to recover lost access.")
 @cluster_command
 def init(settings: Settings, name: str, new_password_file: Path | None, again: bool) -> None:
-    """Make NAME an administrator of everything, and the keys that tokens are signed with.
+    """Create the global administrator NAME and the token signing keys.
 
-    It writes to the store: whoever may do that needs no login.
+    This command writes directly to the store, so it needs store access but no login.
     """
     from plasmacloud.iam import server
 

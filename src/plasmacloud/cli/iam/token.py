@@ -1,4 +1,4 @@
-"""`plasma token`: API tokens for programs, and an access token for curl."""
+"""`plasma token`: API tokens for programs, and access tokens for tools such as curl."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -25,18 +25,18 @@ from plasmacloud.cli.iam.commands import done
 
 @click.group(cls=LazyGroup, epilog=examples("plasma token create --user backup > token", "plasma token list"))
 def token() -> None:
-    """Make and revoke API tokens."""
+    """Create and revoke API tokens."""
 
 
 @token.command(epilog=examples("plasma token create --user backup --description nightly > token"))
-@click.option("--user", "whose", default="", metavar="NAME", help="Whose token it is; without it, your own.")
-@click.option("--description", default="", metavar="TEXT", help="What it is for.")
-@click.option("--lifetime", type=Duration(), metavar="TIME", help="After this it is refused, for example 720h.")
+@click.option("--user", "whose", default="", metavar="NAME", help="Owner of the token; by default you.")
+@click.option("--description", default="", metavar="TEXT", help="What the token is for.")
+@click.option("--lifetime", type=Duration(), metavar="TIME", help="Time until the token expires, such as 720h.")
 @iam_command
 def create(client: IamClient, whose: str, description: str, lifetime: float | None) -> None:
-    """Make an API token, and print it: only now.
+    """Create an API token and print it. The token cannot be shown again.
 
-    A program that sends it may do what its user may.
+    A program that presents the token has the permissions of its user.
     """
     body = {"user": whose, "description": description, "lifetime_s": lifetime or 0.0}
     said = client.call("POST", "/v1/api-tokens", body)
@@ -47,7 +47,7 @@ def create(client: IamClient, whose: str, description: str, lifetime: float | No
 @click.argument("token_id", metavar="ID")
 @iam_command
 def revoke(client: IamClient, token_id: str) -> None:
-    """Have an API token refused everywhere, within a second."""
+    """Revoke an API token. All services reject it within a second."""
     client.call("DELETE", at("api-tokens", token_id))
     done(client, f"API token {token_id} revoked", {"id": token_id})
 
@@ -61,7 +61,7 @@ def list_tokens(client: IamClient) -> None:
         emit(said, client.output)
         return
     table(
-        ["ID", "USER", "MADE", "EXPIRES", "DESCRIPTION"],
+        ["ID", "USER", "CREATED", "EXPIRES", "DESCRIPTION"],
         [
             [each["id"], each["user"], _day(each["created_s"]), _day(each["expires_s"]), each["description"] or "-"]
             for each in said
@@ -72,7 +72,7 @@ def list_tokens(client: IamClient) -> None:
 @token.command(epilog=examples('curl -H "Authorization: Bearer $(plasma token show)" 127.0.0.1:7380/v1/vms'))
 @click.pass_obj
 def show(settings: Settings) -> None:
-    """Print an access token of your login, good for some minutes."""
+    """Print an access token for your login, valid for a few minutes."""
     click.echo(asyncio.run(good_credentials(settings.timeout_s)).access_token)
 
 
@@ -87,10 +87,10 @@ def show(settings: Settings) -> None:
 @click.option("--key", type=FILE, required=True, help="The key of --cert.")
 @click.pass_obj
 def workload(settings: Settings, server: str, ca: Path | None, cert: Path, key: Path) -> None:
-    """Print an access token for the machine whose certificate this is, good for ten minutes.
+    """Exchange a machine's certificate for an access token, valid for ten minutes.
 
-    The certificate's common name is its service account. Services that see the certificates of their callers take the
-    token only together with this one.
+    The certificate's common name is the service account. Services that see client certificates accept the token only
+    together with this certificate.
     """
     request = {"grant_type": "client_credentials"}
     asking = ask(
@@ -110,13 +110,13 @@ def workload(settings: Settings, server: str, ca: Path | None, cert: Path, key: 
 @token.command("replace-keys", epilog=examples("plasma token replace-keys"))
 @iam_command
 def replace_keys(client: IamClient) -> None:
-    """Replace the keys that access tokens are signed with.
+    """Replace the keys that sign access tokens.
 
-    For when somebody may have read them in the store. All access tokens are refused at once; `plasma` gets new ones by
-    itself. Who could read the keys could read the hashes of passwords, too.
+    Use this if the keys may have been read from the store. All access tokens are rejected immediately, and `plasma`
+    obtains new ones automatically. Anyone who could read the keys could also read the password hashes.
     """
     client.call("POST", at("keys", "replace"))
-    done(client, "the keys are replaced", {"replaced": True})
+    done(client, "the signing keys have been replaced", {"replaced": True})
 
 
 def _day(seconds: float) -> str:

@@ -14,7 +14,7 @@ from plasmacloud.cli.iam.commands import done
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _NEW_PASSWORD = click.option(
-    "--new-password-file", type=_FILE, metavar="FILE", help="The new password, in a line; - is standard input."
+    "--new-password-file", type=_FILE, metavar="FILE", help="File with the new password; - for standard input."
 )
 
 
@@ -25,12 +25,12 @@ def user() -> None:
 
 @user.command(epilog=examples("plasma iam user add bob", "plasma iam user add backup --machine"))
 @click.argument("name")
-@click.option("--machine", is_flag=True, help="A service account: it has API tokens and no password.")
-@click.option("--provider", metavar="NAME", help="He logs in at this OpenID provider and has no password here.")
+@click.option("--machine", is_flag=True, help="Create a service account, which has API tokens but no password.")
+@click.option("--provider", metavar="NAME", help="Log in through this OpenID provider, without a password.")
 @_NEW_PASSWORD
 @iam_command
 def add(client: IamClient, name: str, machine: bool, provider: str | None, new_password_file: Path | None) -> None:
-    """Make a user, who may do nothing yet."""
+    """Create a user, initially without any roles."""
     body: dict[str, object] = {"provider": provider} if provider else {}
     if machine:
         body["machine"] = True
@@ -43,7 +43,7 @@ def add(client: IamClient, name: str, machine: bool, provider: str | None, new_p
 @click.argument("name")
 @iam_command
 def delete(client: IamClient, name: str) -> None:
-    """Delete a user with his roles, logins and API tokens."""
+    """Delete a user and their roles, sessions and API tokens."""
     client.call("DELETE", at("users", name))
     done(client, f"user {name} deleted", {"name": name})
 
@@ -52,7 +52,7 @@ def delete(client: IamClient, name: str) -> None:
 @click.argument("name")
 @iam_command
 def disable(client: IamClient, name: str) -> None:
-    """Refuse all that a user has, within a second and everywhere, until he is enabled."""
+    """Disable a user. Within a second, all services reject their sessions and tokens."""
     client.call("POST", at("users", name, "disable"))
     done(client, f"user {name} disabled", {"name": name, "disabled": True})
 
@@ -61,28 +61,28 @@ def disable(client: IamClient, name: str) -> None:
 @click.argument("name")
 @iam_command
 def enable(client: IamClient, name: str) -> None:
-    """Let a user in again."""
+    """Re-enable a disabled user."""
     client.call("POST", at("users", name, "enable"))
     done(client, f"user {name} enabled", {"name": name, "disabled": False})
 
 
-@user.command(epilog=examples("plasma iam user link ann corp", "plasma iam user link ann   # no longer"))
+@user.command(epilog=examples("plasma iam user link ann corp", "plasma iam user link ann   # unlink"))
 @click.argument("name")
 @click.argument("provider", default="")
 @iam_command
 def link(client: IamClient, name: str, provider: str) -> None:
-    """Let a user log in at an OpenID provider: whoever it calls NAME the next time, and from then on nobody else."""
+    """Link a user to an OpenID provider. The next account that logs in there as NAME is bound to the user."""
     client.call("PUT", at("users", name, "provider"), {"provider": provider})
     done(client, f"{name} logs in with {provider or 'no provider'}", {"name": name, "provider": provider})
 
 
 @user.command(epilog=examples("plasma iam user passwd", "plasma iam user passwd bob"))
 @click.argument("name", required=False)
-@click.option("--old-password-file", type=_FILE, metavar="FILE", help="Your own present password, in a line.")
+@click.option("--old-password-file", type=_FILE, metavar="FILE", help="File with your current password.")
 @_NEW_PASSWORD
 @iam_command
 def passwd(client: IamClient, name: str | None, old_password_file: Path | None, new_password_file: Path | None) -> None:
-    """Change a password: your own, or, as an administrator, another's. All logins with it end."""
+    """Change your password or, as an administrator, another user's. Ends all sessions that used the old one."""
     own = read_credentials().user
     whose = name or own
     body = {}
@@ -90,9 +90,9 @@ def passwd(client: IamClient, name: str | None, old_password_file: Path | None, 
         if old_password_file is not None:
             body["old"] = read_password(old_password_file)
         elif sys.stdin.isatty():
-            body["old"] = click.prompt("present password", hide_input=True, err=True)
+            body["old"] = click.prompt("current password", hide_input=True, err=True)
         else:
-            raise ConfigError("your present password is missing", hint="--old-password-file FILE, or a terminal")
+            raise ConfigError("your current password is required", hint="pass --old-password-file, or use a terminal")
     body["new"] = new_password(whose, new_password_file)
     client.call("PUT", at("users", whose, "password"), body)
     done(client, f"password of {whose} changed", {"name": whose})
@@ -101,7 +101,7 @@ def passwd(client: IamClient, name: str | None, old_password_file: Path | None, 
 @user.command("list", epilog=examples("plasma iam user list", "plasma iam user list -o json"))
 @iam_command
 def list_users(client: IamClient) -> None:
-    """List the users with their own roles."""
+    """List the users and their directly granted roles."""
     said = client.call("GET", "/v1/users")
     if client.output != "table":
         emit(said, client.output)

@@ -1,4 +1,4 @@
-"""`plasma status`: whether any one machine may die now, in one sentence and on one screen."""
+"""`plasma status`: show whether the cluster can survive the loss of any one machine."""
 
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -15,27 +15,26 @@ if TYPE_CHECKING:
     from plasmacloud.operations.health.overview import Overview
 
 _CLOCK_S: Final = 0.2
-"""So often a running clock is drawn anew."""
+"""The redraw interval while a failover timer is running."""
 _CALM_S: Final = 10.0
 _CLEAR: Final = "\x1b[2J"
 _TOP, _REST_OF_LINE, _REST = "\x1b[H", "\x1b[K", "\x1b[J"
-"""To the first line; and what was there before goes as it is written over, so that nothing flickers."""
+"""Escape sequences that move to the top and erase old text while overwriting it, which avoids flicker."""
 
 
 @click.command(
     epilog=examples(
         "plasma status",
         "plasma status --watch                      # see a failover happen",
-        "plasma status > /dev/null || wake-somebody",
+        "plasma status > /dev/null || page-on-call",
     )
 )
-@click.option("--watch", is_flag=True, help="Stay, and show what changes, until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Keep showing changes until Ctrl-C.")
 @cluster_command
 def status(settings: Settings, watch: bool) -> int:
-    """Say whether any one machine may die now, and what to do if not.
+    """Show whether the cluster can survive the loss of any one machine, and what to do if not.
 
-    The exit code is 0 only if any one of them may: a host, a server of disks, a member of the
-    store.
+    The exit code is 0 only if any single host, storage server or store member may fail.
     """
     if watch:
         settings.run(lambda client: _watch(client, settings.output))
@@ -53,7 +52,7 @@ async def _read(client: "Client") -> "Overview":
 
 
 async def _watch(client: "Client", output: str) -> None:
-    """On a terminal the whole screen, with its clock; else each new sentence as a line, or a document."""
+    """Redraw the screen on a terminal; otherwise print a line or document whenever the verdict changes."""
     from plasmacloud.cli.status.screen import screen
     from plasmacloud.operations.health.overview import look
     from plasmacloud.operations.health.snapshot_watcher import follow
@@ -74,7 +73,7 @@ async def _watch(client: "Client", output: str) -> None:
 
 
 def draw(lines: list[str]) -> None:
-    """Over what is on the terminal."""
+    """Draw the lines over the terminal's current contents."""
     click.echo(_TOP + "".join(f"{line}{_REST_OF_LINE}\n" for line in lines) + _REST, nl=False)
 
 
@@ -101,7 +100,7 @@ def _tell(now: "Overview", output: str) -> None:
 
 
 def plain(now: "Overview") -> dict[str, Any]:
-    """For programs. ``time`` is when it was so."""
+    """Convert an overview to plain values for JSON and YAML. ``time`` is when it was observed."""
     import msgspec
 
     verdict = now.verdict

@@ -1,4 +1,4 @@
-"""`plasma console serve`: the pages that say whether any one machine may die."""
+"""`plasma console serve`: the web console."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 
 @click.group(cls=LazyGroup, epilog=examples("plasma console serve"))
 def console() -> None:
-    """Serve the console for browsers. `plasma status` is the same for terminals."""
+    """Serve the web console. `plasma status` shows the same overview in a terminal."""
 
 
 @console.command(
@@ -29,16 +29,16 @@ def console() -> None:
 )
 @click.option("--tls-cert", "certificate", type=_FILE, help="Serve TLS with this certificate (PEM).")
 @click.option("--tls-key", "private_key", type=_FILE, help="The key of --tls-cert.")
-@click.option("--iam", is_flag=True, help="Ask everybody to sign in, and let him do what his role says (plasma iam).")
+@click.option("--iam", is_flag=True, help="Require users to sign in, and enforce their roles (see plasma iam).")
 @click.option(
     "--iam-server",
     "identity_servers",
     default="http://127.0.0.1:7370",
     show_default=True,
     metavar="URL,…",
-    help="With --iam: where names and passwords are checked.",
+    help="With --iam: the identity servers that check logins.",
 )
-@click.option("--iam-ca", "identity_ca", type=_FILE, help="The authority of their certificates, if it is your own.")
+@click.option("--iam-ca", "identity_ca", type=_FILE, help="CA certificate used to verify the identity servers.")
 @click.option(
     "--max-stale",
     "max_stale_s",
@@ -46,9 +46,9 @@ def console() -> None:
     default="24h",
     show_default=True,
     metavar="TIME",
-    help="With --iam: how long to let known people in while the store, or all identity servers, are away.",
+    help="With --iam: how long to accept known users while the store or all identity servers are down.",
 )
-@click.option("--insecure", is_flag=True, help="With --iam: let other machines in without TLS.")
+@click.option("--insecure", is_flag=True, help="With --iam: allow remote access without TLS.")
 @log_options
 @cluster_command
 def serve(
@@ -65,10 +65,10 @@ def serve(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Serve the console, in the foreground.
+    """Serve the web console in the foreground.
 
-    It keeps nothing: any number of them may run, on any machine that reaches the store. Without
-    --iam only this machine is let in. The log goes to stderr.
+    The server is stateless: run any number of them on machines that can reach the store. Without --iam it accepts only
+    local connections. Logs go to stderr.
     """
     from plasmacloud.base.address import is_loopback
     from plasmacloud.base.descriptors import raise_descriptor_limit
@@ -82,7 +82,7 @@ def serve(
     )
     if not iam and not is_loopback(access.listen.host):
         raise ConfigError(
-            f"--listen {listen} can be reached from other machines, and nobody would have to sign in",
+            f"--listen {listen} would allow remote access without sign-in",
             hint="add --iam, or listen on 127.0.0.1",
         )
     servers = [parse_url(each.strip(), what="--iam-server") for each in identity_servers.split(",") if each.strip()]

@@ -1,4 +1,4 @@
-"""`plasma doctor`: what would hurt tomorrow, with the command that cures it."""
+"""`plasma doctor`: find upcoming problems and print the commands that fix them."""
 
 from typing import TYPE_CHECKING
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 @click.command(epilog=examples("plasma doctor", "plasma doctor -o json"))
 @cluster_command
 def doctor(settings: Settings) -> int:
-    """Find what will hurt tomorrow if nobody does anything, and say what cures it.
+    """Find problems that will cause trouble if left alone, and suggest a fix for each.
 
-    Backups that are old or were never restored for a trial, disks that fill up, clocks that differ, certificates that
-    are not renewed, an upgrade that was never finished, roles that crash again and again; and all that `plasma status`
-    advises today. The exit code is 0 only if there is nothing.
+    Checks for old or unverified backups, disks that are filling up, clock skew, certificates that are not being
+    renewed, unfinished upgrades and crash-looping roles. It also includes the current advice of `plasma status`. The
+    exit code is 0 only if nothing is found.
     """
     import msgspec
 

@@ -1,4 +1,4 @@
-"""`plasma notify`: tells people who do not look."""
+"""`plasma notify`: send alerts by webhook or email."""
 
 import asyncio
 import os
@@ -16,14 +16,16 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
     epilog=examples(
         "plasma notify --webhook https://chat.example.org/hooks/SECRET",
         "plasma notify --mail ops@example.org --smtp 127.0.0.1:25",
-        "plasma notify --webhook http://127.0.0.1:9000/ --test        # say something now, and end",
+        "plasma notify --webhook http://127.0.0.1:9000/ --test        # send a test and exit",
     )
 )
-@click.option("--webhook", "webhooks", multiple=True, metavar="URL", help="POST a JSON object there; repeatable.")
-@click.option("--mail", "recipients", multiple=True, metavar="ADDRESS", help="Send mail there; repeatable.")
-@click.option("--smtp", default="127.0.0.1:25", show_default=True, metavar="HOST:PORT", help="Who takes the mail.")
+@click.option(
+    "--webhook", "webhooks", multiple=True, metavar="URL", help="POST each alert as JSON to this URL; repeatable."
+)
+@click.option("--mail", "recipients", multiple=True, metavar="ADDRESS", help="Send alerts to this address; repeatable.")
+@click.option("--smtp", default="127.0.0.1:25", show_default=True, metavar="HOST:PORT", help="SMTP server.")
 @click.option("--mail-from", metavar="ADDRESS", help="Sender of the mail. [default: plasma@HOSTNAME]")
-@click.option("--test", is_flag=True, help="Send one notice, say whether it was taken, and end.")
+@click.option("--test", is_flag=True, help="Send a test notification, report the result and exit.")
 @log_options
 @cluster_command
 def notify(
@@ -36,10 +38,10 @@ def notify(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Tell people when a host is lost and how that went, when something stays wrong, and when it is over.
+    """Send notifications about lost hosts and their failovers, persistent problems, and recoveries.
 
-    What heals itself within ten seconds is told to nobody. Everything that `plasma status` and `plasma doctor` advise
-    is told, once. Run it on several machines: one of them tells. The log goes to stderr.
+    Problems that clear within ten seconds are not reported. Each piece of advice from `plasma status` and `plasma
+    doctor` is sent once. Run it on several machines: only one of them sends. Logs go to stderr.
     """
     from datetime import UTC, datetime
 
@@ -56,7 +58,7 @@ def notify(
     if recipients:
         sinks.append(Mail(recipients, mail_from or f"plasma@{machine}", *parse_address(smtp, what="--smtp")))
     if not sinks:
-        raise ConfigError("nobody to tell", hint="--webhook URL or --mail ADDRESS")
+        raise ConfigError("no notification target given", hint="pass --webhook URL or --mail ADDRESS")
 
     async def try_out() -> None:
         notice = Notice(kind="news", subject="a test", text=f"A test of plasma notify on {machine}: all is well")
@@ -65,7 +67,7 @@ def notify(
                 await sink.send(notice, datetime.now(UTC))
             except OSError as error:
                 raise ConfigError(f"{sink.name}: {error}") from error
-            click.echo(f"{sink.name}: taken")
+            click.echo(f"{sink.name}: delivered")
 
     if test:
         asyncio.run(try_out())

@@ -1,4 +1,4 @@
-"""The console's overview as text of at most 80 columns."""
+"""Text rendering of the cluster overview, at most 80 columns wide."""
 
 import textwrap
 from collections.abc import Iterable, Iterator
@@ -19,7 +19,7 @@ _BAR: Final = 8
 
 
 def screen(now: Overview) -> list[str]:
-    """The sentence, what it rests on, the hosts, and what to do."""
+    """Render the verdict, its supporting figures, the hosts and the advice."""
     tried = [
         line for what, when in now.last_tried.items() for line in _wrapped(safe(f"last {what}: {when}"), indent="  ")
     ]
@@ -65,7 +65,7 @@ def _hosts(now: Overview) -> Iterator[str]:
 
 
 def _memory(line: HostLine) -> str:
-    """As a bar and in numbers: what VMs take."""
+    """Render the memory used by a host's VMs as a bar and numbers."""
     status = line.status
     if line.may_die is None or status.memory_mib is None or status.memory_taken_mib is None:
         return ""
@@ -75,7 +75,7 @@ def _memory(line: HostLine) -> str:
 
 
 def advice_lines(advice: Iterable[Advice]) -> Iterator[str]:
-    """Each with its command."""
+    """Render each piece of advice, followed by its command."""
     for each in advice:
         sign, colour = ("✕", "red") if each.down else ("!", "yellow")
         first, *rest = _wrapped(f"{sign} {safe(each.subject)} {safe(each.says)}", indent="  ")

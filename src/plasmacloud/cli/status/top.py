@@ -1,4 +1,4 @@
-"""`plasma top`: the screen of `plasma status`, and below it tasks and VMs, as they change."""
+"""`plasma top`: a live view of the status screen, tasks and VMs."""
 
 import shutil
 from typing import TYPE_CHECKING, Final
@@ -21,9 +21,9 @@ _SILENT_S: Final = 3.0
 @click.command(epilog=examples("plasma top"))
 @cluster_command
 def top(settings: Settings) -> None:
-    """Watch hosts, tasks and VMs on one screen, until Ctrl-C. Into a file it is written once.
+    """Watch hosts, tasks and VMs on one screen until Ctrl-C. If redirected, print once and exit.
 
-    VMs that need somebody come first, then the largest.
+    VMs that need attention come first, then the largest.
     """
     if settings.output != "table":
         raise click.UsageError("plasma top prints text only; for programs: plasma status --watch -o json")
@@ -43,7 +43,7 @@ async def _show(client: "Client") -> None:
             columns, rows = shutil.get_terminal_size()
             lines = top_lines(follower.look(), columns)
             if follower.age_s > _SILENT_S:
-                lines.insert(0, f"? No news from the store for {follower.age_s:.0f} s: this may have changed")
+                lines.insert(0, f"? No update from the store for {follower.age_s:.0f} s: this view may be stale")
             if len(lines) >= rows:
                 lines[rows - 2 :] = [f"… and {len(lines) - rows + 2} more lines"]
             draw(lines)
@@ -51,7 +51,7 @@ async def _show(client: "Client") -> None:
 
 
 def top_lines(snapshot: "Snapshot", columns: int) -> list[str]:
-    """All of them, however high the screen is."""
+    """Render all lines of the view, regardless of the terminal's height."""
     from plasmacloud.cli.status.screen import screen
     from plasmacloud.cli.vm.commands import safe
     from plasmacloud.operations.health.overview import look

@@ -1,9 +1,4 @@
-"""`plasma up`: a cluster of three on this machine, with one command, until Ctrl-C.
-
-Each node is a `plasma chainfire serve` process of its own, with its own data and log. This process only watches: it
-tells when a node is ready, starts one again that ended, and stops all of them when it is told to stop. They die with it
-in any case.
-"""
+"""`plasma up`: run a three-node cluster on this machine until Ctrl-C."""
 
 import asyncio
 import fcntl
@@ -51,15 +46,15 @@ LOG_LINES = 5
 
 
 class StartError(PlasmaError):
-    """The cluster did not come up."""
+    """The local cluster failed to start."""
 
 
 @click.command(
     epilog=examples(
         "plasma up",
         "plasma up --tls",
-        "plasma up --election                               # and leader election, on a PostgreSQL of its own",
-        "plasma up --vms                                    # and three hosts of virtual machines",
+        "plasma up --election                               # and leader election, with its own PostgreSQL",
+        "plasma up --vms                                    # and three VM hosts",
         "plasma up --iam                                    # and an identity server",
         "plasma up --data-dir /var/lib/plasma --port-base 12379",
         "plasma up -o json > cluster.json &                 # for scripts: written when the cluster is ready",
@@ -70,37 +65,37 @@ class StartError(PlasmaError):
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("plasma-data"),
     show_default=True,
-    help="Where data, logs and addresses are kept; a second run continues with them.",
+    help="Directory for data, logs and addresses; later runs reuse it.",
 )
 @click.option(
     "--port-base",
     type=click.IntRange(1, 65000),
     metavar="PORT",
-    help="Listen on PORT, PORT+1, PORT+10, PORT+11, PORT+20 and PORT+21 in place of 2379, 2380, 22379, …; with --vms "
+    help="Listen on PORT, PORT+1, PORT+10, PORT+11, PORT+20 and PORT+21 instead of 2379, 2380, 22379, …; with --vms "
     "also on PORT+2, PORT+12 and PORT+22, with --iam on PORT+3, with --s3 and --flaredb on ports up to PORT+27.",
 )
 @click.option(
     "--tls",
     is_flag=True,
-    help="TLS with clients, who must show a certificate, and among the nodes; certificates are made in DATA_DIR/pki.",
+    help="Use mutual TLS for clients and between nodes; certificates are created in DATA_DIR/pki.",
 )
 @click.option(
-    "--ready-timeout", type=Duration(), default="30s", show_default=True, metavar="TIME", help="Time to become ready."
+    "--ready-timeout", type=Duration(), default="30s", show_default=True, metavar="TIME", help="Start-up timeout."
 )
 @click.option(
     "--election",
     "with_election",
     is_flag=True,
-    help="Also start a PostgreSQL, kept in the data directory, and two election servers for `plasma ha` to ask.",
+    help="Also start PostgreSQL (in the data directory) and two election servers for `plasma ha`.",
 )
 @click.option(
     "--vms",
     is_flag=True,
-    help="Three hosts of virtual machines and their storage, each with its own network and processes.",
+    help="Also start three VM hosts and their storage, each with its own network and processes.",
 )
 @click.option("--iam", "with_iam", is_flag=True, help="Also start an identity server, for `plasma login`.")
-@click.option("--s3", is_flag=True, help="Also start three servers of LightningStor, from port 9000 on.")
-@click.option("--flaredb", is_flag=True, help="Also start three stores of FlareDB, from port 7400 on.")
+@click.option("--s3", is_flag=True, help="Also start three LightningStor servers, from port 9000.")
+@click.option("--flaredb", is_flag=True, help="Also start three FlareDB servers, from port 7400.")
 @cluster_command
 def up(
     settings: Settings,
@@ -116,8 +111,8 @@ def up(
 ) -> None:
     """Start a three-node cluster on this machine and keep it running until Ctrl-C.
 
-    The first run creates the data directory, later ones continue with it. A node that crashes is started again. To see
-    it survive, kill one: `kill -9 PID`. A cluster that was started with --tls once keeps to it.
+    The first run creates the data directory, and later runs reuse it. Crashed nodes are restarted. To watch the cluster
+    survive a failure, run `kill -9 PID` on a node. A cluster that was once started with --tls keeps using TLS.
     """
     services = ["s3"] * s3 + ["flaredb"] * flaredb
     if vms:
@@ -167,7 +162,7 @@ def _election_side(data_dir: Path, port_base: int | None) -> "ElectionSide":
 
 @contextmanager
 def _only_one(data_dir: Path) -> Iterator[None]:
-    """Hold the directory for this process."""
+    """Lock the data directory against other `plasma up` processes."""
     try:
         data_dir.mkdir(parents=True, exist_ok=True)
         lock = (data_dir / "up.lock").open("w")
@@ -178,22 +173,22 @@ def _only_one(data_dir: Path) -> Iterator[None]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             raise ConfigError(
-                f"another `plasma up` runs with {data_dir}", hint="stop it, or choose another --data-dir"
+                f"another `plasma up` is using {data_dir}", hint="stop it, or choose another --data-dir"
             ) from None
         yield
 
 
 class _Node:
-    """One node: its process and what is being done about it."""
+    """A node's process and restart state."""
 
     def __init__(self, plan: NodePlan, process: ManagedProcess) -> None:
         self.plan = plan
         self.process = process
         self.restarts = Restarts()
         self.started_at = 0.0
-        self.restart_at: float | None = None  # loop time; None: running, or given up
+        self.restart_at: float | None = None  # loop time; None while running or after giving up
         self.gave_up = False
-        self.watcher: asyncio.Task[None] | None = None  # tells when it is ready
+        self.watcher: asyncio.Task[None] | None = None  # reports when the node is ready
 
     @property
     def name(self) -> str:
@@ -201,11 +196,11 @@ class _Node:
 
 
 Argv = Callable[[ClusterPlan, NodePlan, Path], Sequence[str]]
-"""The command line of one node, given its data directory."""
+"""A function that builds a node's command line from the plan and its data directory."""
 
 
 def serve_argv(plan: ClusterPlan, node: NodePlan, directory: Path) -> Sequence[str]:
-    """Run a node of ChainFire with this very Python."""
+    """Return the command line that runs a ChainFire node with this Python interpreter."""
     argv = [sys.executable, "-m", "plasmacloud", "chainfire", "serve"]
     argv += ["--name", node.name, "--data-dir", str(directory)]
     argv += ["--listen-client", node.client, "--listen-peer", node.peer]
@@ -215,7 +210,7 @@ def serve_argv(plan: ClusterPlan, node: NodePlan, directory: Path) -> Sequence[s
 
 
 class Supervisor:
-    """Runs the nodes of one plan until a signal says stop."""
+    """Runs the nodes of a plan until a stop signal."""
 
     def __init__(
         self,
@@ -230,7 +225,7 @@ class Supervisor:
         iam: ServerProcess | None = None,
         data: Sequence[ServerProcess] = (),
     ) -> None:
-        """``tls``: how clients reach the nodes."""
+        """``tls`` holds the client certificate for connecting to the nodes."""
         self._tls = tls
         self._plan = plan
         self._beside = beside
@@ -252,7 +247,7 @@ class Supervisor:
         self._exit_code = int(ExitCode.OK)
 
     async def run(self) -> int:
-        """Start, wait until ready, watch, stop. Returns the exit code; raises `StartError`."""
+        """Start the cluster, supervise it until stopped, and return the exit code. Raises `StartError`."""
         stop_on_signals(self._stop.set, again=self._kill_all)
         tls = None if self._tls is None else ClientTls(self._tls)
         async with Client(self._plan.endpoints, timeout=1.0, tls=tls) as client:
@@ -279,7 +274,7 @@ class Supervisor:
         return self._exit_code
 
     def _kill_all(self) -> None:
-        """Asked twice: no more patience."""
+        """Kill all processes after a second stop signal."""
         for node in self._nodes:
             node.process.kill()
         if self._beside is not None:
@@ -304,7 +299,7 @@ class Supervisor:
         say(f"{node.name} ready at {node.plan.client} after {took} (process {node.process.pid})", color="green")
 
     async def _become_ready(self) -> bool:
-        """Wait for all nodes. False: told to stop. Raises `StartError` when one cannot, or not in time."""
+        """Wait until all nodes are ready; return False if stopped first. Raises `StartError` on failure or timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._ready_timeout_s
         while not all(node.watcher is not None and node.watcher.done() for node in self._nodes):
@@ -312,7 +307,7 @@ class Supervisor:
             if refused:
                 raise StartError(
                     f"{refused[0].name} cannot run:\n{self._log_tail(refused[0])}",
-                    hint=f"its whole log is {refused[0].process.log_path}",
+                    hint=f"see the full log in {refused[0].process.log_path}",
                 )
             if loop.time() >= deadline:
                 late = [node for node in self._nodes if node.watcher is None or not node.watcher.done()]
@@ -326,7 +321,7 @@ class Supervisor:
         return True
 
     async def _beside_is_ready(self) -> bool:
-        """Start what runs beside the nodes. False: told to stop meanwhile."""
+        """Start the election services, if any; return False if stopped first."""
         if self._beside is None:
             return True
         starting = asyncio.create_task(self._beside.start(self._ready_timeout_s))
@@ -335,7 +330,7 @@ class Supervisor:
             await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
             if not starting.done():
                 return False
-            await starting  # raises what went wrong
+            await starting  # propagates a start-up error
             return True
         finally:
             for task in (starting, stopping):
@@ -391,10 +386,10 @@ class Supervisor:
         if self._iam is not None:
             suggest_login(self._iam)
         suggest_data(self._servers)
-        say("Ctrl-C stops it; the data stays.")
+        say("Ctrl-C stops the cluster and keeps its data.")
 
     async def _watch(self, client: Client) -> None:
-        """Start nodes again that ended."""
+        """Restart nodes that have exited."""
         loop = asyncio.get_running_loop()
         while True:
             for node in self._nodes:
@@ -407,7 +402,7 @@ class Supervisor:
             for server in self._servers:
                 server.watch(loop.time())
             if all(node.gave_up for node in self._nodes):
-                say("no node is left that could run", color="red")
+                say("all nodes have failed permanently", color="red")
                 self._exit_code = self._nodes[0].process.returncode or int(ExitCode.FAILED)
                 self._stop.set()
                 return
@@ -423,10 +418,10 @@ class Supervisor:
         told = f"{node.name} {describe_ending(code)}"
         if ending is Ending.GIVE_UP:
             node.gave_up = True
-            say(f"{told} and is not started again; see {node.process.log_path}", color="red")
+            say(f"{told} and will not be restarted; see {node.process.log_path}", color="red")
         else:
             node.restart_at = now + wait_s
-            say(f"{told}; starting it again in {format_duration(wait_s)}", color="yellow")
+            say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
 
     async def _stop_all(self) -> None:
         for node in self._nodes:
@@ -444,5 +439,5 @@ class Supervisor:
             with node.process.log_path.open(errors="replace") as log:
                 lines = deque(log, maxlen=LOG_LINES)
         except OSError:
-            return "  (it left no log)"
+            return "  (no log file)"
         return "".join(f"  {line}" for line in lines).rstrip()

@@ -1,7 +1,7 @@
-"""Whether a machine may come in: decisions only, from what it says, what the store knows, and the time.
+"""The pure decision whether a machine may join, based on its request, the store's records and the time.
 
-A token admits one machine, told by its key. That machine may ask again, with the same token or with another one, until
-it has got its certificate: so a join that was interrupted is finished by the same command.
+A token admits one machine, identified by its key. That machine may retry with the same or another token until it has
+its certificate, so an interrupted join is completed by repeating the command.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,26 +15,26 @@ from plasmacloud.cluster.records import MachineRecord, TokenRecord
 
 PROTOCOL = 1
 MAX_CLOCK_S = 60.0
-"""Certificates are good from five minutes before they were made."""
+"""The maximum clock skew of a joining machine. Certificates are backdated by five minutes."""
 STORE = "store"
 STORES = 3
-"""So many machines keep the store, if nobody says otherwise: one of them may die, and writes wait for two."""
+"""The default number of store members: one may fail, and writes wait for two."""
 USUAL_ROLES = ("pool", "host", "api", "identity", "console")
 ALL_ROLES = (STORE, *USUAL_ROLES, "backup")
-"""Of a machine that keeps the store."""
+"""The default roles of a machine that runs a store member."""
 
 
 class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a machine that wants to come in says. ``roles`` empty: the usual ones."""
+    """A machine's request to join. An empty ``roles`` means the default roles."""
 
     protocol: int
     secret: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     name: str
     address: str
-    ports: tuple[int, ...]  # of its servers; there it waits to be called, and says `proof`
+    ports: tuple[int, ...]  # its servers' ports, where it answers the call-back with `proof`
     proof: str
     now_s: float
-    request: str  # for a certificate
+    request: str  # certificate signing request
     roles: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
@@ -42,12 +42,12 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JoinAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What it gets. ``authority_key`` empty: it keeps no store, and lets nobody in."""
+    """The response to an accepted join. ``authority_key`` is empty unless the machine runs a store member."""
 
     certificate: str
     authority: str
     authority_key: str
-    endpoints: tuple[str, ...]  # of the store
+    endpoints: tuple[str, ...]  # store endpoints
     roles: tuple[str, ...]
     insecure: bool
 
@@ -56,7 +56,7 @@ class JoinAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Refused(PlasmaError):
-    """The machine does not come in, and nothing has changed."""
+    """The join was rejected, and nothing has changed."""
 
 
 def decide(
@@ -68,39 +68,39 @@ def decide(
     members: Sequence[str],
     now_s: float,
 ) -> MachineRecord:
-    """The record of a machine that may come in. Raises `Refused`.
+    """Return the record for a machine that may join, or raise `Refused`.
 
-    ``key``: of its request for a certificate. ``members``: names of those of the store.
+    ``key`` identifies the public key in its signing request. ``members`` are the names of the store's members.
     """
     if asked.protocol != PROTOCOL:
-        raise Refused("this machine has another release of plasmacloud", hint="install the one that the others have")
+        raise Refused("this machine runs an incompatible PlasmaCloud release", hint="install the cluster's release")
     if token is None:
-        raise Refused("the token is not good any more", hint="`plasma cluster token` makes another one")
+        raise Refused("join token has expired or is unknown", hint="create a new one with: plasma cluster token")
     if token.key not in ("", key):
         raise Refused(
-            f"the token has been used already, by {token.name}",
-            hint="each machine needs a token of its own: `plasma cluster token` makes one",
+            f"join token was already used by {token.name}",
+            hint="each machine needs its own token; create one with: plasma cluster token",
         )
     ahead_s = asked.now_s - now_s
     if abs(ahead_s) > MAX_CLOCK_S:
         raise Refused(
             f"the clock of {asked.name} is {format_duration(abs(ahead_s))} {'ahead' if ahead_s > 0 else 'behind'}",
-            hint="set it, for instance with timedatectl or chrony; certificates have dates",
+            hint="set the clock with timedatectl or chrony; certificate validity depends on it",
         )
     before = machines.get(asked.name)
     if before is not None and before.key != key:
         raise Refused(
-            f"there is a machine {asked.name} already, at {before.address}",
-            hint=f"--name: another name for this one; if the other is gone for good: plasma cluster leave {asked.name}",
+            f"machine {asked.name} already exists, at {before.address}",
+            hint=f"choose another --name, or remove a permanently lost machine with: plasma cluster leave {asked.name}",
         )
     for other in machines.values():
         if other.address == asked.address and other.name != asked.name:
             raise Refused(
-                f"{asked.address} is the address of {other.name}", hint="--address: where others reach this one"
+                f"{asked.address} is the address of {other.name}", hint="pass this machine's own address as --address"
             )
     roles = asked.roles or (before.roles if before else _usual(machines))
     if before is None and STORE in roles and asked.name in members:
-        raise Refused(f"the store has a member {asked.name} already", hint="--name gives this machine another name")
+        raise Refused(f"the store already has a member named {asked.name}", hint="choose another --name")
     since_ns = before.since_ns if before else int(now_s * 1e9)
     return MachineRecord(name=asked.name, address=asked.address, key=key, roles=roles, since_ns=since_ns)
 

@@ -1,8 +1,8 @@
-"""Coming into a cluster, from the side of the machine that wants to.
+"""The client side of joining a cluster.
 
-It trusts nobody before it has seen the authority whose fingerprint the token names, and says the secret only to a
-server with a certificate of that authority. Its own key never leaves it. The key is kept until the certificate is
-there, and the gate knows the machine by it: so the same command finishes what was interrupted.
+The client trusts no server until it has seen the CA whose fingerprint is in the token, and sends the secret only to a
+server with a certificate from that CA. Its private key never leaves the machine. The key is kept across attempts and
+identifies the machine to the cluster, so repeating the command completes an interrupted join.
 """
 
 import asyncio
@@ -30,8 +30,11 @@ _JOIN_S: Final = 20.0
 
 
 class Newcomer(NamedTuple):
-    """``address`` empty: the one from which the cluster is reached. ``ports``: that the others have to reach. ``pki``:
-    where its certificates go."""
+    """The machine that wants to join.
+
+    An empty ``address`` means the local address from which it reaches the cluster. ``ports`` must be reachable from the
+    other machines. ``pki`` is the directory for its certificates.
+    """
 
     name: str
     address: str
@@ -41,14 +44,15 @@ class Newcomer(NamedTuple):
 
 
 async def ask_to_join(token: JoinToken, newcomer: Newcomer) -> tuple[JoinAnswer, str]:
-    """The answer, and the machine's address. Its certificates are installed then.
+    """Join the cluster, install the certificates, and return the response and this machine's address.
 
-    Raises `Refused` when the cluster says no: nothing is left here. Raises `ConfigError` when that cannot be known.
+    Raises `Refused` if the cluster rejects the join, which leaves no files behind, and `ConfigError` if the outcome is
+    unknown.
     """
     was_there = (newcomer.pki / f"{newcomer.name}.key").exists()
     before = newcomer.pki / "ca.crt"
     if before.exists() and pki.fingerprint(before.read_bytes()) != token.authority:
-        raise ConfigError(f"{newcomer.pki} has the certificates of another cluster", hint="move them away, or --config")
+        raise ConfigError(f"{newcomer.pki} has another cluster's certificates", hint="move them, or change --config")
     problems = []
     for place in token.ask:
         try:
@@ -66,7 +70,7 @@ async def ask_to_join(token: JoinToken, newcomer: Newcomer) -> tuple[JoinAnswer,
         return answer, address
     raise ConfigError(
         f"no machine of the cluster answers: {'; '.join(problems)}",
-        hint="is the network between the machines open? The same command goes on where this one ended",
+        hint="check the network and firewalls between the machines, then repeat the command to resume",
     )
 
 
@@ -100,26 +104,26 @@ def _refusal(answer: Answer, place: str, token: JoinToken) -> Refused | HttpFail
     if answer.status >= 500 or answer.status == 404:
         return HttpFailed(f"{place}: {detail}", sent=True)
     if token.until_s < time.time():
-        detail += f"; it was good until {token.until}"
+        detail += f"; it was valid until {token.until}"
     return Refused(detail, hint=hint)
 
 
 async def _authority(place: str, token: JoinToken) -> bytes:
-    """The cluster's authority, from a server that nobody vouches for yet: the fingerprint does."""
+    """Fetch the cluster's CA certificate over unverified TLS, and verify it against the token's fingerprint."""
     unknown = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     unknown.check_hostname = False
     unknown.verify_mode = ssl.CERT_NONE
     answer = await fetch("GET", parse_url(f"https://{place}/v1/authority"), timeout_s=_ASK_S, tls=unknown)
     if answer.status != 200 or pki.fingerprint(answer.body) != token.authority:
         raise Refused(
-            f"{place} belongs to another cluster than the token, or somebody is in between",
-            hint="make a new token on a machine of the cluster: plasma cluster token",
+            f"{place} is not in the cluster that issued the token, or the connection is being intercepted",
+            hint="create a new token on a machine of the cluster: plasma cluster token",
         )
     return answer.body
 
 
 def _own_address(place: Address) -> str:
-    """The one that this machine has towards the cluster. Raises `HttpFailed`."""
+    """Return the local address used to connect to ``place``. Raises `HttpFailed`."""
     try:
         with socket.create_connection(place, timeout=_ASK_S) as connection:
             return str(connection.getsockname()[0])
@@ -129,7 +133,7 @@ def _own_address(place: Address) -> str:
 
 @asynccontextmanager
 async def _answering(newcomer: Newcomer, proof: str) -> AsyncIterator[None]:
-    """Tell whoever calls there that this is the machine that asks. Raises `Refused` when it cannot listen."""
+    """Answer the cluster's call-backs with ``proof`` on all ports. Raises `Refused` if a port cannot be bound."""
 
     def called(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(proof.encode())
@@ -143,7 +147,7 @@ async def _answering(newcomer: Newcomer, proof: str) -> AsyncIterator[None]:
             except OSError as error:
                 raise Refused(
                     f"this machine cannot listen on {address}: {os.strerror(error.errno or 0)}",
-                    hint="is it an address of this machine (--address)? Does a server run here already?",
+                    hint="check that --address belongs to this machine and that no server is using the port",
                 ) from None
         yield
 

@@ -1,6 +1,6 @@
-"""Lets machines in: asks the store, calls the machine back, signs its certificate, and notes that it belongs here.
+"""The server side of joining: check the token, call the machine back, sign its certificate and register it.
 
-Everything up to that one transaction changes nothing, and what comes after it can be asked for again.
+Nothing changes before the one transaction that registers the machine, and everything after it can be requested again.
 """
 
 import asyncio
@@ -26,7 +26,11 @@ log = get_logger("cluster")
 
 
 class Gate:
-    """``directory``: certificates, with the authority's key. ``insecure``: of this machine; all have the same."""
+    """Admits machines and renews their certificates.
+
+    ``directory`` holds the certificates and the CA key. ``insecure`` is this machine's setting, which joining machines
+    inherit.
+    """
 
     def __init__(self, client: Client, directory: Path, *, insecure: bool) -> None:
         self._client = client
@@ -34,11 +38,11 @@ class Gate:
         self._insecure = insecure
 
     async def admit(self, asked: JoinRequest, now_s: float) -> JoinAnswer:
-        """Let a machine in. Raises `Refused`, `ConfigError` and `ClientError`."""
+        """Admit a machine to the cluster. Raises `Refused`, `ConfigError` and `ClientError`."""
         request = asked.request.encode()
         requested = pki.read_request(request)
         if requested.name != asked.name:
-            raise Refused(f"the request for a certificate is for {requested.name!r}, not for {asked.name!r}")
+            raise Refused(f"the certificate signing request is for {requested.name!r}, not for {asked.name!r}")
         token_key = records.TOKENS + name_of(bytes.fromhex(asked.secret))
         members = (await self._client.member_list()).members
         called_back = False
@@ -59,7 +63,7 @@ class Gate:
                 await call_back(asked)
                 called_back = True
             certificate = pki.sign_request(self._directory, request, hosts_of(machine))
-            assert token.first is not None, "decided upon"
+            assert token.first is not None, "decide() rejects a missing token"
             unchanged = (
                 mod_revision(token_key) == token.first.mod_revision,
                 mod_revision(records.MACHINES, prefix=True) < answer.header.revision + 1,
@@ -70,15 +74,18 @@ class Gate:
                 put(records.MACHINES + machine.name, records.encode(machine)),
             )
             if (await self._client.txn(Txn().when(*unchanged).then(*written))).succeeded:
-                log.info("let in", machine=machine.name, address=machine.address, roles=",".join(machine.roles))
+                log.info("machine joined", machine=machine.name, address=machine.address, roles=",".join(machine.roles))
                 return self._answer(machine, certificate, endpoints_of(members))
-        raise Refused("others are asking for the same at this moment", hint="try again")
+        raise Refused("the join conflicted with concurrent joins", hint="try again")
 
     async def renew(self, request: bytes, name: str) -> bytes:
-        """A new certificate for a machine that has shown its old one. Raises `Refused` and `ClientError`."""
+        """Sign a new certificate for a machine that authenticated with its old one.
+
+        Raises `Refused` and `ClientError`.
+        """
         found = (await self._client.get(records.MACHINES + name)).first
         if found is None or pki.read_request(request).name != name:
-            raise Refused(f"there is no machine {name!r} that may have this certificate")
+            raise Refused(f"{name!r} is not a cluster machine, or the signing request is for another name")
         return pki.sign_request(self._directory, request, hosts_of(records.decode(found.value, MachineRecord)))
 
     def _answer(self, machine: MachineRecord, certificate: bytes, endpoints: tuple[str, ...]) -> JoinAnswer:
@@ -95,30 +102,30 @@ class Gate:
 
 
 def hosts_of(machine: MachineRecord) -> list[str]:
-    """Under which others dial a machine."""
+    """Return the addresses and host names for a machine's certificate."""
     return [machine.address, *([machine.name] if "_" not in machine.name else [])]
 
 
 def endpoints_of(members: Sequence[Member]) -> tuple[str, ...]:
-    """Where clients reach the members of the store that can answer."""
+    """Return the client endpoints of the store's voting members."""
     return tuple(
         sorted(url.partition("://")[2] for member in members if not member.is_learner for url in member.client_urls)
     )
 
 
 async def call_back(asked: JoinRequest) -> None:
-    """Whether the machine is reached where it says, and is the one that asks. Raises `Refused`."""
+    """Check that the requesting machine is reachable at its claimed address and ports. Raises `Refused`."""
     called = (_call(asked, Address(asked.address, port)) for port in asked.ports[:_MAX_PORTS])
     problems = [problem for problem in await asyncio.gather(*called) if problem]
     if problems:
         raise Refused(
             f"{asked.name} cannot be reached from the cluster: {'; '.join(problems)}",
-            hint="--address: where the other machines reach this one; or open the ports between them",
+            hint="pass an --address that the other machines can reach, or open these ports in the firewall",
         )
 
 
 async def _call(asked: JoinRequest, address: Address) -> str:
-    """What is wrong there; nothing if it answers."""
+    """Call back one port, and return the problem, or an empty string on success."""
     try:
         async with asyncio.timeout(CALL_BACK_S):
             reader, writer = await asyncio.open_connection(*address)
@@ -132,5 +139,5 @@ async def _call(asked: JoinRequest, address: Address) -> str:
 
 
 def _reason(error: OSError) -> str:
-    """As asyncio hides it."""
+    """Describe a connection error, whose cause asyncio's own message hides."""
     return "connection refused" if isinstance(error, ConnectionRefusedError) else str(error.strerror or error).lower()

@@ -1,5 +1,7 @@
-"""What a machine needs to know to come into a cluster, in one word that can be copied: whom to ask, a secret that is
-good once, and the fingerprint by which it knows the cluster's authority before it trusts anybody.
+"""The join token and its text encoding.
+
+A token contains the machines to contact, a single-use secret, and the CA fingerprint with which the joining machine
+authenticates the cluster.
 """
 
 import base64
@@ -18,7 +20,11 @@ _CHECK_BYTES = 4
 
 
 class JoinToken(msgspec.Struct, frozen=True, array_like=True):
-    """``ask``: ``host:port`` of machines that let others in. ``until_s``: wall-clock seconds, only for words."""
+    """A decoded join token.
+
+    ``ask`` lists the ``host:port`` of machines that accept joins. ``until_s`` is the expiry in wall-clock seconds, used
+    only in messages.
+    """
 
     ask: tuple[str, ...]
     secret: bytes
@@ -30,32 +36,32 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def until(self) -> str:
-        """As people read it."""
+        """The expiry time, formatted for messages."""
         return f"{datetime.fromtimestamp(self.until_s, UTC):%F %H:%M} UTC"
 
 
 def new_secret() -> bytes:
-    """Nobody can guess it."""
+    """Generate a random token secret."""
     return secrets.token_bytes(_SECRET_BYTES)
 
 
 def name_of(secret: bytes) -> str:
-    """Under which the store knows it: who reads the store cannot use it."""
+    """Return the hash under which a secret is stored, so that reading the store does not reveal a usable token."""
     return hashlib.sha256(b"plasma join " + secret).hexdigest()
 
 
 def encode_token(token: JoinToken) -> str:
-    """One word. With a checksum, because it is copied by hand."""
+    """Encode a token as one word, with a checksum to catch copying errors."""
     data = msgspec.msgpack.encode(token)
     check = hashlib.sha256(data).digest()[:_CHECK_BYTES]
     return _BEGIN + base64.urlsafe_b64encode(check + data).decode().rstrip("=")
 
 
 def decode_token(text: str) -> JoinToken:
-    """Raises `ConfigError`, without the text: it may be nearly right."""
+    """Decode a token. Raises `ConfigError`, which never quotes the text because it may contain the secret."""
     word = "".join(text.split())
     if not word.startswith(_BEGIN):
-        raise ConfigError("that is no token", hint="`plasma cluster token`, on a machine of the cluster, makes one")
+        raise ConfigError("not a join token", hint="create one on a cluster machine with: plasma cluster token")
     encoded = word.removeprefix(_BEGIN)
     try:
         data = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
@@ -64,6 +70,4 @@ def decode_token(text: str) -> JoinToken:
             raise ValueError
         return msgspec.msgpack.decode(content, type=JoinToken)
     except (ValueError, binascii.Error, msgspec.MsgspecError):
-        raise ConfigError(
-            "the token is incomplete or was changed on its way", hint="copy all of it, in one piece"
-        ) from None
+        raise ConfigError("join token is incomplete or corrupted", hint="copy the whole token in one piece") from None

@@ -1,4 +1,4 @@
-"""Making tokens, each of which lets one machine in. See `token`."""
+"""Creation of join tokens in the store. See `token` for their format."""
 
 import asyncio
 import time
@@ -13,11 +13,11 @@ from plasmacloud.cluster.records import MachineStatus, TokenRecord
 _FOUND_WITHIN_S = 10.0
 _POLL_S = 0.2
 _MAX_PLACES = 3
-"""Of machines to ask, so that the token stays short."""
+"""The maximum number of machine addresses in a token, which keeps it short."""
 
 
 async def make_token(client: Client, authority: bytes, lifetime_s: float) -> str:
-    """``authority``: fingerprint of its certificate. Raises `PlasmaError` when no machine could let anybody in."""
+    """Create a join token for the CA fingerprint ``authority``. Raises `PlasmaError` if no machine accepts joins."""
     places = await _places(client)
     secret = new_secret()
     lease = await client.lease_grant(max(1, round(lifetime_s)))
@@ -26,7 +26,7 @@ async def make_token(client: Client, authority: bytes, lifetime_s: float) -> str
 
 
 async def _places(client: Client) -> tuple[str, ...]:
-    """Machines that may be asked; one that has just started needs a moment."""
+    """Return the addresses of machines that accept joins, waiting briefly for one that has just started."""
     deadline = time.monotonic() + _FOUND_WITHIN_S
     while True:
         alive = [records.decode(kv.value, MachineStatus) for kv in await client.get(records.ALIVE, prefix=True)]
@@ -35,7 +35,7 @@ async def _places(client: Client) -> tuple[str, ...]:
             return tuple(places[:_MAX_PLACES])
         if time.monotonic() > deadline:
             raise PlasmaError(
-                "no machine with the authority's key is there",
-                hint="`plasma server` has to run on one that keeps the store: see `plasma cluster members`",
+                "no machine with the CA key is running",
+                hint="`plasma server` must be running on a machine with the store role; see `plasma cluster members`",
             )
         await asyncio.sleep(_POLL_S)

@@ -1,7 +1,7 @@
-"""Logs that cannot fill a disk: two files for each role, ``ROLE.log`` and the one before it.
+"""Size-limited role logs: ``ROLE.log`` and one previous file.
 
-The role goes on writing to the file that it has, so its contents are moved and not its name. What is written in the
-very moment between the two may be missing.
+The role keeps its log file open, so rotation copies and truncates instead of renaming. Lines written between the copy
+and the truncation may be lost.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ _LAST_LINES = 5
 
 
 def keep_small(log: Path, limit_bytes: int) -> None:
-    """Once the log has half of the limit, make it ``ROLE.log.1``, and begin anew. Raises `OSError`."""
+    """Rotate the log to ``ROLE.log.1`` once it exceeds half of the limit. Raises `OSError`."""
     try:
         if log.stat().st_size <= limit_bytes // 2:
             return
@@ -24,12 +24,12 @@ def keep_small(log: Path, limit_bytes: int) -> None:
     try:
         with log.open("rb") as old, before.open("wb") as kept:
             shutil.copyfileobj(old, kept, 1 << 20)
-    finally:  # also when the disk is full: rather nothing kept than that
+    finally:  # truncate even if the copy failed: losing the log is better than a full disk
         os.truncate(log, 0)
 
 
 def last_words(log: Path) -> str:
-    """What a server said before it ended: its error, or else its last line."""
+    """Return the error message at the end of a log, or else its last line."""
     lines: list[str] = []
     with contextlib.suppress(OSError), log.open("rb") as file:
         file.seek(max(0, os.fstat(file.fileno()).st_size - _END_BYTES))

@@ -1,6 +1,6 @@
-"""What runs on a machine, as its supervisor last saw it: written to a file for whoever wants to know.
+"""The state file in which the supervisor publishes the state of the roles.
 
-So the supervisor serves nobody, and answers about the machine do not depend on it.
+Readers use the file, so the supervisor needs no server and status queries do not depend on it.
 """
 
 import contextlib
@@ -15,11 +15,11 @@ from plasmacloud.cluster.supervisor.releases import Release
 
 FILE = "state.json"
 OWN_LOCK = "server.lock"
-"""Held by the supervisor."""
+"""The lock file that the running supervisor holds."""
 
 
 class RoleReport(msgspec.Struct, frozen=True, kw_only=True):
-    """One role. ``problem``: why it is not ready."""
+    """The state of one role. ``problem`` explains why it is not ready."""
 
     name: str
     state: RoleState
@@ -27,11 +27,11 @@ class RoleReport(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int = 0
     problem: str = ""
     metrics: str = ""
-    """URL of what it counts; empty: it has no such page."""
+    """The URL of the role's metrics page, or empty if it has none."""
 
 
 class MachineState(msgspec.Struct, frozen=True, kw_only=True):
-    """All of them, in the order in which they start. ``supervisor``: the PID of who says so."""
+    """The state of all roles, in start order. ``supervisor`` is the PID of the reporting supervisor."""
 
     name: str
     supervisor: int
@@ -40,12 +40,12 @@ class MachineState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def problems(self) -> list[str]:
-        """Why the machine is not ready; nothing when it is."""
+        """The reasons why the machine is not ready; empty if it is ready."""
         return [f"{role.name}: {role.problem or role.state}" for role in self.roles if role.state != RoleState.READY]
 
 
 def write_state(directory: Path, state: MachineState) -> None:
-    """Replace the file as a whole. One that cannot be written is missed by nobody who has guests to look after."""
+    """Replace the state file atomically. Write errors are ignored, because supervising the roles matters more."""
     new = directory / f"{FILE}.new"
     with contextlib.suppress(OSError):
         new.write_bytes(msgspec.json.format(msgspec.json.encode(state), indent=2))
@@ -53,7 +53,7 @@ def write_state(directory: Path, state: MachineState) -> None:
 
 
 def read_state(directory: Path) -> MachineState | None:
-    """What was last written; None: no supervisor has run there."""
+    """Return the last published state, or None if there is no readable state file."""
     try:
         return msgspec.json.decode((directory / FILE).read_bytes(), type=MachineState)
     except (OSError, msgspec.MsgspecError):
@@ -61,7 +61,7 @@ def read_state(directory: Path) -> MachineState | None:
 
 
 def running_supervisor(directory: Path) -> int:
-    """Its PID; 0: none runs."""
+    """Return the PID of the running supervisor, or 0 if there is none."""
     try:
         with (directory / OWN_LOCK).open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -1,12 +1,12 @@
-"""When to start and to stop the roles of a machine: decisions only, told what happened and the time.
+"""The pure state machine that decides when to start and stop a machine's roles.
 
-Roles start in order. Each waits until the ones before it are ready, or have had `PATIENCE_S`: a store without its
-majority must not keep a host from starting whose store is elsewhere. One that ends by itself starts again, later each
-time; one that refuses its configuration, or whose disk fails, is tried again every `REFUSED_S`, because somebody may
-have put it right. It is never given up. Roles stop in reverse order, one after the other; one that takes longer than it
-may is killed.
+Roles start in order. Each waits until the earlier ones are ready or have had `PATIENCE_S` to start, so that a local
+store member without a quorum cannot block a host that uses other members. A role that exits is restarted with
+increasing backoff. A role that rejects its configuration, or whose disk fails, is retried every `REFUSED_S` in case an
+operator has fixed it; no role is ever given up. Roles stop one at a time in reverse order, and are killed if they
+exceed their stop timeout.
 
-Times are seconds of a clock that never goes back.
+Times are seconds on a monotonic clock.
 """
 
 from collections.abc import Mapping
@@ -20,12 +20,12 @@ REFUSED_S = 60.0
 
 
 class RoleState(StrEnum):
-    """What a role does."""
+    """The life-cycle state of a role."""
 
-    WAITING = "waiting"  # for those before it
-    STARTING = "starting"  # it runs, and is not ready
+    WAITING = "waiting"  # for earlier roles
+    STARTING = "starting"  # running but not ready
     READY = "ready"
-    ENDED = "ended"  # by itself; it will be started again
+    ENDED = "ended"  # exited unexpectedly; will be restarted
     STOPPING = "stopping"
     STOPPED = "stopped"
 
@@ -37,13 +37,13 @@ class Start(NamedTuple):
 
 
 class Stop(NamedTuple):
-    """Ask it to end."""
+    """Ask the role's process to stop."""
 
     role: str
 
 
 class Kill(NamedTuple):
-    """It did not end in time."""
+    """Kill a role that did not stop in time."""
 
     role: str
 
@@ -55,10 +55,10 @@ class _Role:
     def __init__(self, stops_within_s: float) -> None:
         self.stops_within_s = stops_within_s
         self.restarts = Restarts()
-        self.count = 0  # how often it was started again
+        self.count = 0  # number of restarts
         self.running = False
         self.ready = False
-        self.passed = False  # those behind it need not wait
+        self.passed = False  # later roles need not wait for this one
         self.problem = ""
         self.began_at = 0.0
         self.first_at: float | None = None
@@ -68,7 +68,7 @@ class _Role:
 
 
 class Supervision:
-    """``stops_within_s``: for each role, in the order in which they start, how long it may take to end."""
+    """The start and stop state machine. ``stops_within_s`` gives each role's stop timeout, in start order."""
 
     def __init__(self, stops_within_s: Mapping[str, float]) -> None:
         self._roles = {name: _Role(seconds) for name, seconds in stops_within_s.items()}
@@ -76,25 +76,24 @@ class Supervision:
 
     @property
     def stopping(self) -> bool:
-        """Whether it was told to stop."""
+        """Whether a stop has been requested."""
         return self._stopping
 
     @property
     def done(self) -> bool:
-        """Whether it was told to stop, and nothing runs any more."""
+        """Whether a stop has been requested and all roles have exited."""
         return self._stopping and not any(role.running for role in self._roles.values())
 
     @property
     def ready(self) -> bool:
-        """Whether every role is."""
+        """Whether every role is ready."""
         return all(role.ready for role in self._roles.values())
 
     def runs(self, name: str) -> bool:
-        """Whether it has a process."""
+        """Return whether the role has a running process."""
         return self._roles[name].running
 
     def state(self, name: str) -> RoleState:
-        """Of one role."""
         role = self._roles[name]
         if role.running:
             if role.asked_at is not None:
@@ -105,33 +104,33 @@ class Supervision:
         return RoleState.WAITING if role.first_at is None else RoleState.ENDED
 
     def problem(self, name: str) -> str:
-        """Why a role is not ready, in words; nothing when it is."""
+        """Return why a role is not ready, or an empty string if it is."""
         return self._roles[name].problem
 
     def restarts(self, name: str) -> int:
-        """How often a role was started again, after it had ended by itself."""
+        """Return how often a role was restarted after exiting unexpectedly."""
         return self._roles[name].count
 
-    # -- what happened ------------------------------------------------------------------------------------------------
+    # -- events -------------------------------------------------------------------------------------------------------
 
     def started(self, name: str, now: float) -> None:
-        """Its process runs; or still does, from before this one did."""
+        """Record that the role's process was started, or adopted from an earlier supervisor."""
         role = self._roles[name]
-        assert not role.running, f"{name} runs already"
+        assert not role.running, f"{name} is already running"
         role.count += role.first_at is not None
         role.running, role.ready, role.problem = True, False, "starting"
         role.began_at = now
         role.first_at = now if role.first_at is None else role.first_at
 
     def tested(self, name: str, problem: str) -> None:
-        """What the test whether it is ready has said: nothing, or what is missing."""
+        """Record the result of a readiness probe. An empty ``problem`` means ready."""
         role = self._roles[name]
         if role.running:
             role.ready, role.problem = not problem, problem
             role.passed = role.passed or role.ready
 
     def ended(self, name: str, code: int | None, words: str, now: float) -> float:
-        """Its process has; returns after how many seconds it starts again. ``code`` None: it is not known."""
+        """Record that the role's process exited, and return the restart delay. ``code`` is None if unknown."""
         role = self._roles[name]
         role.running, role.ready, role.problem = False, False, words
         ending, wait_s = role.restarts.ended(-1 if code is None else code, now - role.began_at)
@@ -141,13 +140,13 @@ class Supervision:
         return wait_s
 
     def stop(self) -> None:
-        """From now on everything is to end."""
+        """Request that all roles stop."""
         self._stopping = True
 
-    # -- what to do ---------------------------------------------------------------------------------------------------
+    # -- decisions ----------------------------------------------------------------------------------------------------
 
     def next_step(self, now: float) -> Step | None:
-        """The next thing to do now. To be carried out, told, and asked again."""
+        """Return the next step that is due. The caller executes it, reports the result and asks again."""
         return self._next_stop(now) if self._stopping else self._next_start(now)
 
     def _next_start(self, now: float) -> Start | None:

@@ -1,6 +1,7 @@
-"""Whether a role serves: tests from outside, each of which answers with nothing, or with what is missing.
+"""Readiness probes for roles.
 
-None of them raises, and all end within `ANSWER_S`.
+A probe returns an empty string if the role is ready, and otherwise the reason. Probes never raise, and finish within
+`ANSWER_S`.
 """
 
 import asyncio
@@ -20,13 +21,13 @@ Test = Callable[[], Awaitable[str]]
 
 
 async def ask(method: str, url: str, tls: TlsFiles | None, body: bytes | None = None) -> Answer:
-    """One request to a server of this cluster. Raises `PlasmaError`."""
+    """Send one HTTP request to a server of this cluster. Raises `PlasmaError`."""
     context = client_tls(ca=tls.authority, cert=tls.certificate, key=tls.key) if tls is not None else None
     return await fetch(method, parse_url(url), body=body, timeout_s=ANSWER_S, tls=context)
 
 
 def answers(url: str, tls: TlsFiles | None) -> Test:
-    """A page that says 200 when its server is ready, and else why not."""
+    """Return a probe that expects status 200 from a URL, and otherwise reports the body's first line."""
 
     async def test() -> str:
         try:
@@ -40,7 +41,7 @@ def answers(url: str, tls: TlsFiles | None) -> Test:
 
 
 def listens(address: Address) -> Test:
-    """A server whose protocol has no such page."""
+    """Return a probe that opens a TCP connection, for servers without a health endpoint."""
 
     async def test() -> str:
         try:
@@ -55,11 +56,14 @@ def listens(address: Address) -> Test:
 
 
 def registered(keys: Sequence[str], store: Callable[[], Sequence[str]], tls: TlsFiles | None, what: str) -> Test:
-    """A server that says in the store that it is there. ``keys``: of its records, which all name its ``incarnation``.
-    ``store``: URLs of its members, as they are now."""
+    """Return a probe for a server that registers itself in the store.
+
+    The records at ``keys`` must all exist and name the same ``incarnation``. ``store`` returns the current URLs of the
+    store's members.
+    """
 
     async def test() -> str:
-        problem = "no store is known"
+        problem = "no store endpoint is known"
         for member in store():
             try:
                 lives = {await _incarnation(member, key, tls) for key in keys}
@@ -74,7 +78,7 @@ def registered(keys: Sequence[str], store: Callable[[], Sequence[str]], tls: Tls
 
 
 async def _incarnation(member: str, key: str, tls: TlsFiles | None) -> str:
-    """In a record; empty: it is not there. Raises `PlasmaError`."""
+    """Return the incarnation in a record, or an empty string if the record is missing. Raises `PlasmaError`."""
     question = msgspec.json.encode({"key": base64.b64encode(key.encode()).decode()})
     answer = await ask("POST", f"{member}/v3/kv/range", tls, question)
     if answer.status != 200:

@@ -1,4 +1,4 @@
-"""Which release the roles of a machine run: a virtual environment of its own, so that the one before it stays whole."""
+"""Selection of the release that a machine runs. Each has its own virtual environment, so the last stays intact."""
 
 import os
 import sys
@@ -13,19 +13,23 @@ LINK: Final = "release"
 
 
 class Release(msgspec.Struct, frozen=True):
-    """``environment`` empty: the one that `plasma server` was started from. ``on_trial``: it may be taken back."""
+    """An installed release.
+
+    An empty ``environment`` means the one from which `plasma server` was started. A release ``on_trial`` may still be
+    rolled back.
+    """
 
     environment: str = ""
     on_trial: bool = False
 
     @property
     def python(self) -> str:
-        """Its interpreter."""
+        """The path of the release's Python interpreter."""
         return f"{self.environment}/bin/python" if self.environment else sys.executable
 
 
 def accepted_release(directory: Path) -> Release:
-    """The one that a machine starts with. ``directory``: the supervisor's."""
+    """Return the release that the machine starts with. ``directory`` is the supervisor's directory."""
     try:
         return Release(os.readlink(directory / LINK))
     except OSError:
@@ -33,13 +37,13 @@ def accepted_release(directory: Path) -> Release:
 
 
 def release_in_force(directory: Path) -> Release:
-    """The one on trial, or else the accepted one."""
+    """Return the release on trial, if any, and otherwise the accepted release."""
     tried = read_hold(directory, TRIAL)
     return Release(tried, on_trial=True) if tried else accepted_release(directory)
 
 
 def accept(directory: Path, release: Release) -> None:
-    """Durably: the store may write what only this release reads from now on. Raises `OSError`."""
+    """Accept a release durably, since the store may now write formats that older ones cannot read. Raises `OSError`."""
     new = directory / f"{LINK}.new"
     new.unlink(missing_ok=True)
     new.symlink_to(release.environment)

@@ -1,7 +1,7 @@
-"""A role's process, which outlives the supervisor: the next supervisor finds it and goes on watching it.
+"""A role's process, which outlives the supervisor and is adopted by the next one.
 
-The process holds a lock on ``ROLE.lock`` for as long as it lives, and wrote its PID there before it became the role. So
-whoever cannot get the lock knows that it runs, and which one it is; there is no moment in which that is not true.
+The process locks ``ROLE.lock`` and writes its PID there before it executes the role, and holds the lock until it exits.
+So a held lock means that the role is running, and the file identifies its process.
 """
 
 import contextlib
@@ -17,24 +17,27 @@ from plasmacloud.base.errors import ConfigError
 
 
 class RoleProcess:
-    """``lock``: its file, in a directory that is there. ``log``: where its output is appended; None: to ours."""
+    """The process of one role.
+
+    ``lock`` is its lock file, in an existing directory. Output is appended to ``log``, or inherited if that is None.
+    """
 
     def __init__(self, name: str, *, lock: Path, log: Path | None) -> None:
         self.name = name
         self.log = log
         self.returncode: int | None = None
-        """Of the last process that has ended; None: another supervisor started it, or none has ended."""
+        """The exit status of the last process, or None if it was adopted or none has exited."""
         self._file = lock
         self._child: subprocess.Popen[bytes] | None = None
         self._adopted = 0
 
     @property
     def pid(self) -> int:
-        """Of the process that runs, or ran last; 0: there was none."""
+        """The PID of the current or most recent process, or 0 if there was none."""
         return self._child.pid if self._child is not None else self._adopted
 
     def adopt(self) -> bool:
-        """Whether it runs, from an earlier supervisor. Asked once, before `start`."""
+        """Adopt a process left by an earlier supervisor, and return whether there is one. Call once, before `start`."""
         if self._free():
             return False
         with contextlib.suppress(OSError, ValueError):
@@ -42,7 +45,7 @@ class RoleProcess:
         return self._adopted > 0
 
     def was_started_with(self, argv: Sequence[str], environment: Mapping[str, str]) -> bool:
-        """Whether the process that runs has this command line, and these variables."""
+        """Return whether the running process has this command line and these environment variables."""
         try:
             words, variables = (_read(self.pid, file) for file in ("cmdline", "environ"))
         except OSError:
@@ -50,7 +53,7 @@ class RoleProcess:
         return words == [*argv] and {f"{name}={value}" for name, value in environment.items()} <= {*variables}
 
     def start(self, argv: Sequence[str], environment: Mapping[str, str]) -> None:
-        """Start it. ``environment``: beside ours. Raises `ConfigError` when that cannot be done."""
+        """Start the process with ``environment`` added to ours. Raises `ConfigError` on failure."""
 
         def own() -> None:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -74,7 +77,7 @@ class RoleProcess:
         self._adopted = 0
 
     def running(self) -> bool:
-        """Whether it does. When not, `returncode` says how it ended, if that can be known."""
+        """Return whether the process is running. If not, `returncode` holds its exit status when known."""
         if self._child is not None:
             self.returncode = self._child.poll()
             return self.returncode is None
@@ -84,15 +87,15 @@ class RoleProcess:
         return bool(self._adopted)
 
     def send(self, signum: signal.Signals) -> None:
-        """Send a signal to it, if it runs."""
+        """Send a signal to the process, if it is running."""
         if self.running():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signum)
                 if signum is signal.SIGTERM:
-                    os.kill(self.pid, signal.SIGCONT)  # one that is stopped must be able to see it
+                    os.kill(self.pid, signal.SIGCONT)  # a stopped process must resume to handle SIGTERM
 
     def _free(self) -> bool:
-        """Whether nobody holds the lock."""
+        """Return whether the lock is not held."""
         try:
             with self._file.open("r") as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -104,5 +107,5 @@ class RoleProcess:
 
 
 def _read(pid: int, file: str) -> list[str]:
-    """What the kernel knows of a process. Raises `OSError`."""
+    """Read a NUL-separated file from ``/proc/PID``. Raises `OSError`."""
     return [os.fsdecode(part) for part in Path(f"/proc/{pid}/{file}").read_bytes().split(b"\0")[:-1]]

@@ -1,7 +1,7 @@
-"""`plasma server`: starts the roles of this machine, watches them, and stops them when it is told to.
+"""The supervisor of `plasma server`, which starts, monitors and stops this machine's roles.
 
-What to do is decided in `policy`; this moves processes. It may die at any time: the roles, and the guests below
-them, go on, and the next supervisor finds them.
+`policy` makes the decisions, and this module manages the processes. The supervisor may die at any time: the roles and
+their guests keep running, and the next supervisor adopts them.
 """
 
 import asyncio
@@ -43,9 +43,12 @@ log = get_logger("server")
 
 
 class Role(msgspec.Struct, frozen=True, kw_only=True):
-    """One server that this machine runs. ``argv``: its command line; ``environment``: what others must not read there.
-    ``metrics``: where it has them, if anywhere. ``has_guests``: they would end with it.
-    ``trial_flags``: keep the way back open while a release is on trial."""
+    """A server that this machine runs.
+
+    ``argv`` is its command line, and ``environment`` carries secrets that must not appear there. ``metrics`` is the URL
+    of its metrics, if any. ``has_guests`` means that stopping it stops VMs. ``trial_flags`` are added while a release
+    is on trial, to keep a rollback possible.
+    """
 
     name: str
     argv: tuple[str, ...]
@@ -57,15 +60,18 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     trial_flags: tuple[str, ...] = ()
 
     def command(self, release: Release) -> tuple[str, ...]:
-        """``argv``, which begins with an interpreter, as this release runs it."""
+        """Return ``argv`` with the interpreter and trial flags of the given release."""
         python = release.python if release.environment else self.argv[0]
         return python, *self.argv[1:], *(self.trial_flags if release.on_trial else ())
 
 
 class Supervisor:
-    """``read``: what the machine is there for, as its file says now; raises `ConfigError`. ``directory``: for our
-    files; one supervisor has it. ``log_bytes``: limit for each role's log; 0: they write where this process does, such
-    as to the journal."""
+    """Runs the roles of one machine.
+
+    ``read`` returns the currently configured roles, or raises `ConfigError`. ``directory`` holds the state files and is
+    locked by one supervisor. ``log_bytes`` limits each role's log; with 0, roles inherit this process's output, such as
+    the journal.
+    """
 
     def __init__(self, name: str, read: Callable[[], Sequence[Role]], directory: Path, *, log_bytes: int) -> None:
         self._name = name
@@ -74,20 +80,20 @@ class Supervisor:
         self._log_bytes = log_bytes
         self._roles: dict[str, Role] = {}
         self._processes: dict[str, RoleProcess] = {}
-        self._leaving: list[RoleProcess] = []  # of roles that the machine has no more
-        self._changed: set[str] = set()  # roles that end to start with other flags
+        self._leaving: list[RoleProcess] = []  # processes of roles removed from the configuration
+        self._changed: set[str] = set()  # roles being restarted with new flags
         self._supervision = Supervision({})
         self._tests: list[asyncio.Task[None]] = []
         self._wake = asyncio.Event()
-        self._release = Release()  # that the roles run
+        self._release = Release()  # the release that the roles are running
         self._ending = False
         self._written: MachineState | None = None
 
     async def run(self, when_ready: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Until a signal says stop and everything has ended; a second signal kills what is left. SIGUSR1: read the file
-        again.
+        """Supervise the roles until a stop signal arrives and all have exited. Raises `ConfigError`.
 
-        ``when_ready``: called once, when every role has been ready for the first time. Raises `ConfigError`.
+        A second stop signal kills the remaining roles, and SIGUSR1 reloads the configuration. ``when_ready`` is called
+        once, when all roles are first ready.
         """
         roles = self._read()
         earlier = read_state(self._directory)
@@ -120,7 +126,7 @@ class Supervisor:
         log.info("stopped")
 
     def _take_directory(self) -> IO[bytes]:
-        """What is held until the end. Raises `ConfigError`."""
+        """Lock the state directory, and return the lock file to hold until exit. Raises `ConfigError`."""
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self._log_bytes:
@@ -132,36 +138,39 @@ class Supervisor:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             lock.close()
-            hint = "one for each machine, with its own --config"
-            raise ConfigError(f"`plasma server` runs with {self._directory} already", hint=hint) from None
-        (self._directory / FILE).unlink(missing_ok=True)  # what another one said
+            hint = "run one `plasma server` per machine, each with its own --config"
+            raise ConfigError(f"`plasma server` is already running in {self._directory}", hint=hint) from None
+        (self._directory / FILE).unlink(missing_ok=True)  # stale state from an earlier supervisor
         return lock
 
-    # -- which roles there are ----------------------------------------------------------------------------------------
+    # -- role configuration -------------------------------------------------------------------------------------------
 
     def _adopt(self, roles: Sequence[Role]) -> None:
-        """Go on with what an earlier supervisor has started."""
+        """Adopt the processes that an earlier supervisor started."""
         names = [file.stem for file in self._directory.glob("*.lock") if file.name != OWN_LOCK]
         left = {name: self._process(name) for name in names}
         self._processes = {name: process for name, process in left.items() if process.adopt()}
         for name, process in self._processes.items():
-            log.info("runs already", role=name, process=process.pid)
+            log.info("adopted running role", role=name, process=process.pid)
         self._take_roles(roles)
 
     def _reload(self) -> None:
-        """Take up what has changed in the file. A role with guests keeps its flags: they would end."""
+        """Apply configuration changes. A role with guests keeps its old flags, because a restart would stop them."""
         if self._supervision.stopping:
             return
         try:
             self._take_roles(self._read())
         except ConfigError as error:
-            log.error("the file has mistakes, and everything stays as it is", reason=str(error))
+            log.error("configuration is invalid; keeping the previous one", reason=str(error))
             return
-        log.info("read the file again")
+        log.info("configuration reloaded")
         self._restart_changed()
 
     def _follow_release(self) -> None:
-        """For another one all roles stop, and start again. The file is not read: the way back must not depend on it."""
+        """Restart all roles when the release changes.
+
+        The configuration is not re-read, so rollback cannot fail on it.
+        """
         if self._ending:
             return
         wanted = release_in_force(self._directory)
@@ -171,7 +180,7 @@ class Supervisor:
         elif self._supervision.stopping or wanted == self._release:
             return
         elif wanted.environment != self._release.environment:
-            log.info("all roles start anew with another release", python=wanted.python, on_trial=wanted.on_trial)
+            log.info("restarting all roles with another release", python=wanted.python, on_trial=wanted.on_trial)
             self._supervision.stop()
         else:
             self._release = wanted
@@ -183,13 +192,13 @@ class Supervisor:
             if not process.running() or process.was_started_with(role.command(self._release), role.environment):
                 continue
             if role.has_guests:
-                log.warning("has other flags now, which need a restart: drain it first", role=name)
+                log.warning("role needs a restart for its new flags; drain the host first", role=name)
             else:
                 self._changed.add(name)
                 process.send(signal.SIGTERM)
 
     def _take_roles(self, roles: Sequence[Role]) -> None:
-        """From now on these. What runs goes on; what is no role any more is to end."""
+        """Switch to this set of roles. Running roles continue, and removed roles are stopped."""
         before, now = self._processes, _now()
         self._roles = {role.name: role for role in roles}
         self._processes = {name: before.pop(name) if name in before else self._process(name) for name in self._roles}
@@ -199,7 +208,7 @@ class Supervisor:
                 self._supervision.started(name, now)
         for name, process in before.items():
             if process.running():
-                log.info("is no role of this machine any more, and stops", role=name)
+                log.info("stopping role that is no longer configured", role=name)
                 process.send(signal.SIGTERM)
                 self._leaving.append(process)
         for test in self._tests:
@@ -213,7 +222,7 @@ class Supervisor:
     # -- the loop -----------------------------------------------------------------------------------------------------
 
     def _turn(self, now: float) -> None:
-        """See who has ended, and do what is due."""
+        """Handle exited roles and execute the steps that are due."""
         self._leaving = [process for process in self._leaving if process.running()]
         for name, process in self._processes.items():
             if self._supervision.runs(name) and not process.running():
@@ -228,7 +237,7 @@ class Supervisor:
                     log.info("stopping", role=name)
                     self._processes[name].send(signal.SIGTERM)
                 case Kill(name):
-                    log.warning("did not end in time, and is killed", role=name)
+                    log.warning("role did not stop in time; killing it", role=name)
                     self._processes[name].send(signal.SIGKILL)
         self._publish()
 
@@ -239,7 +248,7 @@ class Supervisor:
             process.start(self._roles[name].command(self._release), self._roles[name].environment)
         except ConfigError as error:
             wait_s = self._supervision.ended(name, error.exit_code, str(error), now)
-            log.error("cannot start", role=name, reason=str(error), again_in=format_duration(wait_s))
+            log.error("cannot start role", role=name, reason=str(error), again_in=format_duration(wait_s))
             return
         log.info("started", role=name, process=process.pid)
 
@@ -261,33 +270,33 @@ class Supervisor:
         self._wake.set()
 
     def _kill_all(self) -> None:
-        """Asked twice: no more patience."""
+        """Kill all roles after a second stop signal."""
         for process in (*self._processes.values(), *self._leaving):
             process.send(signal.SIGKILL)
         self._wake.set()
 
-    # -- beside it ----------------------------------------------------------------------------------------------------
+    # -- background tasks ---------------------------------------------------------------------------------------------
 
     async def _test(self, role: Role) -> None:
-        """Ask one role whether it is ready: often until it is, and now and then afterwards."""
-        process, was_ready = self._processes[role.name], 0  # the latter: a PID
+        """Probe a role's readiness: frequently until it is ready, and occasionally afterwards."""
+        process, was_ready = self._processes[role.name], 0  # was_ready is the PID last seen ready
         while True:
             if not self._supervision.runs(role.name):
                 await asyncio.sleep(_TEST_S)
                 continue
             pid = process.pid
             problem = await role.test()
-            if pid == process.pid:  # else it is what another process said
+            if pid == process.pid:  # ignore a result for a previous process
                 self._supervision.tested(role.name, problem)
                 if not problem and pid != was_ready:
                     log.info("ready", role=role.name)
                     was_ready = pid
                     self._wake.set()
                 elif problem and pid == was_ready:
-                    log.warning("not ready any more", role=role.name, reason=problem)
+                    log.warning("role is no longer ready", role=role.name, reason=problem)
                     was_ready = 0
             again_at = _now() + (_TEST_S if problem else _TEST_READY_S)
-            while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is asked at once
+            while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is probed at once
                 await asyncio.sleep(_TEST_S)
 
     async def _trim_logs(self) -> None:
@@ -298,10 +307,10 @@ class Supervisor:
                     if process.log is not None:
                         await asyncio.to_thread(keep_small, process.log, self._log_bytes)
                 except OSError as error:
-                    log.warning("cannot keep the log small", file=str(process.log), reason=str(error))
+                    log.warning("cannot rotate log file", file=str(process.log), reason=str(error))
 
     def _publish(self) -> None:
-        """Say what runs, when that has changed."""
+        """Write the state file if the state has changed."""
         state = MachineState(
             name=self._name,
             supervisor=os.getpid(),
@@ -328,7 +337,7 @@ def _now() -> float:
 
 
 async def _say(when_ready: Callable[[], Awaitable[None]]) -> None:
-    """What cannot be said ends nothing that runs."""
+    """Run the readiness callback, logging its errors so that they do not stop the roles."""
     try:
         await when_ready()
     except PlasmaError as error:

@@ -1,7 +1,7 @@
-"""What a command asks of this machine's supervisor, for as long as that command lives.
+"""Holds: requests from a command to the local supervisor that last only as long as the command.
 
-A hold is a file with a lock. However the command ends, also with the machine's power, the kernel ends the hold: no
-machine stays down after a drill, or on a release that nobody has accepted.
+A hold is a locked file, so the kernel releases it however the command ends, including a power cut. A machine therefore
+never stays down after a drill, or on a release that was not accepted.
 """
 
 import contextlib
@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Final
 
 DOWN: Final = "down.hold"
-"""No role is started."""
+"""The hold that prevents roles from starting."""
 TRIAL: Final = "trial.hold"
-"""The roles run the release that it names."""
+"""The hold that makes the roles run the release named in its text."""
 
 
 @contextlib.contextmanager
 def hold(directory: Path, name: str, text: str = "") -> Iterator[None]:
-    """In force within the block. Commands take turns by a lock in the store. Raises `OSError`."""
+    """Keep a hold in force within the block. Callers must serialise through the store's lock. Raises `OSError`."""
     new = directory / f"{name}.new"
     with new.open("wb", buffering=0) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -29,7 +29,7 @@ def hold(directory: Path, name: str, text: str = "") -> Iterator[None]:
 
 
 def read_hold(directory: Path, name: str) -> str | None:
-    """Its text; None: it is not in force."""
+    """Return a hold's text, or None if it is not in force."""
     with contextlib.suppress(OSError), (directory / name).open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

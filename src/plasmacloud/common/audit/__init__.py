@@ -1,19 +1,19 @@
-"""Who has changed what, and who was refused: one log of all services that know their callers, which can be verified.
+"""The audit log: one verifiable record of changes and denied requests, shared by all authenticating services.
 
-**One chain for all writers.** Each entry has the digest of the one before it (`chain`). With a chain for each process,
-whoever removes a whole chain would leave no gap. Writers compare and write one key, `entries.HEAD`, in the same
-transaction as their entries (`store`), so the store puts them in order; few meet, because each writes in batches.
+**One chain for all writers.** Each entry contains the digest of the previous one (`chain`). With one chain per process,
+deleting a whole chain would leave no gap. Writers compare and swap one key, `entries.HEAD`, in the same transaction as
+their entries (`store`), so the store orders them. Conflicts are rare because writers batch.
 
-**In the store**, because everybody who may look for it finds it there, and a lost machine takes nothing along. So who
-can write to the store can write the whole chain anew. The digest of an entry that somebody has kept elsewhere tells:
-`plasma audit verify` keeps one on the machine where it runs, and each line of an export has one.
+**The log lives in the store**, where every authorised reader finds it and a lost machine takes none of it along. Anyone
+with write access to the store could therefore rewrite the whole chain. A digest kept elsewhere detects that: `plasma
+audit verify` keeps one on the machine where it runs, and each line of an export contains one.
 
-**A change is answered when it is in the log**; identities are changed in the same transaction (`iam.changes`). When the
-store is silent, answers do not wait for it for long: entries wait in the process then, up to a limit (`pending`).
+**A change is acknowledged after it is logged.** IAM changes are logged in the same transaction (`iam.changes`). If the
+store is unavailable, responses wait only briefly, and entries are buffered in the process up to a limit (`pending`).
 
-**Refusals cost anybody nothing**, so they are bounded: alike ones are one entry with a number, and beyond a budget they
-are only counted. Changes are not, since whoever makes them is known.
+**Refusals are rate-limited**, because anyone can cause them. Identical refusals become one entry with a count, and
+beyond a budget they are only counted. Changes have no such budget, since their authors are authenticated.
 
-**Old entries go** (`store.forget`), from the front. The last one that went leaves its digest, by which the rest is
-verified, and an entry says so: if it is missing, somebody else has removed them.
+**Old entries expire** from the front (`store.forget`). The last expired entry leaves its digest, against which the rest
+is verified, and a new entry records the expiry. If that entry is missing, the log was truncated by someone else.
 """

@@ -1,7 +1,7 @@
-"""The chain itself, pure: one JSON document a line, each with the SHA-256 of the line before it.
+"""The hash chain: one JSON document per line, each with the SHA-256 of the previous line. Pure functions only.
 
-What counts are the bytes of the lines, as they are stored and exported. So fields of later versions change nothing, and
-`sha256sum` is enough to look for oneself.
+Digests cover the exact bytes that are stored and exported. Fields added by later versions therefore do not break
+verification, and `sha256sum` is enough to check a line by hand.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from plasmacloud.common.audit.entries import Entry, Event, Link
 
 
 class Broken(PlasmaError):
-    """The log is not as it was written. ``number``: of the first entry that is not known to be."""
+    """The log has been altered. ``number`` is the first entry that could not be verified."""
 
     def __init__(self, number: int, message: str) -> None:
         super().__init__(message)
@@ -22,12 +22,12 @@ class Broken(PlasmaError):
 
 
 def digest(line: bytes) -> str:
-    """Of an entry, without the end of its line."""
+    """Return the SHA-256 of an entry's line, without the newline."""
     return hashlib.sha256(line).hexdigest()
 
 
 def link(events: Sequence[Event], after: Link) -> tuple[list[bytes], Link]:
-    """The lines of new entries, and the last of them."""
+    """Chain events onto ``after``, and return their lines and the link to the last one."""
     lines = []
     for event in events:
         fields = {name: getattr(event, name) for name in event.__struct_fields__}
@@ -38,7 +38,7 @@ def link(events: Sequence[Event], after: Link) -> tuple[list[bytes], Link]:
 
 
 def read(line: bytes) -> Entry:
-    """Raises `msgspec.MsgspecError`."""
+    """Decode an entry. Raises `msgspec.MsgspecError`."""
     try:
         return msgspec.json.decode(line, type=Entry)
     except UnicodeDecodeError as error:
@@ -46,16 +46,16 @@ def read(line: bytes) -> Entry:
 
 
 class Verification:
-    """Goes along the lines, from behind ``start``. ``known``: entries as somebody remembers them, of later on."""
+    """An incremental verifier for the lines after ``start``. The chain must match the remembered ``known`` links."""
 
     def __init__(self, start: Link, *known: Link) -> None:
         self.at = start
         self._known = {link.number: link for link in known}
         self.forgotten: Link | None = None
-        """What the last entry of that kind says was removed."""
+        """The link recorded by the latest expiry entry seen so far."""
 
     def go_on(self, lines: Iterable[bytes]) -> None:
-        """Raises `Broken`."""
+        """Verify the next lines. Raises `Broken`."""
         for line in lines:
             self._check(line)
 
@@ -68,9 +68,9 @@ class Verification:
         if entry.number != number:
             raise Broken(number, f"entry {number} is missing: the next one is {entry.number}")
         if entry.previous != before.digest:
-            what = f"entry {before.number} is not the one that entry {number} was written behind"
-            raise Broken(max(before.number, 1), what if before.number else "the first entry is not the first")
+            what = f"entry {before.number} does not match the digest recorded in entry {number}"
+            raise Broken(max(before.number, 1), what if before.number else "entry 1 does not start the chain")
         self.at = Link(number, digest(line))
         if self._known.get(number, self.at) != self.at:
-            raise Broken(number, f"entry {number} is not the one that was written")
+            raise Broken(number, f"entry {number} does not match its known digest")
         self.forgotten = entry.forgotten or self.forgotten

@@ -1,4 +1,4 @@
-"""What stands in the log, and where it is in the store."""
+"""Audit log entries and their keys in the store."""
 
 from enum import StrEnum
 from typing import Final
@@ -8,17 +8,17 @@ import msgspec
 from plasmacloud.common.authorization.records import PREFIX as IDENTITIES
 
 PREFIX: Final = IDENTITIES + "audit/"
-"""Below the identities, for their servers need it."""
+"""The log's key prefix. It is under the IAM prefix because identity servers need access to it."""
 HEAD: Final = PREFIX + "head"
-"""A `Link` to the newest entry. Who adds one compares and writes it."""
+"""The key of the `Link` to the newest entry. Every append compares and swaps it."""
 FORGOTTEN: Final = PREFIX + "forgotten"
-"""A `Link` to the newest entry that was removed for its age."""
+"""The key of the `Link` to the newest expired entry."""
 ENTRIES: Final = PREFIX + "entries/"
-"""Then the number of the last one of a batch, in twelve digits. The value has a line for each: see `chain`."""
+"""The prefix of batches, keyed by their last entry's number in twelve digits, with one line per entry (`chain`)."""
 
 
 class AuditOutcome(StrEnum):
-    """How it ended. ``failed``: it may have been executed."""
+    """The outcome of an audited request. ``failed`` means that it may have been executed."""
 
     DONE = "done"
     REFUSED = "refused"
@@ -26,7 +26,7 @@ class AuditOutcome(StrEnum):
 
 
 class Link(msgspec.Struct, frozen=True):
-    """An entry by its number, from 1 on, and the SHA-256 of its line."""
+    """A reference to an entry: its number, starting at 1, and the SHA-256 of its line."""
 
     number: int = 0
     digest: str = ""
@@ -36,10 +36,11 @@ BEGINNING: Final = Link()
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """``who`` empty: nobody has proved who he is. ``what``: the action as roles have it, or a sentence.
+    """An audited event.
 
-    ``request``: method and path. ``times``: so many alike, of which this is the first. ``forgotten``: all entries up to
-    there were removed.
+    ``who`` is empty for an unauthenticated caller. ``what`` is an IAM action or a short description. ``request`` is the
+    method and path. ``times`` counts identical events, of which this is the first. ``forgotten`` records that all
+    entries up to that link have expired.
     """
 
     at_s: float
@@ -57,12 +58,12 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Entry(Event, frozen=True, kw_only=True, omit_defaults=True):
-    """An event at its place. ``previous``: the digest of the entry before it."""
+    """An event with its position in the chain. ``previous`` is the digest of the preceding entry."""
 
     number: int
     previous: str
 
     @property
     def before(self) -> Link:
-        """The entry that this one was written behind."""
+        """The link to the preceding entry."""
         return Link(self.number - 1, self.previous)

@@ -1,13 +1,13 @@
-"""What a process has still to write, pure: changes at once, refusals within a budget.
+"""The pure buffer of a process's unwritten audit events. Changes are due at once, and refusals are rate-limited.
 
-Whoever is refused must not be able to fill the store, nor to hide others by it.
+A refused caller must not be able to fill the store, or to hide other refusals by flooding.
 
-- Alike refusals are one entry with a number: those of a second, and after that those of ten minutes. So a program with
-  a wrong token, which tries for ever, costs an entry every ten minutes.
-- Of those that differ `BUDGET` are listed, and one more a minute; the others are counted. Callers who have proved who
-  they are have a budget of their own.
+- Identical refusals are merged into one entry with a count, first over one second and then over ten minutes. A program
+  that retries a wrong token for ever costs one entry every ten minutes.
+- Up to `BUDGET` distinct refusals are listed, plus one more per minute, and the rest are only counted. Authenticated
+  callers have a separate budget.
 
-So the worst storm makes some three entries a minute, two megabytes a day.
+The worst flood therefore produces about three entries per minute, or two megabytes per day.
 """
 
 from typing import Final, NamedTuple
@@ -21,20 +21,20 @@ REFILL_S: Final = 60.0
 GATHER_S: Final = 1.0
 LATELY_S: Final = 600.0
 MOST: Final = 500
-"""So many changes wait while the store is away; more are only counted. All of it fits into one request."""
+"""The maximum number of events buffered while the store is down; more are only counted. They fit one request."""
 
 _Kind = tuple[str, str, str, str, str]
 
 
 class _Budget:
-    """``left`` refusals may be listed; it grows by one a minute."""
+    """A token bucket for listed refusals that refills by one per minute."""
 
     def __init__(self) -> None:
         self._left = float(BUDGET)
         self._at_s = 0.0
 
     def spend(self, now_s: float) -> bool:
-        """Whether there was something left."""
+        """Take one token, and return whether there was one."""
         self._left = min(self._left + max(now_s - self._at_s, 0.0) / REFILL_S, BUDGET)
         self._at_s = now_s
         if self._left < 1:
@@ -49,13 +49,13 @@ class _Refusal(NamedTuple):
 
 
 class Pending:
-    """Of one service."""
+    """The unwritten audit events of one service."""
 
     def __init__(self, service: str) -> None:
         self._service = service
         self._changes: list[Event] = []
         self._refusals: dict[_Kind, _Refusal] = {}
-        self._listed: dict[_Kind, float] = {}  # when; of the last minutes
+        self._listed: dict[_Kind, float] = {}  # when each kind was last listed; recent ones only
         self._budgets = {True: _Budget(), False: _Budget()}
         self._uncounted = {AuditOutcome.DONE: 0, AuditOutcome.REFUSED: 0}
         self._summed_s = 0.0
@@ -64,14 +64,14 @@ class Pending:
         return len(self._changes) + len(self._refusals)
 
     def add_change(self, event: Event) -> None:
-        """To be written at once."""
+        """Queue a change, which is due immediately."""
         if len(self._changes) < MOST:
             self._changes.append(event)
         else:
             self._uncounted[AuditOutcome.DONE] += 1
 
     def add_refusal(self, event: Event) -> None:
-        """To be written, or counted, when its time comes."""
+        """Queue a refusal, merge it with an identical one, or only count it if the budget is exhausted."""
         kind = (event.who, event.address, event.what, event.request, event.why)
         if (like := self._refusals.get(kind)) is not None:
             more = msgspec.structs.replace(like.event, times=like.event.times + 1)
@@ -83,7 +83,7 @@ class Pending:
             self._uncounted[AuditOutcome.REFUSED] += 1
 
     def due_in(self, now_s: float) -> float | None:
-        """Seconds until there is something to write; None: there is nothing."""
+        """Return the seconds until the next write is due, or None if nothing is pending."""
         if self._changes:
             return 0.0
         due_s = [refusal.due_s for refusal in self._refusals.values()]
@@ -92,7 +92,7 @@ class Pending:
         return max(min(due_s) - now_s, 0.0) if due_s else None
 
     def take(self, now_s: float, *, at_last: bool = False) -> list[Event]:
-        """What is due, in the order of time, and how many there was no room for. ``at_last``: all that waits."""
+        """Remove and return the due events in time order, plus counts of dropped ones. ``at_last`` takes all."""
         due = {kind: refusal for kind, refusal in self._refusals.items() if at_last or refusal.due_s <= now_s}
         taken = sorted([*self._changes, *(refusal.event for refusal in due.values())], key=lambda event: event.at_s)
         if at_last or self._uncounted[AuditOutcome.DONE] or now_s >= self._summed_s + REFILL_S:
@@ -106,5 +106,5 @@ class Pending:
         return taken
 
     def _sum(self, outcome: AuditOutcome, times: int, now_s: float) -> Event:
-        what = "more than there was room for"
+        what = "events omitted by the rate limit"
         return Event(at_s=now_s, service=self._service, who="", what=what, outcome=outcome, times=times)

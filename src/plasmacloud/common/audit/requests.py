@@ -1,7 +1,7 @@
-"""Around an HTTP application whose callers have identities: what they change, and what they are refused, is recorded.
+"""ASGI middleware that records changes and denied requests in the audit log.
 
-The guard of identities says who calls and which action it is. Where that is not enough, such as at a login, the service
-says it in better words (`describe`).
+The identity guard supplies the caller and the action. Where it cannot, such as for a login, the service calls
+`describe`.
 """
 
 import time
@@ -22,33 +22,34 @@ _MOST_CHARS: Final = 200
 _DESCRIBED: Final = "plasma.audit-described"
 _RECORDED: Final = "plasma.audit-recorded"
 _request: ContextVar[HTTPScope | None] = ContextVar("audited request", default=None)
-"""So that what makes a change deep inside of a service need not be told from where it was ordered."""
+"""The current request, so that code deep inside a service can log its origin without being passed it."""
 
 
 def describe(who: str, what: str) -> None:
-    """Of the request that is under way, where the guard does not know it."""
+    """Set the caller and action of the current request, for cases that the guard cannot know."""
     scope = _request.get()
     if scope is not None:
         scope["state"][_DESCRIBED] = (who, what)
 
 
 def with_origin(event: Event) -> Event:
-    """The event, with where the request that is under way came from. For those who write it themselves."""
+    """Add the current request's origin to an event, for callers that write the event themselves."""
     scope = _request.get()
     return event if scope is None else _with_origin(event, scope)
 
 
 def mark_recorded() -> None:
-    """The change of the request that is under way is in the log."""
+    """Mark the current request's change as already logged."""
     scope = _request.get()
     if scope is not None:
         scope["state"][_RECORDED] = True
 
 
 def judge(method: str, status: int, *, known: bool, may_be_done: bool) -> AuditOutcome | None:
-    """How an answered request is recorded; None: not at all.
+    """Return the outcome to record for a response, or None if the request is not audited.
 
-    ``known``: whose it is. ``may_be_done``: the answer does not rule out that it was.
+    ``known`` says whether the caller is identified, and ``may_be_done`` whether a failed request may have been
+    executed.
     """
     if status in (401, 403):
         return AuditOutcome.REFUSED
@@ -60,14 +61,13 @@ def judge(method: str, status: int, *, known: bool, may_be_done: bool) -> AuditO
 
 
 class AuditedRequests:
-    """A change is answered when it is in the log."""
+    """Middleware that audits requests, and holds back the response to a change until it is logged."""
 
     def __init__(self, app: ASGIApp, audit: Audit) -> None:
         self._app = app
         self._audit = audit
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """As ASGI has it."""
         if scope["type"] != ScopeType.HTTP:
             await self._app(scope, receive, send)
             return

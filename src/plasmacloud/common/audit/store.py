@@ -1,4 +1,4 @@
-"""The chain in the store: adding to it, reading it, and removing what is old."""
+"""Appending, reading and expiring audit log entries in the store."""
 
 import asyncio
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ log = get_logger("audit")
 
 
 class Addition(NamedTuple):
-    """New entries as a part of a transaction. Of several writers at once one succeeds."""
+    """The transaction parts that append new entries. Only one of several concurrent writers succeeds."""
 
     unchanged: Compare
     ops: tuple[Op, ...]
@@ -43,7 +43,7 @@ class Addition(NamedTuple):
 
 
 async def prepare(client: Client, events: Sequence[Event]) -> Addition:
-    """Behind what is there now. Raises `ClientError`."""
+    """Prepare the transaction parts that append events after the current head. Raises `ClientError`."""
     found = (await client.get(entries.HEAD)).first
     after = _read_link(found) or await _find_last(client)
     lines, last = chain.link(events, after)
@@ -53,7 +53,7 @@ async def prepare(client: Client, events: Sequence[Event]) -> Addition:
 
 
 def _read_link(kv: KeyValue | None) -> Link | None:
-    """None: there is none, or somebody has spoilt it."""
+    """Decode a link, returning None if it is missing or corrupt."""
     try:
         return None if kv is None else msgspec.json.decode(kv.value, type=Link)
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -61,19 +61,19 @@ def _read_link(kv: KeyValue | None) -> Link | None:
 
 
 async def _find_last(client: Client) -> Link:
-    """Without a head, too, nothing is written over what is there."""
+    """Find the last entry by scanning, so that a missing head never causes entries to be overwritten."""
     last = (await client.get(entries.ENTRIES, prefix=True, sort_by=SortBy.KEY, order=Order.DESCEND, limit=1)).first
     return BEGINNING if last is None else _link_to(last)
 
 
 def _link_to(batch: KeyValue) -> Link:
-    """Its last entry, whether that can be read or not."""
+    """Return the link to a batch's last entry, even if that entry is unreadable."""
     number = int(batch.key.decode().removeprefix(entries.ENTRIES))
     return Link(number, chain.digest(batch.value.rpartition(b"\n")[2]))
 
 
 async def append(client: Client, events: Sequence[Event]) -> None:
-    """Returns when they are in the log, once each, however long the store is away."""
+    """Append the events exactly once, retrying for as long as the store is unavailable."""
     sent: Addition | None = None
     problem = ""
     while True:
@@ -88,7 +88,7 @@ async def append(client: Client, events: Sequence[Event]) -> None:
             if str(error) != problem:
                 problem = str(error)
                 needed = {"needs": f"to read and write {entries.PREFIX}"} if isinstance(error, RequestRefused) else {}
-                log.warning("the audit log waits for the store", problem=problem, **needed)
+                log.warning("cannot write the audit log to the store; retrying", problem=problem, **needed)
             await asyncio.sleep(_PAUSE_S)
 
 
@@ -98,7 +98,7 @@ async def _is_there(client: Client, sent: Addition) -> bool:
 
 
 async def read_ends(client: Client) -> tuple[Link, Link]:
-    """(the newest entry that was removed, the newest of all). Raises `ClientError`."""
+    """Return the links to the newest expired entry and to the head. Raises `ClientError`."""
     answer = await client.txn(Txn().then(get(entries.FORGOTTEN), get(entries.HEAD)))
     found = [result.first for result in answer.responses if isinstance(result, RangeResult)]
     forgotten, head = (_read_link(kv) or BEGINNING for kv in found)
@@ -106,7 +106,7 @@ async def read_ends(client: Client) -> tuple[Link, Link]:
 
 
 async def read_after(client: Client, number: int, batches: int) -> list[bytes]:
-    """The lines behind an entry, the oldest first, of so many batches. Raises `ClientError`."""
+    """Return the lines after entry ``number`` from up to ``batches`` batches, oldest first. Raises `ClientError`."""
     end = _key(10**12 - 1)
     answer = await client.get(_key(number + 1), range_end=end, sort_by=SortBy.KEY, order=Order.ASCEND, limit=batches)
     if not answer.kvs:
@@ -117,17 +117,17 @@ async def read_after(client: Client, number: int, batches: int) -> list[bytes]:
 
 
 async def read_before(client: Client, number: int, batches: int) -> list[bytes]:
-    """The lines before an entry that is the first of its batch, the oldest first. Raises `ClientError`."""
+    """Return the lines before entry ``number``, which must start a batch, oldest first. Raises `ClientError`."""
     start, end = entries.ENTRIES, _key(number)
     answer = await client.get(start, range_end=end, sort_by=SortBy.KEY, order=Order.DESCEND, limit=batches)
     return [line for kv in reversed(answer.kvs) for line in kv.value.split(b"\n")]
 
 
 async def forget(client: Client, now_s: float, keep_s: float) -> bool:
-    """Remove entries that are older, and say so in the log. Raises `ClientError`.
+    """Delete entries older than ``keep_s``, and record that in the log. Raises `ClientError`.
 
-    A day's at once, so that there is not an entry for each that goes. False: there is nothing to remove, or another
-    writer was first.
+    Entries expire a day's worth at a time, to avoid one expiry entry per deleted entry. Returns False if nothing is due
+    or another writer was first.
     """
     before_s = now_s - keep_s
     oldest = await _read_oldest(client, 1)
@@ -159,7 +159,7 @@ async def _read_oldest(client: Client, batches: int) -> tuple[KeyValue, ...]:
 
 
 def _time_of(batch: KeyValue) -> float:
-    """Of its last entry; one that cannot be read is as old as any, and goes with the others."""
+    """Return the time of a batch's last entry. An unreadable batch counts as old and expires with the others."""
     try:
         return chain.read(batch.value.rpartition(b"\n")[2]).at_s
     except msgspec.MsgspecError:

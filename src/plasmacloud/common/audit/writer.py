@@ -1,4 +1,4 @@
-"""One process as a writer of the log: what happens is taken in at once, and written by a task of its own."""
+"""A process's audit log writer: events are buffered immediately and written by a background task."""
 
 import asyncio
 import contextlib
@@ -13,26 +13,28 @@ from plasmacloud.common.audit.pending import Pending
 from plasmacloud.common.audit.store import append
 
 ANSWER_S: Final = 1.0
-"""An answer waits so long for its entry, and while the store is silent only the first one does: somebody who has to act
-then is not to be held up."""
+"""How long a response waits for its audit entry.
+
+While the store is down only the first response waits, so that operators who must act are not delayed.
+"""
 _LEAVING_S: Final = 1.0
 
 log = get_logger("audit")
 
 
 class Audit:
-    """Of one ``service``: a word such as ``vm``."""
+    """The audit writer of one ``service``, such as ``vm``."""
 
     def __init__(self, service: str) -> None:
         self.service = service
         self._pending = Pending(service)
         self._news = asyncio.Event()
-        self._written: asyncio.Future[None] | None = None  # of what waits now
+        self._written: asyncio.Future[None] | None = None  # resolved when the pending changes are written
         self._silent = False
         self._leaving = False
 
     async def record_change(self, event: Event) -> None:
-        """Returns when it is in the log, or will be when the store is back. Raises nothing."""
+        """Record a change, waiting until it is written or, if the store is down, buffered. Never raises."""
         self._pending.add_change(event)
         self._news.set()
         if self._written is None:
@@ -42,12 +44,12 @@ class Audit:
             self._silent = bool(late)
 
     def record_refusal(self, event: Event) -> None:
-        """It is written, or counted, within a minute."""
+        """Record a refusal without waiting. It is written or counted later."""
         self._pending.add_refusal(event)
         self._news.set()
 
     async def write(self, client: Client) -> None:
-        """Until `leave`, and what waits then."""
+        """Write events as they become due until `leave` is called, then flush the rest."""
         while not self._leaving:
             due_s = self._pending.due_in(time.time())
             if due_s == 0:
@@ -69,14 +71,14 @@ class Audit:
             written.set_result(None)
 
     def leave(self) -> None:
-        """Nothing more will happen."""
+        """Make `write` flush the pending events and return."""
         self._leaving = True
         self._news.set()
 
 
 @contextlib.asynccontextmanager
 async def open_audit(client: Client, service: str) -> AsyncIterator[Audit]:
-    """Writes as long as it is open."""
+    """Yield an audit writer whose background task runs for the duration of the block."""
     audit = Audit(service)
     writing = asyncio.ensure_future(audit.write(client))
     try:
@@ -85,6 +87,6 @@ async def open_audit(client: Client, service: str) -> AsyncIterator[Audit]:
         audit.leave()
         _, late = await asyncio.wait([writing], timeout=_LEAVING_S)
         if late:
-            log.warning("the last entries of the audit log are lost: the store does not answer")
+            log.warning("final audit log entries were lost: the store did not answer before shutdown")
             writing.cancel()
             await asyncio.wait([writing])

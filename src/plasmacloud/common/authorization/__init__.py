@@ -1,5 +1,5 @@
-"""Who calls and what he may do, as every service finds out by itself.
+"""Authentication and authorisation, performed locally by every service.
 
-The identity service (`plasmacloud.iam`) writes the records; each service has a copy of the public ones and decides
-without asking anybody (`verifier`). So a service runs on when the identity service, or the store, is away.
+The identity service (`plasmacloud.iam`) writes the records. Each service mirrors the public ones and decides without a
+network call (`verifier`), so it keeps working while the identity service or the store is down.
 """

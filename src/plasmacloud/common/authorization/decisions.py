@@ -1,6 +1,6 @@
-"""Who may do what: the role that each action needs, the roles that somebody has, and policies behind them.
+"""Authorisation decisions, from the role that an action requires, the user's roles, and policies.
 
-`decide` is the only place that says yes.
+`decide` is the only function that grants access.
 """
 
 from typing import Final
@@ -43,29 +43,29 @@ NEEDED: Final[dict[str, Role]] = {
     "iam.bind": Role.ADMIN,
     "iam.change": Role.ADMIN,
 }
-"""The least role for each action."""
+"""The minimum role for each action."""
 
 _RANK: Final = {role: rank for rank, role in enumerate(Role)}
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True):
-    """``why``: a sentence for whoever asks."""
+    """An authorisation result. ``why`` is an explanation for the caller."""
 
     allowed: bool
     why: str
 
 
 UNDER_POLICIES: Final = tuple(action for action in NEEDED if not action.startswith("iam."))
-"""Not those by which policies are made and taken back."""
+"""The actions that policies apply to. IAM actions are exempt, so that a policy can always be removed."""
 
 
 def decide(directory: Directory, user: str, action: str, project: str, name: str = "") -> Decision:
-    """Whether a user may do this to what has this name in a project; `EVERYWHERE`: to what belongs to none."""
+    """Decide whether a user may perform an action on a resource. Use `EVERYWHERE` for resources in no project."""
     if action not in NEEDED:
-        return Decision(allowed=False, why=f"there is no action {action}, but {', '.join(NEEDED)}")
+        return Decision(allowed=False, why=f"unknown action {action}; known actions: {', '.join(NEEDED)}")
     who = directory.users.get(user)
     if who is None or who.disabled:
-        return Decision(allowed=False, why=f"{user} is disabled" if who else f"there is no user {user}")
+        return Decision(allowed=False, why=f"{user} is disabled" if who else f"user {user} does not exist")
     by_role = _decide_by_role(directory, user, action, project)
     if action not in UNDER_POLICIES:
         return by_role
@@ -91,7 +91,7 @@ def _decide_by_role(directory: Directory, user: str, action: str, project: str) 
 
 
 def roles_of(directory: Directory, user: str) -> dict[str, Role]:
-    """By project, the strongest of those that he and his groups have there."""
+    """Return the user's strongest role in each project, including roles from groups."""
     places = {binding.project for binding in directory.bindings.values()}
     found = {place: [each for each in directory.bindings_of(user, place) if each.project == place] for place in places}
     return {

@@ -1,4 +1,4 @@
-"""All public records at one revision, to decide by."""
+"""A snapshot of all public IAM records at one revision, on which decisions are based."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -28,9 +28,10 @@ Record = TypeVar("Record", bound=msgspec.Struct)
 
 
 class Directory(msgspec.Struct, frozen=True, kw_only=True):
-    """By name, by ID, or by where they are. ``memberships``: the groups of each user.
+    """The public IAM records, indexed by name, ID or store key.
 
-    ``served_s``: when the identity service was last there; 0: never.
+    ``memberships`` lists the groups of each user. ``served_s`` is the identity service's last heartbeat, or 0 if it
+    never ran.
     """
 
     issuer: str
@@ -47,11 +48,11 @@ class Directory(msgspec.Struct, frozen=True, kw_only=True):
     providers: Mapping[str, Provider]
 
     def groups_of(self, user: str) -> tuple[str, ...]:
-        """By their names."""
+        """Return the names of the user's groups."""
         return self.memberships.get(user, ())
 
     def bindings_of(self, user: str, project: str) -> Iterator[Binding]:
-        """His own and those of his groups, for this project and for all."""
+        """Yield the bindings of the user and their groups, both for this project and for all projects."""
         subjects = (user, *(GROUP + name for name in self.groups_of(user)))
         for place in dict.fromkeys((project, EVERYWHERE)):
             for subject in subjects:
@@ -60,7 +61,7 @@ class Directory(msgspec.Struct, frozen=True, kw_only=True):
                     yield binding
 
     def administrators(self) -> list[str]:
-        """People who can log in and change everything."""
+        """Return the human users who can log in and have the global admin role."""
         issuers = {provider.issuer for provider in self.providers.values()}
         return [
             user.name
@@ -71,7 +72,7 @@ class Directory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_directory(found: Mapping[str, bytes]) -> Directory:
-    """From the values by their keys. A record that cannot be read counts as missing: it lets nobody in."""
+    """Build a directory from store values by key. An unreadable record is treated as missing and grants nothing."""
     folders = _folders(found)
     groups = _records(folders, records.GROUPS, Group)
     memberships: dict[str, tuple[str, ...]] = {}
@@ -97,13 +98,13 @@ def read_directory(found: Mapping[str, bytes]) -> Directory:
 
 
 def read_served(value: bytes | None) -> float:
-    """When the identity service was last there; 0: never."""
+    """Decode the time of the identity service's last heartbeat, or 0 if there is none."""
     served = _read(value, Served)
     return served.at_s if served is not None else 0.0
 
 
 def _folders(found: Mapping[str, bytes]) -> dict[str, dict[str, bytes]]:
-    """By the first part of their names, such as `records.USERS`: there may be very many, so each is looked at once."""
+    """Group values by key prefix, such as `records.USERS`, in one pass because there may be very many."""
     folders: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
     for key, value in found.items():
         end = key.find("/", len(records.PUBLIC)) + 1

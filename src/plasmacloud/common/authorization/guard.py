@@ -1,6 +1,6 @@
-"""The verifier in front of an HTTP API: each route says which action it is, and the guard asks whether the caller may.
+"""The authorisation guard for HTTP APIs. Each route declares its action, and the guard checks the caller.
 
-A route that says nothing needs what nobody has but an administrator of everything.
+A route that declares no action requires the global admin role.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from plasmacloud.common.http_api.authentication import client_certificate
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
 from plasmacloud.common.http_api.problems import FORBIDDEN, UNAUTHENTICATED, Problem, ProblemKind
 
-STALE: Final = ProblemKind("identities-stale", 503, "The store of identities has been away for too long")
+STALE: Final = ProblemKind("identities-stale", 503, "The IAM data has been unavailable for too long")
 
 _ACTION: Final = "action"
 _UNNAMED: Final = "iam.change"
@@ -27,18 +27,21 @@ _JUDGE: Final = "plasma.judge"
 
 
 def needs(action: str) -> dict[str, Any]:
-    """For ``opt`` of a route."""
+    """Return the route ``opt`` value that declares its action."""
     return {_ACTION: action}
 
 
 OPEN: Final = needs("open")
-"""Whoever calls."""
+"""The route ``opt`` value that allows unauthenticated callers."""
 IDENTIFIED: Final = needs("identified")
-"""Whoever has a good token."""
+"""The route ``opt`` value that allows any caller with a valid token."""
 
 
 class IdentityGuard:
-    """``project_of``: where an action of a call takes place. ``only_here``: the server listens on loopback."""
+    """A route guard that authenticates and authorises callers.
+
+    ``project_of`` returns the project that a request acts on. ``only_here`` means that the server listens on loopback.
+    """
 
     def __init__(self, verifier: Verifier, project_of: Callable[[str, Connection], str], *, only_here: bool) -> None:
         self._only_here = only_here
@@ -46,7 +49,10 @@ class IdentityGuard:
         self._project_of = project_of
 
     async def admit(self, connection: Connection, handler: BaseRouteHandler) -> None:
-        """Raises `Problem`. Asynchronous only to run on the event loop, which a copy of the store belongs to."""
+        """Admit a request or raise `Problem`.
+
+        It is async only so that it runs on the event loop of the store mirror.
+        """
         refuse_web_pages(connection, only_here=self._only_here)
         action = handler.opt.get(_ACTION, _UNNAMED)
         if action == OPEN[_ACTION] or connection.scope["path"].startswith("/schema"):
@@ -59,7 +65,7 @@ class IdentityGuard:
 
         def judge() -> Caller:
             caller = self._identify(connection.headers.get("authorization", ""), client_certificate(connection.scope))
-            state[_CALLER] = caller  # also of a refusal it is said whose it was
+            state[_CALLER] = caller  # set before deciding, so that a refusal is attributed too
             if action != IDENTIFIED[_ACTION]:
                 decision = self._verifier.decide(caller, action, project, name)
                 if not decision.allowed:
@@ -73,7 +79,7 @@ class IdentityGuard:
         scheme, _, token = authorization.partition(" ")
         if scheme.lower() != "bearer" or not token:
             hint = "send the header 'Authorization: Bearer TOKEN'; `plasma token show` prints one"
-            raise Problem(UNAUTHENTICATED, "nothing proves who calls", hint=hint)
+            raise Problem(UNAUTHENTICATED, "authentication required", hint=hint)
         try:
             return self._verifier.identify(token.strip(), certificate)
         except TokenRefused as refused:
@@ -83,19 +89,19 @@ class IdentityGuard:
 
 
 def caller_of(scope: Scope) -> Caller | None:
-    """Whom the guard has identified for this request; None: nobody."""
+    """Return the authenticated caller of a request, or None."""
     caller = scope["state"].get(_CALLER)
     assert caller is None or isinstance(caller, Caller)
     return caller
 
 
 def about_of(scope: Scope) -> str:
-    """Action and resource of this request, as `plasma iam can` has them; empty: it is about none."""
+    """Return a request's action and resource in the form of `plasma iam can`, or an empty string."""
     return str(scope["state"].get(_ABOUT, ""))
 
 
 def still_admitted(scope: Scope) -> bool:
-    """Whether this call would be let in now: for answers that take long."""
+    """Return whether the request would still be authorised, for long-running responses."""
     judge = scope["state"].get(_JUDGE)
     try:
         return judge is None or judge() is not None
@@ -104,7 +110,7 @@ def still_admitted(scope: Scope) -> bool:
 
 
 def log_request(log: Logger, method: str, scope: Scope, status: int, took_s: float) -> None:
-    """Requests that change something, or fail, are worth a line: who, and by which token, but not the token."""
+    """Log a request with its user and token ID, never the token. Successful reads are logged at debug level."""
     say = log.info if method not in ("GET", "HEAD") or status >= 500 else log.debug
     caller = caller_of(scope)
     who = {} if caller is None else {"user": caller.name, "token_id": caller.token_id}

@@ -1,4 +1,4 @@
-"""How old the identities are that a service decides by, for its ``/metrics``."""
+"""Metrics for the staleness of a service's copy of the IAM data."""
 
 from collections.abc import Iterable
 
@@ -14,15 +14,14 @@ class _Staleness(Collector):
         self._verifier = verifier
 
     def collect(self) -> Iterable[Metric]:
-        """As of now."""
-        stale = "Seconds since the store of identities was last heard of"
+        stale = "Seconds since the IAM data was last confirmed by the store"
         yield GaugeMetricFamily("plasma_iam_stale_seconds", stale, self._verifier.stale_s)
         away = "Seconds since tokens could last be renewed"
         yield GaugeMetricFamily("plasma_iam_away_seconds", away, self._verifier.away_s)
 
 
 def render_staleness(verifier: Verifier) -> bytes:
-    """The text of this moment."""
+    """Render the current staleness metrics in the Prometheus text format."""
     registry = CollectorRegistry()
     registry.register(_Staleness(verifier))
     return generate_latest(registry)

@@ -1,7 +1,7 @@
-"""Policies: what roles are too coarse for, in the language Cedar (https://docs.cedarpolicy.com).
+"""Fine-grained access policies in the Cedar language (https://docs.cedarpolicy.com).
 
-A `forbid` takes away what a role gives, a `permit` gives what no role does. They have no say in identities themselves,
-so that an administrator can always take a policy back.
+A `forbid` overrides a role, and a `permit` grants what no role does. Policies do not apply to IAM actions, so an
+administrator can always remove one.
 """
 
 import functools
@@ -17,7 +17,7 @@ MAX_POLICIES: Final = 1000
 
 
 class Effect(Enum):
-    """What policies say to a request."""
+    """The combined effect of the policies on a request."""
 
     NONE = "none"
     PERMIT = "permit"
@@ -25,14 +25,14 @@ class Effect(Enum):
 
 
 class Verdict(NamedTuple):
-    """``by``: the policies that it comes from."""
+    """The result of evaluating policies. ``by`` names the policies that determined it."""
 
     effect: Effect
     by: str
 
 
 class AccessRequest(NamedTuple):
-    """``name`` of what it is about, in a project; empty: all that is there."""
+    """A request to authorise. ``name`` is the resource within the project, or empty for the whole project."""
 
     user: str
     machine: bool
@@ -43,7 +43,7 @@ class AccessRequest(NamedTuple):
 
 
 def find_mistake(name: str, text: str, actions: tuple[str, ...]) -> str:
-    """What is wrong with the text of a policy; empty: nothing."""
+    """Validate a policy's text, and return the error or an empty string."""
     import cedarpy
 
     if len(text) > MAX_CHARS:
@@ -54,19 +54,19 @@ def find_mistake(name: str, text: str, actions: tuple[str, ...]) -> str:
     except ValueError as error:
         return str(error)
     if len(parsed["staticPolicies"]) != 1 or parsed["templates"]:
-        return "one policy is one statement, permit or forbid"
+        return "a policy must be exactly one permit or forbid statement"
     found = cedarpy.validate_policies(labelled, str(_schema(actions)))
     return "; ".join(error.error.replace("for policy `policy0`, ", "") for error in found.errors)
 
 
 def with_id(name: str, text: str) -> str:
-    """With its name, which a verdict names it by."""
+    """Annotate a policy with its name, so that verdicts can cite it."""
     return f'@id("{name}")\n{text}\n'
 
 
 @functools.lru_cache(maxsize=2)
 def _schema(actions: tuple[str, ...]) -> "Schema":
-    """What policies can be about."""
+    """Return the Cedar schema that policies are validated against."""
     from cedarpy import Schema
 
     names = ", ".join(f'"{action}"' for action in actions)

@@ -1,8 +1,8 @@
-"""Policies as they are applied: a request is judged by those alone that can be about it.
+"""An index of policies, so that a request is evaluated only against those that can apply to it.
 
-What a policy is about stands in its head: ``forbid(principal in Group::"ops", action == …, resource)``. One whose head
-leaves a request out has no effect on it in Cedar, so it need not be evaluated. What a head says in a way that is not
-known here leaves nothing out.
+A policy's scope is in its head: ``forbid(principal in Group::"ops", action == …, resource)``. In Cedar, a policy whose
+head excludes a request has no effect on it and can be skipped. A head constraint that this index does not understand is
+treated as matching everything.
 """
 
 import functools
@@ -26,14 +26,14 @@ _NONE: Final = Verdict(Effect.NONE, "")
 
 
 class Entity(NamedTuple):
-    """As Cedar names things."""
+    """A Cedar entity reference."""
 
     type: str
     id: str
 
 
 class Head(NamedTuple):
-    """Whom a policy is about, or a group of his; which actions; what, or its project. None: all."""
+    """A policy's scope: a user or group, actions, and a resource or project. None matches everything."""
 
     principal: Entity | None
     actions: tuple[str, ...] | None
@@ -41,13 +41,13 @@ class Head(NamedTuple):
 
 
 class Rules:
-    """All policies of a directory."""
+    """The indexed policies of a directory."""
 
     def __init__(self, policies: tuple[Policy, ...]) -> None:
         self._by_head: dict[tuple[str | None, Entity | None], list[tuple[Entity | None, Policy]]] = defaultdict(list)
         self._readable = True
         self.judge: Callable[[AccessRequest], Verdict] = functools.lru_cache(_MOST_VERDICTS)(self._judge)
-        """What they say to a request. Those that cannot be read or evaluated forbid: they may have been meant to."""
+        """Evaluate a request, with caching. A broken policy forbids, because it may have been meant to."""
         for policy in policies:
             try:
                 head = _read_head(policy)
@@ -59,7 +59,7 @@ class Rules:
 
     def _judge(self, request: AccessRequest) -> Verdict:
         if not self._readable:
-            return Verdict(Effect.FORBID, "one that cannot be read")
+            return Verdict(Effect.FORBID, "(unreadable policy)")
         found = tuple(self._about(request))
         return _evaluate(found, request) if found else _NONE
 
@@ -75,13 +75,13 @@ class Rules:
 
 @functools.lru_cache(maxsize=2)
 def make_rules(policies: tuple[Policy, ...]) -> Rules:
-    """Mostly the same as before: a change of identities is seldom one of policies."""
+    """Build the index, with caching because most IAM changes leave the policies unchanged."""
     return Rules(policies)
 
 
 @functools.lru_cache(maxsize=_MOST_HEADS)
 def _read_head(policy: Policy) -> Head:
-    """Raises `ValueError` for what is not one policy."""
+    """Parse a policy's scope. Raises `ValueError` unless the text is exactly one policy."""
     import cedarpy
 
     parsed = json.loads(cedarpy.policies_to_json_str(with_id(policy.name, policy.text)))
@@ -96,7 +96,7 @@ def _read_head(policy: Policy) -> Head:
 
 
 def _entity(said: dict[str, Any]) -> Entity | None:
-    """``== E``, ``in E`` and ``is T in E`` all need E."""
+    """Return the entity E of an ``== E``, ``in E`` or ``is T in E`` constraint, or None."""
     found = said.get("entity") or said.get("in", {}).get("entity")
     return Entity(found["type"], found["id"]) if found else None
 
@@ -111,7 +111,7 @@ def _evaluate(policies: tuple[Policy, ...], request: AccessRequest) -> Verdict:
     }
     result = cedarpy.is_authorized(asked, _compile(policies), msgspec.json.encode(_entities(request)).decode())
     if result.diagnostics.errors:
-        return Verdict(Effect.FORBID, "one that cannot be evaluated")
+        return Verdict(Effect.FORBID, "(policy evaluation failed)")
     by = ", ".join(sorted(result.diagnostics.id_annotations_by_reason.values()))
     if result.allowed:
         return Verdict(Effect.PERMIT, by)
@@ -131,7 +131,7 @@ def _entities(request: AccessRequest) -> list[dict[str, object]]:
 
 @functools.lru_cache(maxsize=_MOST_SETS)
 def _compile(policies: tuple[Policy, ...]) -> "PolicySet":
-    """Parsing takes longer than a decision."""
+    """Parse policies into a set, with caching because parsing takes longer than a decision."""
     from cedarpy import PolicySet
 
     return PolicySet.from_str("".join(with_id(policy.name, policy.text) for policy in policies))

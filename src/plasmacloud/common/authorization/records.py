@@ -1,7 +1,7 @@
-"""The records of identities in the store.
+"""The IAM records in the store.
 
-What is `PUBLIC` holds no secret, and every service has a copy. What is `PRIVATE` only the identity service reads: a
-store with users should let nobody else.
+Records under `PUBLIC` hold no secrets, and every service mirrors them. Records under `PRIVATE` are read only by the
+identity service; if the store has authentication, no other user should be given access.
 """
 
 import re
@@ -13,25 +13,25 @@ import msgspec
 from plasmacloud.base.errors import ExitCode, PlasmaError
 
 PREFIX: Final = "/plasmacloud/iam/v1/"
-"""The number is that of the format: a record that old readers would misread gets another one."""
+"""The IAM key prefix. Its format version changes if old readers would misread a record."""
 
 PUBLIC: Final = PREFIX + "public/"
 REALM: Final = PUBLIC + "realm"
 CHANGES: Final = PUBLIC + "changes"
-"""Every change of an administrator compares and writes it: so they come one after the other."""
+"""The key that every administrative change compares and swaps, which serialises the changes."""
 SERVED: Final = PUBLIC + "served"
 USERS: Final = PUBLIC + "users/"
 GROUPS: Final = PUBLIC + "groups/"
 PROJECTS: Final = PUBLIC + "projects/"
 BINDINGS: Final = PUBLIC + "bindings/"
-"""Then the project, a slash, and whom it is about."""
+"""The prefix of role bindings, followed by ``PROJECT/SUBJECT``."""
 POLICIES: Final = PUBLIC + "policies/"
 KEYS: Final = PUBLIC + "keys/"
 API_TOKENS: Final = PUBLIC + "api-tokens/"
 PROVIDERS: Final = PUBLIC + "providers/"
 
 LOG: Final = PREFIX + "log/"
-"""Each `Change` by its number, in twelve digits."""
+"""The prefix of `Change` records, keyed by their number in twelve digits."""
 
 PRIVATE: Final = PREFIX + "private/"
 PASSWORDS: Final = PRIVATE + "passwords/"
@@ -40,32 +40,32 @@ SESSIONS: Final = PRIVATE + "sessions/"
 PROVIDER_SECRETS: Final = PRIVATE + "provider-secrets/"
 
 EVERYWHERE: Final = "*"
-"""In place of a project: all of them, and what belongs to none, such as hosts and users."""
+"""The wildcard project, which covers all projects and resources outside any, such as hosts and users."""
 DEFAULT_PROJECT: Final = "default"
-"""VMs belong to it."""
+"""The project that VMs belong to."""
 GROUP: Final = "group:"
 
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9._@-]{0,62}[a-z0-9])?")
 
 
 class BadName(PlasmaError):
-    """The name cannot be used."""
+    """A name is not valid."""
 
     exit_code = ExitCode.USAGE
 
 
 def check_name(name: str, what: str) -> str:
-    """The name, if a ``what`` can have it. Raises `BadName`."""
+    """Return the name if it is valid, or raise `BadName`. ``what`` is the kind of object, for the message."""
     if _NAME.fullmatch(name):
         return name
     raise BadName(
-        f"{name!r} cannot be the name of a {what}",
-        hint="use up to 64 small letters, digits and . _ @ -, with a letter or digit at both ends",
+        f"{name!r} is not a valid {what} name",
+        hint="use up to 64 lower-case letters, digits and . _ @ -, with a letter or digit at both ends",
     )
 
 
 class Role(StrEnum):
-    """What somebody is in a project. Each may do what those before it may."""
+    """A role in a project. Each role includes the permissions of the previous ones."""
 
     VIEWER = "viewer"
     OPERATOR = "operator"
@@ -73,13 +73,13 @@ class Role(StrEnum):
 
 
 class Realm(msgspec.Struct, frozen=True, kw_only=True):
-    """``issuer``: stands in each token, and tells those of another installation apart."""
+    """The identity of this installation. ``issuer`` is in every token, to reject those of other installations."""
 
     issuer: str
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """Who made it, what it was, and when. ``id``: random, to know one's own by. ``number``: from 1 on."""
+    """An entry in the IAM change log. ``id`` is random, so a writer can recognise its own; ``number`` starts at 1."""
 
     id: str
     number: int
@@ -89,17 +89,17 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Served(msgspec.Struct, frozen=True, kw_only=True):
-    """When the identity service was last there to renew a token."""
+    """The identity service's heartbeat: the last time at which it could renew tokens."""
 
     at_s: float
 
 
 class User(msgspec.Struct, frozen=True, kw_only=True):
-    """``machine``: a service account, which has API tokens and no password.
+    """A user or, with ``machine``, a service account that has API tokens and no password.
 
-    ``epoch``: random; all that a login brings carries it. Another one ends that, also for an earlier user of this name.
-    ``issuer``: of the OpenID provider where he logs in; ``subject``: who he is there, empty until his first login.
-    ``without_password``: that is the only way.
+    ``epoch`` is a random value carried by all of the user's sessions and access tokens. Changing it revokes them, and
+    it also invalidates those of an earlier user with the same name. ``issuer`` and ``subject`` identify the user at an
+    OpenID provider; ``subject`` is empty until the first login. With ``without_password``, no password login exists.
     """
 
     name: str
@@ -113,21 +113,21 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Group(msgspec.Struct, frozen=True, kw_only=True):
-    """Whom it is bound to, all members have."""
+    """A group of users. Every member has the roles that are bound to the group."""
 
     name: str
     members: tuple[str, ...] = ()
 
 
 class Project(msgspec.Struct, frozen=True, kw_only=True):
-    """What belongs together, such as VMs."""
+    """A scope for role bindings that groups related resources, such as VMs."""
 
     name: str
     description: str = ""
 
 
 class Binding(msgspec.Struct, frozen=True, kw_only=True):
-    """``subject``: the name of a user, or ``group:NAME``."""
+    """A role granted in a project. ``subject`` is a user name or ``group:NAME``."""
 
     project: str
     subject: str
@@ -135,19 +135,19 @@ class Binding(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        """Where it is: a subject has one role in a project."""
+        """The binding's store key. A subject has at most one role per project."""
         return f"{BINDINGS}{self.project}/{self.subject}"
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """``text``: one statement in Cedar."""
+    """A named policy. ``text`` is one Cedar statement."""
 
     name: str
     text: str
 
 
 class PublicKey(msgspec.Struct, frozen=True, kw_only=True):
-    """Of a signature with ES256. ``x``, ``y``: as in a JSON Web Key. It signs from ``signs_from_s`` on."""
+    """An ES256 public key, with JWK coordinates ``x`` and ``y``. It is used for signing from ``signs_from_s``."""
 
     kid: str
     x: str
@@ -156,7 +156,7 @@ class PublicKey(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SigningKey(msgspec.Struct, frozen=True, kw_only=True):
-    """The private part. ``pem``: PKCS 8."""
+    """The private half of a signing key, as PKCS #8 PEM."""
 
     pem: str
 
@@ -165,7 +165,7 @@ class SigningKey(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ApiToken(msgspec.Struct, frozen=True, kw_only=True):
-    """For machines. ``digest``: SHA-256 of its secret, which is random. ``expires_s`` 0: when it is revoked."""
+    """An API token for programs. ``digest`` is the SHA-256 of its random secret; ``expires_s`` is 0 for no expiry."""
 
     id: str
     user: str
@@ -176,11 +176,11 @@ class ApiToken(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Provider(msgspec.Struct, frozen=True, kw_only=True):
-    """An OpenID provider where users log in. ``user_claim``: what its ID tokens call their name here.
+    """An OpenID provider through which users log in.
 
-    ``groups``: those here that a login puts its user into or takes him out of, by what ``groups_claim`` calls them.
-    ``make_users``: whoever logs in becomes a user. ``login_s``: how long logins last. ``ca``: who has signed its
-    certificate (PEM); empty: one of the system's authorities.
+    ``user_claim`` is the ID token claim that holds the local user name. ``groups`` maps names in ``groups_claim`` to
+    the local groups whose membership each login updates. ``make_users`` creates unknown users on login. ``login_s`` is
+    the session lifetime. ``ca`` is the PEM CA certificate of the provider, or empty for the system CAs.
     """
 
     name: str
@@ -196,7 +196,7 @@ class Provider(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProviderSecret(msgspec.Struct, frozen=True, kw_only=True):
-    """By which a provider knows the identity service. Empty: it asks for none."""
+    """The client secret for a provider, or empty if the provider needs none."""
 
     secret: str
 
@@ -205,7 +205,7 @@ class ProviderSecret(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Password(msgspec.Struct, frozen=True, kw_only=True):
-    """``hashed``: by Argon2id, with its parameters and its salt."""
+    """An Argon2id password hash, including its parameters and salt."""
 
     hashed: str
 
@@ -214,9 +214,10 @@ class Password(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True):
-    """A login that goes on. ``digest``: of the refresh token that is good now; ``previous``: of the one before it.
+    """A login session.
 
-    ``ends_s``: when its lease removes it; 0: not written down.
+    ``digest`` is the hash of the current refresh token, and ``previous`` that of the one before. ``ends_s`` is when the
+    session's lease expires, or 0 if that was not recorded.
     """
 
     user: str

@@ -1,6 +1,7 @@
-"""Random tokens that are looked up: API tokens of machines, and refresh tokens.
+"""Opaque random tokens: API tokens and refresh tokens.
 
-``KIND_ID_SECRET``: the ID finds the record, which has a digest of the secret. The kind lets scanners find lost ones.
+The format is ``KIND_ID_SECRET``. The ID locates the record, which holds a digest of the secret. The kind prefix lets
+secret scanners find leaked tokens.
 """
 
 import hashlib
@@ -16,16 +17,16 @@ _FORM: Final = re.compile(r"(plasma-api|plasma-refresh)_([0-9a-f]{24})_([0-9a-f]
 
 
 _SECRETS: Final = re.compile(r"(plasma-(?:api|refresh)_[0-9a-f]{1,24})_\w+|eyJ[\w-]+\.[\w-]+\.[\w-]*")
-"""These, and JSON Web Tokens."""
+"""Matches opaque tokens and JSON Web Tokens."""
 
 
 def without_secrets(text: str) -> str:
-    """For logs: users put tokens where something else belongs."""
+    """Redact tokens from text that will be logged, since users sometimes put them in the wrong field."""
     return _SECRETS.sub(lambda found: f"{found[1] or 'a token'}…", text)
 
 
 class SecretToken(NamedTuple):
-    """Taken apart."""
+    """A parsed opaque token."""
 
     kind: str
     id: str
@@ -39,20 +40,20 @@ class SecretToken(NamedTuple):
 
     @property
     def digest(self) -> str:
-        """The secret has 256 random bits, so that no slow hash is needed."""
+        """The SHA-256 of the secret. With 256 random bits, a slow hash is unnecessary."""
         return hashlib.sha256(self.secret.encode()).hexdigest()
 
     def fits(self, digest: str) -> bool:
-        """In constant time."""
+        """Compare the secret with a stored digest in constant time."""
         return hmac.compare_digest(self.digest, digest)
 
 
 def make_token(kind: str, token_id: str = "") -> SecretToken:
-    """A new one, or a new secret for an ID."""
+    """Generate a token, or a new secret for an existing ID."""
     return SecretToken(kind, token_id or secrets.token_hex(12), secrets.token_hex(32))
 
 
 def parse_token(text: str, kind: str) -> SecretToken | None:
-    """None: it is not one of this kind."""
+    """Parse a token, returning None if the text is not a token of this kind."""
     found = _FORM.fullmatch(text)
     return SecretToken(*found.groups()) if found and found[1] == kind else None

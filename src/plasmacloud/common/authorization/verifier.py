@@ -1,8 +1,8 @@
-"""Every service finds out by itself who calls and what he may do: from a copy of the records, without a call.
+"""Local authentication and authorisation from a mirror of the IAM records, without network calls.
 
-A revocation counts as soon as the copy has it. When the store is away, the copy stays as it is and is believed for
-``max_stale_s``. Nobody can renew a token then, or when the identity service is away; so those that were good when it
-was last there stay good for the same time.
+A revocation takes effect as soon as the mirror has it. While the store is down, the mirror is trusted for
+``max_stale_s``. Tokens cannot be renewed while the store or the identity service is down, so tokens that were valid at
+the service's last heartbeat are accepted for the same period.
 """
 
 import asyncio
@@ -40,13 +40,14 @@ log = get_logger("identity")
 
 
 class Stale(PlasmaError):
-    """The store has been away for too long to believe what was last heard of it."""
+    """The store has been unavailable for so long that the mirrored IAM data is no longer trusted."""
 
 
 class Caller(msgspec.Struct, frozen=True, kw_only=True):
-    """Who has proved himself, and by what: ``token_id`` stands in logs in place of the token.
+    """An authenticated caller.
 
-    ``certified``: the token was made for his certificate, whose common name is his.
+    ``token_id`` identifies the token in logs. ``certified`` means that the token was issued for a certificate whose
+    common name is the caller's name.
     """
 
     name: str
@@ -55,19 +56,19 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Copy(Protocol):
-    """What a verifier needs of `plasmacloud.client.Mirror`."""
+    """The part of `plasmacloud.client.Mirror` that a verifier needs."""
 
     @property
     def view(self) -> Mapping[str, KeyValue]:
-        """The records."""
+        """The mirrored records by key."""
 
     @property
     def age_s(self) -> float:
-        """Since the store was last heard of."""
+        """The seconds since the last contact with the store."""
 
 
 class Verifier:
-    """Of one process. ``now``: seconds since 1970."""
+    """Authenticates tokens and authorises actions for one process. ``now`` returns Unix time."""
 
     def __init__(self, copy: Copy, *, max_stale_s: float = MAX_STALE_S, now: Callable[[], float] = time.time) -> None:
         self._copy = copy
@@ -75,14 +76,14 @@ class Verifier:
         self._now = now
         self._view: Mapping[str, KeyValue] | None = None
         self._directory = read_directory({})
-        self._known: OrderedDict[bytes, tuple[Claims, PublicKey]] = OrderedDict()  # signatures checked, by digest
+        self._known: OrderedDict[bytes, tuple[Claims, PublicKey]] = OrderedDict()  # verified tokens, by digest
 
     @property
     def directory(self) -> Directory:
-        """As of now."""
+        """The current IAM records."""
         view = self._copy.view
         if view is not self._view:
-            # Whatever changes them writes that it has; but every few seconds only `SERVED` is new.
+            # Every real change also writes `CHANGES`. Skip the rebuild when only the `SERVED` heartbeat is new.
             if self._view is None or _revision(view) != _revision(self._view):
                 self._directory = read_directory({key: kv.value for key, kv in view.items()})
             served = view.get(records.SERVED)
@@ -93,22 +94,22 @@ class Verifier:
 
     @property
     def stale_s(self) -> float:
-        """How old the copy is at most."""
+        """An upper bound on the age of the mirrored records."""
         return self._copy.age_s
 
     @property
     def away_s(self) -> float:
-        """How long ago the identity service was last there to renew a token."""
+        """The seconds since the identity service was last available to renew tokens."""
         return max(self._now() - self.directory.served_s, 0.0)
 
     def identify(self, token: str, certificate: bytes | None = None) -> Caller:
-        """Who has this token. Raises `TokenRefused` and `Stale`.
+        """Authenticate a token and return its caller. Raises `TokenRefused` and `Stale`.
 
-        ``certificate``: the client's, on the connection that brought it, in DER. Empty: it has shown none; None:
-        nobody here asks for certificates, or sees them.
+        ``certificate`` is the connection's DER client certificate. It is empty if the client presented none, and None
+        if this server does not request or cannot see client certificates.
         """
         if self.stale_s > self._max_stale_s:
-            raise Stale("nobody can be identified: the store of identities has been away for too long")
+            raise Stale("cannot authenticate callers: the IAM data has been unavailable for too long")
         if token.startswith(secret_tokens.API):
             return self._by_api_token(token)
         directory, now_s = self.directory, self._now()
@@ -123,21 +124,21 @@ class Verifier:
         return Caller(name=claims.sub, token_id=claims.jti, certified=claims.cnf is not None)
 
     def decide(self, caller: Caller, action: str, project: str, name: str = "") -> Decision:
-        """Whether he may, to what has this name there."""
+        """Decide whether the caller may perform an action on the named resource in a project."""
         return decide(self.directory, caller.name, action, project, name)
 
     def _by_api_token(self, text: str) -> Caller:
         token = secret_tokens.parse_token(text, secret_tokens.API)
         record = self.directory.api_tokens.get(token.id) if token is not None else None
         if token is None or record is None or not token.fits(record.digest):
-            raise TokenRefused("the API token is wrong, or has been revoked")
+            raise TokenRefused("the API token is invalid or has been revoked")
         if record.expires_s and record.expires_s <= self._now():
             raise TokenRefused("the API token has expired")
         _check_enabled(self.directory.users.get(record.user))
         return Caller(name=record.user, token_id=record.id)
 
     def _read(self, token: str, directory: Directory) -> Claims:
-        """A signature is checked once, as long as its key is there."""
+        """Return a token's claims. The signature check is cached for as long as the signing key exists."""
         digest = hashlib.sha256(token.encode(errors="replace")).digest()
         known = self._known.get(digest)
         if known is None or directory.keys.get(known[1].kid) != known[1]:
@@ -148,20 +149,20 @@ class Verifier:
 
 
 def _revision(view: Mapping[str, KeyValue]) -> int:
-    """Of the last change."""
+    """Return the revision of the last IAM change."""
     change = view.get(records.CHANGES)
     return change.mod_revision if change is not None else 0
 
 
 def _check_enabled(user: User | None) -> User:
-    """Raises `TokenRefused`."""
+    """Return the user, or raise `TokenRefused` if the user is disabled or deleted."""
     if user is None or user.disabled:
         raise TokenRefused("the user of this token is disabled" if user else "the user of this token has been deleted")
     return user
 
 
 class _CopyToCome:
-    """For services that work without the store, too: until it has answered once, nobody can be identified."""
+    """A mirror for services that can start without the store. It is infinitely stale until the first sync."""
 
     def __init__(self) -> None:
         self._copy: Copy | None = None
@@ -176,29 +177,29 @@ class _CopyToCome:
         return math.inf if self._copy is None else self._copy.age_s
 
     async def follow(self, client: Client) -> None:
-        """For ever."""
+        """Connect to the store, retrying as needed, and mirror the records until cancelled."""
         while True:
             try:
                 async with client.mirror([records.PUBLIC]) as self._copy:
                     await asyncio.Event().wait()
             except ClientError as error:
-                log.warning("nobody can be identified yet: the store does not answer", problem=str(error))
+                log.warning("cannot authenticate callers yet: the store does not answer", problem=str(error))
                 await asyncio.sleep(_PAUSE_S)
 
 
 @contextlib.asynccontextmanager
 async def open_verifier(client: Client, *, max_stale_s: float = MAX_STALE_S) -> AsyncIterator[Verifier]:
-    """With a copy that follows the store. Raises `ClientError` when there is no store to begin with."""
+    """Yield a verifier that follows the store. Raises `ClientError` if the store is unavailable at the start."""
     async with client.mirror([records.PUBLIC]) as mirror:
         verifier = Verifier(mirror, max_stale_s=max_stale_s)
         if not verifier.directory.issuer:
-            log.warning("there are no identities yet, so nobody is let in: plasma iam init")
+            log.warning("IAM is not initialised, so all callers are rejected; run: plasma iam init")
         yield verifier
 
 
 @contextlib.asynccontextmanager
 async def open_verifier_at_once(client: Client, *, max_stale_s: float = MAX_STALE_S) -> AsyncIterator[Verifier]:
-    """As `open_verifier`, but the store may come later: until then `Verifier.identify` raises `Stale`."""
+    """Like `open_verifier`, but do not wait for the store. Until it answers, `Verifier.identify` raises `Stale`."""
     copy = _CopyToCome()
     following = asyncio.ensure_future(copy.follow(client))
     try:

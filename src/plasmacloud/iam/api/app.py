@@ -52,15 +52,15 @@ MAX_BODY_BYTES = 64 * 1024
 log = get_logger("iam")
 
 
-@get("/livez", summary="Whether the process works", media_type="text/plain", sync_to_thread=False, opt=OPEN)
+@get("/livez", summary="Liveness of the process", media_type="text/plain", sync_to_thread=False, opt=OPEN)
 def livez() -> str:
-    """200 as long as requests are answered."""
+    """Return 200 as long as the server answers requests."""
     return "ok\n"
 
 
-@get("/readyz", summary="Whether the store answers", media_type="text/plain", opt=OPEN)
+@get("/readyz", summary="Readiness: the store answers", media_type="text/plain", opt=OPEN)
 async def readyz(client: Client) -> Response[str]:
-    """200, or 503 and why not."""
+    """Return 200 if the store answers, or 503 with the reason."""
     try:
         await client.get(records.REALM, count_only=True)
     except ClientError as error:
@@ -68,21 +68,21 @@ async def readyz(client: Client) -> Response[str]:
     return Response("ok\n", media_type="text/plain")
 
 
-@get("/metrics", summary="For Prometheus", media_type="text/plain", sync_to_thread=False, opt=OPEN)
+@get("/metrics", summary="Prometheus metrics", media_type="text/plain", sync_to_thread=False, opt=OPEN)
 def get_metrics(verifier: Verifier) -> Response[bytes]:
-    """How far the store, and the servers of identities, are away."""
+    """Return how long the store and the identity service have been unavailable."""
     return Response(render_staleness(verifier), media_type="text/plain; version=0.0.4; charset=utf-8")
 
 
 def make_app(
     client: Client, verifier: Verifier, passwords: Passwords, access: Access, audit: Audit
 ) -> IdentifiedRequests:
-    """The application of one server."""
+    """Build the ASGI application of an identity server."""
     guard = IdentityGuard(verifier, _project_of, only_here=is_loopback(access.listen.host))
 
     def provide_caller(request: Request[Any, Any, Any]) -> Caller:
         caller = caller_of(request.scope)
-        assert caller is not None, "only routes that are not open ask for the caller"
+        assert caller is not None, "only authenticated routes ask for the caller"
         return caller
 
     sessions = Sessions(client, passwords)
@@ -133,5 +133,5 @@ def make_app(
 
 
 def _project_of(action: str, connection: Connection) -> str:
-    """Roles are given in a project; everything else here belongs to none."""
+    """Return the project of a role binding request. All other IAM actions are global."""
     return str(connection.path_params["project"]) if action == "iam.bind" else EVERYWHERE

@@ -1,4 +1,4 @@
-"""``/v1/audit``: the audit log of all services, line by line as it was written, so that callers can verify it."""
+"""``/v1/audit``: the audit log of all services, served as the exact lines so that clients can verify it."""
 
 from typing import Annotated
 
@@ -16,16 +16,17 @@ from plasmacloud.common.http_api.problems import FORBIDDEN, STORE, UNAUTHENTICAT
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _READ = needs("audit.read")
 _BATCHES = 200
-_After = Annotated[int, QueryParameter(name="after", ge=0, description="The number of the last entry that is known.")]
+_After = Annotated[int, QueryParameter(name="after", ge=0, description="Return the entries after this number.")]
 _Before = Annotated[
-    int, QueryParameter(name="before", ge=1, description="The number of the first line of another answer.")
+    int, QueryParameter(name="before", ge=1, description="The first entry number of the previous response.")
 ]
 
 
 class Ends(msgspec.Struct, frozen=True, kw_only=True):
-    """``forgotten``: the newest entry that was removed for its age, number 0: none was. ``head``: the newest of all.
+    """The bounds of the audit log.
 
-    ``log``: which log it is.
+    ``log`` identifies the log. ``forgotten`` is the newest expired entry (number 0 if none), and ``head`` is the newest
+    entry.
     """
 
     log: str
@@ -34,31 +35,31 @@ class Ends(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Lines(msgspec.Struct, frozen=True):
-    """Each an entry in JSON; its SHA-256 is in the next one."""
+    """Audit entries as JSON lines. Each line's SHA-256 is recorded in the next."""
 
     lines: list[str]
 
 
 class AuditRoutes(Controller):
-    """Who has changed what, and who was refused."""
+    """Routes for reading the audit log."""
 
     path = "/v1/audit"
-    tags = ["audit"]  # noqa: RUF012 - the framework's way
+    tags = ["audit"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="Where the log begins and ends", responses=_READS, opt=_READ)
+    @get("/", summary="Get the bounds of the log", responses=_READS, opt=_READ)
     async def show_ends(self, client: Client, verifier: Verifier) -> Ends:
-        """Keep the head somewhere else: whoever changes older entries later cannot bring it back."""
+        """Return the log's bounds. Keep the head elsewhere to detect later changes to older entries."""
         forgotten, head = await read_ends(client)
         return Ends(log=verifier.directory.issuer, forgotten=forgotten, head=head)
 
-    @get("/after", summary="The next entries", responses=_READS, opt=_READ)
+    @get("/after", summary="List later entries", responses=_READS, opt=_READ)
     async def list_after(self, client: Client, after: _After = 0) -> Lines:
-        """The oldest first. None: there are no more."""
+        """Return the entries after a number, oldest first. An empty list means that there are no more."""
         return _as_text(await read_after(client, after, _BATCHES))
 
-    @get("/before", summary="The entries before", responses=_READS, opt=_READ)
+    @get("/before", summary="List earlier entries", responses=_READS, opt=_READ)
     async def list_before(self, client: Client, before: _Before) -> Lines:
-        """The oldest first. None: there are no more."""
+        """Return the entries before a number, oldest first. An empty list means that there are no more."""
         return _as_text(await read_before(client, before, _BATCHES))
 
 

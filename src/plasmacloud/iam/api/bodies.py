@@ -1,4 +1,4 @@
-"""The bodies of the HTTP API, as the OpenAPI document describes them. None of them is ever shown with its secrets."""
+"""Request and response bodies of the IAM API. Request bodies omit their secrets from ``repr``."""
 
 from typing import Literal
 
@@ -8,10 +8,11 @@ from plasmacloud.common.authorization.records import Role
 
 
 class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """With ``password``: ``username`` and ``password``; with ``refresh_token``: that.
+    """A request for tokens.
 
-    The others need nothing but the client's certificate: ``certificate`` logs a user in, ``client_credentials`` gives a
-    service account a token that is bound to it.
+    The ``password`` grant needs ``username`` and ``password``, and the ``refresh_token`` grant needs ``refresh_token``.
+    The others need only a client certificate: ``certificate`` logs a user in, and ``client_credentials`` gives a
+    service account a certificate-bound token.
     """
 
     grant_type: Literal["password", "refresh_token", "certificate", "client_credentials"]
@@ -24,7 +25,7 @@ class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class LogoutRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The login that ends."""
+    """A request to end the session of a refresh token."""
 
     refresh_token: str
 
@@ -33,7 +34,7 @@ class LogoutRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class WhoAmI(msgspec.Struct, frozen=True, kw_only=True):
-    """``roles``: by project; `*` stands for all."""
+    """The caller's identity. ``roles`` is keyed by project, with `*` for all projects."""
 
     name: str
     groups: list[str]
@@ -41,7 +42,10 @@ class WhoAmI(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NewUser(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``machine``: a service account, without a password. ``provider``: the OpenID provider where he logs in."""
+    """A user to create.
+
+    ``machine`` creates a service account without a password; ``provider`` is an OpenID provider.
+    """
 
     password: str = ""
     machine: bool = False
@@ -52,7 +56,7 @@ class NewUser(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class NewPassword(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``old``: needed by whoever changes his own."""
+    """A password change. ``old`` is required when users change their own password."""
 
     new: str
     old: str = ""
@@ -62,13 +66,13 @@ class NewPassword(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The OpenID provider where a user logs in. Empty: none."""
+    """The OpenID provider to link a user to, or empty to unlink."""
 
     provider: str = ""
 
 
 class UserAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``roles``: his own, by project, without those of his groups. ``issuer``: of his OpenID provider."""
+    """A user. ``roles`` has the direct roles by project, without groups; ``issuer`` is the user's OpenID issuer."""
 
     name: str
     machine: bool
@@ -79,31 +83,31 @@ class UserAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Members(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All of a group."""
+    """The complete member list of a group."""
 
     members: tuple[str, ...] = ()
 
 
 class Described(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A project."""
+    """The description of a project."""
 
     description: str = ""
 
 
 class PolicyText(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One statement in Cedar."""
+    """The text of a policy: one Cedar statement."""
 
     text: str
 
 
 class RoleGiven(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """In a project."""
+    """The role to grant in a project."""
 
     role: Role
 
 
 class NewApiToken(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``user`` empty: the caller's own; ``lifetime_s`` 0: until it is revoked."""
+    """An API token to create. An empty ``user`` means the caller, and a ``lifetime_s`` of 0 means no expiry."""
 
     user: str = ""
     description: str = ""
@@ -111,7 +115,7 @@ class NewApiToken(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class ApiTokenAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """``token``: shown once, when it is made."""
+    """An API token. ``token`` is present only in the response that creates it."""
 
     id: str
     user: str

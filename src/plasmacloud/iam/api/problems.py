@@ -1,4 +1,4 @@
-"""What the service refuses, as problem documents."""
+"""The mapping of IAM errors to problem documents."""
 
 from plasmacloud.common.authorization.records import BadName
 from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, UNAUTHENTICATED, ProblemKind, answer_refusals
@@ -8,10 +8,10 @@ from plasmacloud.iam.passwords import TooMany
 from plasmacloud.iam.plans import BadPolicy, NotThere
 from plasmacloud.iam.sessions import LoginRefused
 
-BUSY = ProblemKind("busy", 503, "Too many ask at once")
-PROVIDER = ProblemKind("provider-failed", 502, "The OpenID provider does not answer as it should")
-PENDING = ProblemKind("authorization-pending", 400, "The user has not logged in yet: ask again")
-TOO_FAST = ProblemKind("slow-down", 400, "Ask again, with five seconds more in between from now on")
+BUSY = ProblemKind("busy", 503, "Too many concurrent requests")
+PROVIDER = ProblemKind("provider-failed", 502, "The OpenID provider is unreachable or sent an invalid response")
+PENDING = ProblemKind("authorization-pending", 400, "The user has not logged in yet; poll again")
+TOO_FAST = ProblemKind("slow-down", 400, "Poll again, and add five seconds to the polling interval")
 
 answer_refusal = answer_refusals(
     {

@@ -1,4 +1,4 @@
-"""``/v1/projects``, ``/v1/bindings``, ``/v1/decision`` and ``/v1/log``: who may do what, why, and who has said so."""
+"""Routes for projects, role bindings, policies, authorisation checks and the IAM change log."""
 
 from typing import Annotated
 
@@ -25,89 +25,90 @@ from plasmacloud.iam.changes import change, read_log, read_now
 
 _READS = refusals(UNAUTHENTICATED, FORBIDDEN, STORE)
 _CHANGES = refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, CONFLICT, STORE)
-_Limit = Annotated[int, QueryParameter(name="limit", ge=1, le=1000, description="The most that are wanted.")]
+_Limit = Annotated[int, QueryParameter(name="limit", ge=1, le=1000, description="Maximum number of entries.")]
 _READ, _CHANGE, _BIND = needs("iam.read"), needs("iam.change"), needs("iam.bind")
 
 
 class ProjectRoutes(Controller):
-    """What roles are about."""
+    """Routes for projects, the scopes of role bindings."""
 
     path = "/v1/projects"
-    tags = ["roles"]  # noqa: RUF012 - the framework's way
+    tags = ["roles"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="All projects", responses=_READS, opt=_READ)
+    @get("/", summary="List projects", responses=_READS, opt=_READ)
     async def list_projects(self, client: Client) -> list[Project]:
-        """By name."""
+        """Return all projects, sorted by name."""
         return [*(await read_now(client)).projects.values()]
 
-    @put("/{name:str}", status_code=200, summary="Make a project, or describe it", responses=_CHANGES, opt=_CHANGE)
+    @put("/{name:str}", status_code=200, summary="Create or update a project", responses=_CHANGES, opt=_CHANGE)
     async def put_project(self, name: str, data: Described, client: Client, caller: Caller) -> Project:
-        """Only those with a role for everything may do something there yet."""
+        """Create a project or update its description. Initially only global roles apply to a new project."""
         what = f"put project {name}"
         await change(client, caller.name, what, lambda now: plans.put_project(now, name, data.description))
         return Project(name=name, description=data.description)
 
     @delete("/{name:str}", summary="Delete a project", responses=_CHANGES, opt=_CHANGE)
     async def delete_project(self, name: str, client: Client, caller: Caller) -> None:
-        """With all roles in it."""
+        """Delete a project and all its role bindings."""
         await change(client, caller.name, f"delete project {name}", lambda now: plans.delete_project(now, name))
 
 
 class BindingRoutes(Controller):
-    """Roles. A project's administrators give and take those in it."""
+    """Routes for role bindings. A project's administrators may grant and revoke roles in it."""
 
     path = "/v1/bindings"
-    tags = ["roles"]  # noqa: RUF012 - the framework's way
+    tags = ["roles"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="All roles that are given", responses=_READS, opt=_READ)
+    @get("/", summary="List role bindings", responses=_READS, opt=_READ)
     async def list_bindings(self, client: Client) -> list[Binding]:
-        """By project and subject."""
+        """Return all role bindings, sorted by project and subject."""
         return [*(await read_now(client)).bindings.values()]
 
-    @put("/{project:str}/{subject:str}", status_code=200, summary="Give a role", responses=_CHANGES, opt=_BIND)
+    @put("/{project:str}/{subject:str}", status_code=200, summary="Grant a role", responses=_CHANGES, opt=_BIND)
     async def bind(self, project: str, subject: str, data: RoleGiven, client: Client, caller: Caller) -> Binding:
-        """To a user, or to `group:NAME`, in place of the one that he has in this project."""
+        """Grant a role to a user or `group:NAME`, replacing the subject's current role in the project."""
         what = f"make {subject} {data.role} of {project}"
         await change(client, caller.name, what, lambda now: plans.bind(now, project, subject, data.role))
         return Binding(project=project, subject=subject, role=data.role)
 
-    @delete("/{project:str}/{subject:str}", summary="Take a role", responses=_CHANGES, opt=_BIND)
+    @delete("/{project:str}/{subject:str}", summary="Revoke a role", responses=_CHANGES, opt=_BIND)
     async def unbind(self, project: str, subject: str, client: Client, caller: Caller) -> None:
-        """Services know within a second."""
+        """Revoke a subject's role in a project. Services apply the change within a second."""
         what = f"take the role of {subject} in {project}"
         await change(client, caller.name, what, lambda now: plans.unbind(now, project, subject))
 
 
 class PolicyRoutes(Controller):
-    """What roles are too coarse for."""
+    """Routes for Cedar policies, which are finer-grained than roles."""
 
     path = "/v1/policies"
-    tags = ["roles"]  # noqa: RUF012 - the framework's way
+    tags = ["roles"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="All policies", responses=_READS, opt=_READ)
+    @get("/", summary="List policies", responses=_READS, opt=_READ)
     async def list_policies(self, client: Client) -> list[Policy]:
-        """By name."""
+        """Return all policies, sorted by name."""
         return [*(await read_now(client)).policies.values()]
 
-    @put("/{name:str}", status_code=200, summary="Make a policy, or change it", responses=_CHANGES, opt=_CHANGE)
+    @put("/{name:str}", status_code=200, summary="Create or update a policy", responses=_CHANGES, opt=_CHANGE)
     async def put_policy(self, name: str, data: PolicyText, client: Client, caller: Caller) -> Policy:
-        """It counts for all services within a second."""
+        """Create or update a policy. Services apply it within a second."""
         await change(client, caller.name, f"put policy {name}", lambda now: plans.put_policy(now, name, data.text))
         return Policy(name=name, text=data.text)
 
     @delete("/{name:str}", summary="Delete a policy", responses=_CHANGES, opt=_CHANGE)
     async def delete_policy(self, name: str, client: Client, caller: Caller) -> None:
-        """It counts no more."""
+        """Delete a policy, so that it no longer affects decisions."""
         await change(client, caller.name, f"delete policy {name}", lambda now: plans.delete_policy(now, name))
 
 
-@get("/v1/decision", summary="Whether somebody may, and why", responses=_READS, opt=IDENTIFIED, tags=["roles"])
+@get("/v1/decision", summary="Check a permission", responses=_READS, opt=IDENTIFIED, tags=["roles"])
 async def explain_decision(
     user: str, action: str, project: str, caller: Caller, client: Client, name: str = ""
 ) -> Decision:
-    """About oneself, or, for those who may read everything, about anybody.
+    """Explain whether a user may perform an action. Asking about another user requires global read access.
 
-    Without ``name``, a ``project`` that is none is the name of something in the default project.
+    If ``name`` is omitted and ``project`` is not an existing project, it is read as a resource name in the default
+    project.
     """
     directory = await read_now(client)
     if user != caller.name:
@@ -119,7 +120,7 @@ async def explain_decision(
     return decide(directory, user, action, project, name)
 
 
-@get("/v1/log", summary="What was changed, and by whom", responses=_READS, opt=_READ, tags=["roles"])
+@get("/v1/log", summary="List IAM changes", responses=_READS, opt=_READ, tags=["roles"])
 async def list_changes(client: Client, limit: _Limit = 100) -> list[Change]:
-    """The newest first."""
+    """Return the IAM change log, newest first."""
     return await read_log(client, limit)

@@ -1,4 +1,4 @@
-"""``/v1/providers``: OpenID providers, and logins there."""
+"""``/v1/providers``: management of OpenID providers, and logins through them."""
 
 import msgspec
 from litestar import Controller, Response, delete, get, post, put
@@ -23,7 +23,7 @@ _SECRET = {"Cache-Control": "no-store"}
 
 
 class NewProvider(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """As the record. ``client_secret`` null: the one that there is; empty: the provider asks for none."""
+    """An OpenID provider's settings. A null ``client_secret`` keeps the stored one, and an empty one means none."""
 
     issuer: str
     client_id: str
@@ -41,7 +41,7 @@ class NewProvider(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class DeviceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Of a login that has begun."""
+    """A poll for the result of a device login."""
 
     device_code: str
 
@@ -50,19 +50,19 @@ class DeviceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class ProviderRoutes(Controller):
-    """Where users log in who have no password here."""
+    """Routes for OpenID providers and their login flows."""
 
     path = "/v1/providers"
-    tags = ["providers"]  # noqa: RUF012 - the framework's way
+    tags = ["providers"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="All providers", responses=refusals(UNAUTHENTICATED, FORBIDDEN, STORE), opt=_READ)
+    @get("/", summary="List providers", responses=refusals(UNAUTHENTICATED, FORBIDDEN, STORE), opt=_READ)
     async def list_providers(self, client: Client) -> list[Provider]:
-        """By name, without their secrets."""
+        """Return all providers, sorted by name and without their secrets."""
         return [*(await read_now(client)).providers.values()]
 
-    @put("/{name:str}", status_code=200, summary="Make a provider, or change it", responses=_CHANGES, opt=_CHANGE)
+    @put("/{name:str}", status_code=200, summary="Create or update a provider", responses=_CHANGES, opt=_CHANGE)
     async def put_provider(self, name: str, data: NewProvider, client: Client, caller: Caller) -> Provider:
-        """It is asked what it is, and refused if it does not say."""
+        """Create or update a provider. The request fails unless the provider serves valid discovery metadata."""
         fields = {key: value for key, value in msgspec.structs.asdict(data).items() if key != "client_secret"}
         provider = Provider(name=name, **fields)
         check_issuer(provider.issuer)
@@ -73,31 +73,33 @@ class ProviderRoutes(Controller):
 
     @delete("/{name:str}", summary="Delete a provider", responses=_CHANGES, opt=_CHANGE)
     async def delete_provider(self, name: str, client: Client, caller: Caller) -> None:
-        """Nobody logs in there any more; logins go on until they are over."""
+        """Delete a provider. New logins through it fail, and existing sessions last until they expire."""
         await change(client, caller.name, f"delete provider {name}", lambda now: plans.delete_provider(now, name))
 
-    @post("/{name:str}/authorization", status_code=200, summary="Where to log in", responses=_LOGINS, opt=OPEN)
+    @post("/{name:str}/authorization", status_code=200, summary="Start a browser login", responses=_LOGINS, opt=OPEN)
     async def authorize(self, name: str, data: AuthorizationRequest, logins: ProviderLogins) -> AuthorizationPage:
-        """For a browser on the machine where the caller listens."""
+        """Return the authorization URL to open in a browser on the caller's machine."""
         return await logins.authorize(name, data)
 
     @post("/{name:str}/token", status_code=200, summary="Log in with a code", responses=_LOGINS, opt=OPEN)
     async def exchange_code(self, name: str, data: AuthorizationCode, logins: ProviderLogins) -> Response[Tokens]:
-        """Which the browser has brought back. It is good once."""
+        """Exchange the single-use authorization code from the browser redirect for tokens."""
         return Response(await logins.exchange_code(name, data), headers=_SECRET)
 
-    @post("/{name:str}/device-authorization", status_code=200, summary="Log in elsewhere", responses=_LOGINS, opt=OPEN)
+    @post(
+        "/{name:str}/device-authorization", status_code=200, summary="Begin device login", responses=_LOGINS, opt=OPEN
+    )
     async def authorize_device(self, name: str, logins: ProviderLogins) -> Response[DeviceAuthorization]:
-        """For machines without a browser (RFC 8628): the user enters a code on another one."""
+        """Start a device login (RFC 8628), in which the user enters a code on another machine."""
         return Response(await logins.authorize_device(name), headers=_SECRET)
 
     @post(
         "/{name:str}/device-token",
         status_code=200,
-        summary="Whether he has logged in elsewhere",
+        summary="Poll a device login",
         responses=refusals(UNAUTHENTICATED, NOT_FOUND, CONFLICT, PROVIDER, STORE, PENDING, TOO_FAST),
         opt=OPEN,
     )
     async def exchange_device_code(self, name: str, data: DeviceRequest, logins: ProviderLogins) -> Response[Tokens]:
-        """`authorization-pending` until he has: ask again after ``interval`` seconds."""
+        """Return the tokens, or `authorization-pending` until the user has logged in. Poll every ``interval`` s."""
         return Response(await logins.exchange_device_code(name, data.device_code), headers=_SECRET)

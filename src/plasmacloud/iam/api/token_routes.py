@@ -1,4 +1,4 @@
-"""``/v1/token``, ``/v1/whoami``, ``/v1/api-tokens`` and the public keys: what a caller does about himself."""
+"""Routes for logins, API tokens, the caller's identity and the public signing keys."""
 
 import time
 from typing import Any
@@ -37,7 +37,7 @@ _KEYS_HOLD_S = 600
 @post(
     "/v1/token",
     status_code=200,
-    summary="Log in, or go on",
+    summary="Log in or refresh tokens",
     responses=refusals(UNAUTHENTICATED, STORE),
     opt=OPEN,
     tags=["tokens"],
@@ -45,7 +45,7 @@ _KEYS_HOLD_S = 600
 async def make_tokens(
     data: TokenRequest, sessions: Sessions, request: Request[Any, Any, Any]
 ) -> Response[Tokens | BoundToken]:
-    """A refresh token is good once: the answer has the next one. Bound tokens have none."""
+    """Issue tokens. A refresh token is single-use, and the response has the next. Bound tokens have none."""
     return Response(await _make_tokens(data, sessions, request), headers={"Cache-Control": "no-store"})
 
 
@@ -59,15 +59,17 @@ async def _make_tokens(data: TokenRequest, sessions: Sessions, request: Request[
     holder = read_holder(certificate, time.time())
     if data.grant_type == "certificate":
         if holder.machine:
-            hint = "people have certificates of `plasma pki issue NAME --client`"
-            raise LoginRefused(f"the certificate of {holder.user!r} is a machine's: nobody logs in with it", hint=hint)
+            hint = "issue a user certificate with `plasma pki issue NAME --client`"
+            raise LoginRefused(
+                f"the certificate of {holder.user!r} is a server certificate and cannot log in", hint=hint
+            )
         return await sessions.begin(holder.user, min(holder.lasts_s, SESSION_S))
     return await sessions.make_bound_token(holder.user, certificate or b"")
 
 
 @post("/v1/logout", status_code=204, summary="End a login", responses=refusals(STORE), opt=OPEN, tags=["tokens"])
 async def log_out(data: LogoutRequest, sessions: Sessions) -> None:
-    """The access token is good until it expires, some minutes at most."""
+    """End a session. Its last access token stays valid until it expires, within minutes."""
     await sessions.log_out(data.refresh_token)
 
 
@@ -80,7 +82,7 @@ async def log_out(data: LogoutRequest, sessions: Sessions) -> None:
     tags=["tokens"],
 )
 async def log_out_everywhere(caller: Caller, client: Client) -> None:
-    """On all machines, within a second. His API tokens stay."""
+    """End all of the caller's sessions on all machines within a second. API tokens stay valid."""
     await change(
         client, caller.name, f"end all logins of {caller.name}", lambda now: plans.end_logins(now, caller.name)
     )
@@ -88,13 +90,13 @@ async def log_out_everywhere(caller: Caller, client: Client) -> None:
 
 @get(
     "/.well-known/jwks.json",
-    summary="The keys that access tokens are signed with",
+    summary="List the public signing keys",
     opt=OPEN,
     sync_to_thread=False,
     tags=["tokens"],
 )
 def list_keys(verifier: Verifier) -> Response[dict[str, Any]]:
-    """Also those that will sign (RFC 7517)."""
+    """Return the JSON Web Key Set (RFC 7517), including keys that will be used for signing later."""
     keys = [as_jwk(key) for key in verifier.directory.keys.values()]
     return Response({"keys": keys}, headers={"Cache-Control": f"max-age={_KEYS_HOLD_S}"})
 
@@ -102,35 +104,39 @@ def list_keys(verifier: Verifier) -> Response[dict[str, Any]]:
 @post(
     "/v1/keys/replace",
     status_code=204,
-    summary="Replace the keys that sign",
+    summary="Replace the signing keys",
     responses=refusals(UNAUTHENTICATED, FORBIDDEN, STORE),
     opt=needs("iam.change"),
     tags=["tokens"],
 )
 async def replace_keys(caller: Caller, client: Client) -> None:
-    """For when one may have been stolen. All access tokens are refused at once; logins stay, and bring new ones."""
+    """Replace possibly compromised keys. All access tokens become invalid at once, but sessions can refresh them."""
     await change(client, caller.name, "replace keys", lambda now: replace(now.keys, time.time()))
 
 
 @get(
     "/v1/whoami",
-    summary="Who the token says that one is",
+    summary="Get the caller's identity",
     responses=refusals(UNAUTHENTICATED),
     opt=IDENTIFIED,
     sync_to_thread=False,
     tags=["tokens"],
 )
 def who_am_i(caller: Caller, verifier: Verifier) -> WhoAmI:
-    """With all roles, also those of his groups."""
+    """Return the caller's name, groups and roles, including roles from groups."""
     directory = verifier.directory
     return WhoAmI(name=caller.name, groups=[*directory.groups_of(caller.name)], roles=roles_of(directory, caller.name))
 
 
 @get(
-    "/v1/api-tokens", summary="API tokens", responses=refusals(UNAUTHENTICATED, STORE), opt=IDENTIFIED, tags=["tokens"]
+    "/v1/api-tokens",
+    summary="List API tokens",
+    responses=refusals(UNAUTHENTICATED, STORE),
+    opt=IDENTIFIED,
+    tags=["tokens"],
 )
 async def list_api_tokens(caller: Caller, client: Client) -> list[ApiTokenAnswer]:
-    """One's own; an administrator sees all."""
+    """Return the caller's API tokens, or all tokens for an administrator."""
     directory = await read_now(client)
     everybody = _is_administrator(directory, caller)
     return [_answer(token) for token in directory.api_tokens.values() if everybody or token.user == caller.name]
@@ -139,16 +145,16 @@ async def list_api_tokens(caller: Caller, client: Client) -> list[ApiTokenAnswer
 @post(
     "/v1/api-tokens",
     status_code=201,
-    summary="Make an API token",
+    summary="Create an API token",
     responses=refusals(UNAUTHENTICATED, FORBIDDEN, NOT_FOUND, STORE),
     opt=IDENTIFIED,
     tags=["tokens"],
 )
 async def make_api_token(data: NewApiToken, caller: Caller, client: Client) -> Response[ApiTokenAnswer]:
-    """For a program, which may then do what the user may. It is shown this once."""
+    """Create an API token with the permissions of its user. The secret is returned only in this response."""
     user = data.user or caller.name
     if data.lifetime_s < 0:
-        raise Problem(INVALID, "lifetime_s is less than zero")
+        raise Problem(INVALID, "lifetime_s must not be negative")
     made = secret_tokens.make_token(secret_tokens.API)
     now_s = time.time()
     record = ApiToken(
@@ -176,7 +182,7 @@ async def make_api_token(data: NewApiToken, caller: Caller, client: Client) -> R
     tags=["tokens"],
 )
 async def revoke_api_token(token_id: str, caller: Caller, client: Client) -> None:
-    """It is refused everywhere within a second."""
+    """Revoke an API token. All services reject it within a second."""
 
     def plan(directory: Directory) -> plans.Plan:
         token = directory.api_tokens.get(token_id)
@@ -193,7 +199,7 @@ def _is_administrator(directory: Directory, caller: Caller) -> bool:
 
 def _check_own(directory: Directory, caller: Caller, user: str) -> None:
     if user != caller.name and not _is_administrator(directory, caller):
-        raise Problem(FORBIDDEN, f"only {user} and administrators of everything may do that")
+        raise Problem(FORBIDDEN, f"only {user} and global administrators may manage this user's tokens")
 
 
 def _answer(token: ApiToken, text: str | None = None) -> ApiTokenAnswer:

@@ -31,22 +31,22 @@ _READ, _CHANGE = needs("iam.read"), needs("iam.change")
 
 
 class UserRoutes(Controller):
-    """People and service accounts."""
+    """Routes for users and service accounts."""
 
     path = "/v1/users"
-    tags = ["users"]  # noqa: RUF012 - the framework's way
+    tags = ["users"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="All users", responses=_READS, opt=_READ)
+    @get("/", summary="List users", responses=_READS, opt=_READ)
     async def list_users(self, client: Client) -> list[UserAnswer]:
-        """By name."""
+        """Return all users, sorted by name."""
         directory = await read_now(client)
         return [_user_answer(directory, name) for name in directory.users]
 
-    @post("/{name:str}", status_code=201, summary="Make a user", responses=_CHANGES, opt=_CHANGE)
+    @post("/{name:str}", status_code=201, summary="Create a user", responses=_CHANGES, opt=_CHANGE)
     async def add_user(
         self, name: str, data: NewUser, client: Client, caller: Caller, passwords: Passwords
     ) -> UserAnswer:
-        """He may do nothing yet."""
+        """Create a user, initially without any roles."""
         without = data.machine or (data.provider and not data.password)
         hashed = "" if without else await passwords.hash(data.password)
         now_s = time.time()
@@ -61,24 +61,24 @@ class UserRoutes(Controller):
 
     @delete("/{name:str}", summary="Delete a user", responses=_CHANGES, opt=_CHANGE)
     async def delete_user(self, name: str, client: Client, caller: Caller) -> None:
-        """With his roles, logins and API tokens."""
+        """Delete a user and their roles, sessions and API tokens."""
         await change(client, caller.name, f"delete user {name}", lambda now: plans.delete_user(now, name))
 
-    @post("/{name:str}/disable", status_code=204, summary="Refuse a user", responses=_CHANGES, opt=_CHANGE)
+    @post("/{name:str}/disable", status_code=204, summary="Disable a user", responses=_CHANGES, opt=_CHANGE)
     async def disable_user(self, name: str, client: Client, caller: Caller) -> None:
-        """All his tokens, everywhere, until he is enabled again."""
+        """Disable a user. All services reject the user's tokens until the user is enabled again."""
         what = f"disable user {name}"
         await change(client, caller.name, what, lambda now: plans.disable_user(now, name, disabled=True))
 
-    @post("/{name:str}/enable", status_code=204, summary="Let a user in again", responses=_CHANGES, opt=_CHANGE)
+    @post("/{name:str}/enable", status_code=204, summary="Enable a user", responses=_CHANGES, opt=_CHANGE)
     async def enable_user(self, name: str, client: Client, caller: Caller) -> None:
-        """He has to log in anew; his API tokens are good again."""
+        """Enable a user. Their API tokens work again, but they must log in again."""
         what = f"enable user {name}"
         await change(client, caller.name, what, lambda now: plans.disable_user(now, name, disabled=False))
 
-    @put("/{name:str}/provider", status_code=204, summary="Say where he logs in", responses=_CHANGES, opt=_CHANGE)
+    @put("/{name:str}/provider", status_code=204, summary="Link a provider", responses=_CHANGES, opt=_CHANGE)
     async def link_user(self, name: str, data: Link, client: Client, caller: Caller) -> None:
-        """At an OpenID provider: as whoever it calls by this name the next time."""
+        """Link a user to an OpenID provider. The next account that logs in with this name is bound to the user."""
         what = f"link user {name} to {data.provider or 'no provider'}"
         await change(client, caller.name, what, lambda now: plans.link_user(now, name, data.provider))
 
@@ -86,7 +86,10 @@ class UserRoutes(Controller):
     async def set_password(
         self, name: str, data: NewPassword, client: Client, caller: Caller, passwords: Passwords, sessions: Sessions
     ) -> None:
-        """One's own, with the old one; or, as an administrator of everything, somebody else's. All his logins end."""
+        """Change a password and end all of the user's sessions.
+
+        Users change their own password by giving the old one. Changing another user's requires the global admin role.
+        """
         if name == caller.name:
             await sessions.check_password(name, data.old)
         hashed = await passwords.hash(data.new)
@@ -102,25 +105,25 @@ class UserRoutes(Controller):
 
 
 class GroupRoutes(Controller):
-    """Groups of users."""
+    """Routes for groups of users."""
 
     path = "/v1/groups"
-    tags = ["users"]  # noqa: RUF012 - the framework's way
+    tags = ["users"]  # noqa: RUF012 - required by Litestar
 
-    @get("/", summary="All groups", responses=_READS, opt=_READ)
+    @get("/", summary="List groups", responses=_READS, opt=_READ)
     async def list_groups(self, client: Client) -> list[Group]:
-        """By name."""
+        """Return all groups, sorted by name."""
         return [*(await read_now(client)).groups.values()]
 
-    @put("/{name:str}", status_code=200, summary="Make a group, or change it", responses=_CHANGES, opt=_CHANGE)
+    @put("/{name:str}", status_code=200, summary="Create or update a group", responses=_CHANGES, opt=_CHANGE)
     async def put_group(self, name: str, data: Members, client: Client, caller: Caller) -> Members:
-        """The body has all its members."""
+        """Create a group, or replace its member list."""
         await change(client, caller.name, f"put group {name}", lambda now: plans.put_group(now, name, data.members))
         return data
 
     @delete("/{name:str}", summary="Delete a group", responses=_CHANGES, opt=_CHANGE)
     async def delete_group(self, name: str, client: Client, caller: Caller) -> None:
-        """With its roles; its members stay."""
+        """Delete a group and its role bindings. Its members are not deleted."""
         await change(client, caller.name, f"delete group {name}", lambda now: plans.delete_group(now, name))
 
 

@@ -1,5 +1,5 @@
-"""Logging in at an OpenID provider: somebody else's service says who a user is, and this one believes it after checks.
+"""Login through an external OpenID provider, whose statements about a user are verified and then trusted.
 
-The commands on the user's machine talk to the identity server, and it talks to the provider, whose secret it has.
-Nothing of a login under way is kept here: any identity server can finish what another has begun.
+The CLI talks to an identity server, which holds the client secret and talks to the provider. Servers keep no state for
+a login in progress, so any server can finish a login that another one started.
 """

@@ -1,4 +1,4 @@
-"""A document of a provider that is asked for seldom, however many log in, and whatever their tokens say."""
+"""A cache for provider documents that bounds the request rate, however many logins or bad tokens arrive."""
 
 import asyncio
 import time
@@ -7,15 +7,15 @@ from typing import Any, Final, Generic, TypeVar
 
 MAX_AGE_S: Final = 3600.0
 COOLDOWN_S: Final = 30.0
-"""Once in this time it is asked for again because something is missing."""
+"""The minimum interval between forced refreshes."""
 FAILURE_S: Final = 3.0
-"""So long a failure is the answer to everybody."""
+"""How long a failed load is cached."""
 
 T = TypeVar("T")
 
 
 class Cached(Generic[T]):
-    """All who want it at the same time wait for one request. ``load`` makes it; ``clock``: in seconds."""
+    """A cached value whose concurrent readers share one call of ``load``. ``clock`` returns seconds."""
 
     def __init__(self, load: Callable[[], Coroutine[Any, Any, T]], clock: Callable[[], float] = time.monotonic) -> None:
         self._load = load
@@ -25,7 +25,7 @@ class Cached(Generic[T]):
         self._task: asyncio.Task[T] | None = None
 
     async def get(self, *, refresh: bool = False) -> T:
-        """``refresh``: what was got last lacks something. Raises what ``load`` raises."""
+        """Return the value, or raise the error of ``load``. Set ``refresh`` if the last value was incomplete."""
         if self._task is None or self._is_due(self._task, refresh):
             self._asked_s = self._clock()
             self._refreshed_s = self._asked_s if refresh else self._refreshed_s

@@ -1,7 +1,7 @@
-"""Logins at OpenID providers, from the address that a browser opens to tokens of this service.
+"""The server side of OpenID logins, from the authorization URL to this service's own tokens.
 
-`state`, `nonce` and the verifier of PKCE are made, and kept, by the command on the user's machine; a server remembers
-nothing between its requests.
+The CLI on the user's machine generates and keeps `state`, `nonce` and the PKCE verifier, so servers keep no state
+between requests.
 """
 
 import contextlib
@@ -30,7 +30,7 @@ _MOST_UNDER_WAY: Final = 50
 
 
 class AuthorizationRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the user's machine has made up for one login (RFC 7636; OpenID Connect Core, 3.1.2.1)."""
+    """The client-generated parameters of one login (RFC 7636; OpenID Connect Core, section 3.1.2.1)."""
 
     redirect_uri: str
     state: str
@@ -39,7 +39,7 @@ class AuthorizationRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unk
 
 
 class AuthorizationCode(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What came back to ``redirect_uri``, and what it is worth nothing without."""
+    """The authorization code sent to ``redirect_uri``, with the nonce and PKCE verifier needed to redeem it."""
 
     code: str
     redirect_uri: str
@@ -51,7 +51,10 @@ class AuthorizationCode(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
 
 
 class AuthorizationPage(msgspec.Struct, frozen=True, kw_only=True):
-    """For the browser. ``issuer``: what comes back is from it; ``issuer_in_response``: and has to say so (RFC 9207)."""
+    """The URL to open in a browser, and the ``issuer`` expected to respond.
+
+    With ``issuer_in_response``, the redirect must name that issuer (RFC 9207).
+    """
 
     url: str
     issuer: str
@@ -59,18 +62,18 @@ class AuthorizationPage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _check_redirect(uri: str) -> None:
-    """A code goes to the user's own machine, or nowhere (RFC 8252, 7.3). Raises `IamError`."""
+    """Raise `IamError` unless the redirect URI is a loopback address (RFC 8252, section 7.3)."""
     try:
         url = parse_url(uri)
         good = uri.startswith("http://") and is_loopback(url.host)
     except ConfigError:
         good = False
     if not good:
-        raise IamError("redirect_uri is not on the user's own machine", hint="http://127.0.0.1:PORT/…")
+        raise IamError("redirect_uri must be a loopback address", hint="use http://127.0.0.1:PORT/…")
 
 
 class ProviderLogins:
-    """Of one server."""
+    """The OpenID login flows of one identity server."""
 
     def __init__(self, client: Client, sessions: Sessions) -> None:
         self._client = client
@@ -79,7 +82,7 @@ class ProviderLogins:
         self._under_way = 0
 
     async def authorize(self, name: str, request: AuthorizationRequest) -> AuthorizationPage:
-        """Where the user logs in. Raises `IamError` and `ClientError`."""
+        """Return the provider's authorization URL for a login. Raises `IamError` and `ClientError`."""
         _check_redirect(request.redirect_uri)
         with self._counted():
             provider, _ = await self._find(name)
@@ -99,7 +102,7 @@ class ProviderLogins:
         )
 
     async def exchange_code(self, name: str, answer: AuthorizationCode) -> Tokens:
-        """Raises `IamError` and `ClientError`."""
+        """Exchange an authorization code for this service's tokens. Raises `IamError` and `ClientError`."""
         grant = {
             "grant_type": "authorization_code",
             "code": answer.code,
@@ -109,13 +112,16 @@ class ProviderLogins:
         return await self._finish(name, grant, answer.nonce)
 
     async def authorize_device(self, name: str) -> DeviceAuthorization:
-        """For a machine without a browser. Raises `IamError` and `ClientError`."""
+        """Start a device login, for a machine without a browser. Raises `IamError` and `ClientError`."""
         with self._counted():
             provider, secret = await self._find(name)
             return await provider.authorize_device(secret)
 
     async def exchange_device_code(self, name: str, device_code: str) -> Tokens:
-        """Raises `AuthorizationPending` until the user has said yes, other kinds of `IamError`, `ClientError`."""
+        """Exchange a device code for tokens.
+
+        Raises `AuthorizationPending` until the user approves, and otherwise `IamError` and `ClientError`.
+        """
         return await self._finish(name, {"grant_type": DEVICE_GRANT, "device_code": device_code}, None)
 
     async def _finish(self, name: str, grant: Mapping[str, str], nonce: str | None) -> Tokens:
@@ -127,20 +133,20 @@ class ProviderLogins:
         describe(external.name, f"log in at {name}")
         user, plan = plan_login(await read_now(self._client), provider, external, now_s)
         if plan:
-            what = f"log in {user}, as {name} describes him"
+            what = f"log in {user}, with the claims from {name}"
             await change(
                 self._client, f"provider {name}", what, lambda now: plan_login(now, provider, external, now_s)[1]
             )
         return await self._sessions.begin(user, provider.login_s)
 
     async def _find(self, name: str) -> tuple[ProviderClient, str]:
-        """With its secret. What is known of a provider is forgotten when its record changes."""
+        """Return a provider's client and secret. The client and its caches are replaced when the record changes."""
         wanted = get(records.PROVIDERS + name), get(records.PROVIDER_SECRETS + name)
         done = await self._client.txn(Txn().then(*wanted))
         found, secret = ([kv.value for kv in each.kvs] for each in done.responses if isinstance(each, RangeResult))
         if not found:
             self._clients.pop(name, None)
-            raise NotThere(f"there is no provider {name}", hint="an administrator sees them: plasma iam provider list")
+            raise NotThere(f"provider {name} does not exist", hint="administrators can run: plasma iam provider list")
         provider = msgspec.json.decode(found[0], type=Provider)
         known = self._clients.get(name)
         if known is None or known.provider != provider:
@@ -149,9 +155,9 @@ class ProviderLogins:
 
     @contextlib.contextmanager
     def _counted(self) -> Iterator[None]:
-        """Anybody can begin a login: a provider that hangs must not hold up all of this server."""
+        """Limit concurrent logins, since anyone can start one and a hung provider must not exhaust the server."""
         if self._under_way >= _MOST_UNDER_WAY:
-            raise TooMany("too many log in at once", hint="try again in some seconds")
+            raise TooMany("too many concurrent logins", hint="try again in a few seconds")
         self._under_way += 1
         try:
             yield

@@ -1,4 +1,4 @@
-"""What a provider says about itself (OpenID Connect Discovery 1.0, RFC 8414), and which of it can be used."""
+"""Parsing and validation of provider metadata (OpenID Connect Discovery 1.0, RFC 8414)."""
 
 from typing import Final
 
@@ -13,11 +13,11 @@ _WELL_KNOWN: Final = "/.well-known/openid-configuration"
 
 
 class ProviderFailed(IamError):
-    """The provider does not answer, or not as it should. Nobody has been logged in."""
+    """The provider is unreachable or sent an invalid response. No user was logged in."""
 
 
 class Metadata(msgspec.Struct, frozen=True, kw_only=True):
-    """The part that matters here, under its standard names."""
+    """The provider metadata that this service uses, under its standard field names."""
 
     issuer: str
     authorization_endpoint: str
@@ -30,32 +30,32 @@ class Metadata(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_issuer(issuer: str) -> str:
-    """An https URL without query and fragment; plain http on this machine only. Raises `IamError`."""
+    """Return the issuer if it is an https URL (http on loopback only) without query or fragment. Raises `IamError`."""
     try:
         url = parse_url(issuer, what="the issuer")
     except ConfigError as error:
-        raise IamError(str(error), hint="it is the URL in front of /.well-known/openid-configuration") from None
+        raise IamError(str(error), hint="the issuer is the base URL of /.well-known/openid-configuration") from None
     if "://" not in issuer or "?" in issuer or "#" in issuer:
-        raise IamError(f"the issuer {issuer!r} is not a URL without query and fragment")
+        raise IamError(f"the issuer {issuer!r} must be a URL without a query or fragment")
     if not _is_safe(url, issuer_is_here=True):
-        raise IamError(f"the issuer {issuer} is reached without TLS", hint="https://…; http on 127.0.0.1 only")
+        raise IamError(f"the issuer {issuer} does not use TLS", hint="use https; http is allowed on loopback only")
     return issuer
 
 
 def metadata_url(issuer: str) -> Url:
-    """Where it is described."""
+    """Return the URL of an issuer's discovery document."""
     return parse_url(issuer.removesuffix("/") + _WELL_KNOWN)
 
 
 def read_metadata(data: bytes, issuer: str) -> Metadata:
-    """Raises `ProviderFailed` unless it describes this issuer, with addresses that are safe to use."""
+    """Parse a discovery document. Raises `ProviderFailed` unless it names this issuer and only safe endpoints."""
     try:
         found = msgspec.json.decode(data, type=Metadata)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise ProviderFailed(f"{issuer} does not describe itself as OpenID providers do: {error}") from None
+        raise ProviderFailed(f"{issuer} serves an invalid OpenID discovery document: {error}") from None
     if found.issuer != issuer:
-        hint = "`plasma iam provider put` with --issuer exactly as the provider writes it, if it is the right one"
-        raise ProviderFailed(f"{issuer} calls itself {found.issuer[:200]!r}", hint=hint)
+        hint = "if this is the right provider, run `plasma iam provider put` with exactly that --issuer"
+        raise ProviderFailed(f"{issuer} reports a different issuer: {found.issuer[:200]!r}", hint=hint)
     here = not parse_url(issuer).secure
     endpoints = (found.authorization_endpoint, found.token_endpoint, found.jwks_uri)
     for endpoint in (*endpoints, *filter(None, (found.userinfo_endpoint, found.device_authorization_endpoint))):
@@ -64,7 +64,7 @@ def read_metadata(data: bytes, issuer: str) -> Metadata:
         except ConfigError:
             safe = False
         if not safe:
-            raise ProviderFailed(f"{issuer} names an address that cannot be used: {endpoint[:200]!r}")
+            raise ProviderFailed(f"{issuer} advertises an invalid or insecure endpoint: {endpoint[:200]!r}")
     return found
 
 

@@ -1,7 +1,7 @@
-"""Requests to one provider: what it is, its keys, and a code for an ID token.
+"""The HTTP client for one OpenID provider: discovery, keys, and the exchange of a code for an ID token.
 
-Each has a deadline and takes a bounded answer. Redirects are refused: whoever sends the client's secret along with a
-request has to know where it goes.
+Every request has a timeout and a response size limit. Redirects are rejected, because requests carry the client secret
+and must go only to known URLs.
 """
 
 import ssl
@@ -28,15 +28,15 @@ Decoded = TypeVar("Decoded", bound=msgspec.Struct)
 
 
 class AuthorizationPending(LoginRefused):
-    """The user has not said yes yet: ask again (RFC 8628, 3.5)."""
+    """The user has not approved the device login yet; poll again (RFC 8628, section 3.5)."""
 
 
 class SlowDown(AuthorizationPending):
-    """The same, and from now on with five seconds more in between."""
+    """The login is still pending, and the polling interval must grow by five seconds."""
 
 
 class DeviceAuthorization(msgspec.Struct, frozen=True, kw_only=True):
-    """As RFC 8628 names them. ``device_code`` is for the command that waits, ``user_code`` for the user."""
+    """An RFC 8628 device authorization. ``device_code`` is for the polling client, and ``user_code`` for the user."""
 
     device_code: str
     user_code: str
@@ -60,30 +60,32 @@ class _Refusal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProviderClient:
-    """Of one record, as it is now."""
+    """A client for one version of a provider record."""
 
     def __init__(self, provider: Provider) -> None:
-        """Raises `ProviderFailed` when its authorities cannot be used."""
+        """Raise `ProviderFailed` if the provider's CA certificates are invalid."""
         self.provider = provider
         self._tls = _make_tls(provider)
         self._metadata = Cached(self._load_metadata)
         self._keys = Cached(self._load_keys)
 
     async def metadata(self) -> Metadata:
-        """What it says about itself. Raises `ProviderFailed`."""
+        """Return the provider's discovery metadata. Raises `ProviderFailed`."""
         return await self._metadata.get()
 
     async def authorize_device(self, secret: str) -> DeviceAuthorization:
         """Begin the device flow. Raises `ProviderFailed` and `LoginRefused`."""
         metadata = await self.metadata()
         if not metadata.device_authorization_endpoint:
-            raise ProviderFailed(f"{self.provider.name} has no device flow", hint="log in without --device")
-        fields = {"client_id": self.provider.client_id, "scope": self.provider.scope}  # many want both, whoever asks
+            raise ProviderFailed(
+                f"{self.provider.name} does not support the device flow", hint="log in without --device"
+            )
+        fields = {"client_id": self.provider.client_id, "scope": self.provider.scope}  # many providers need both
         answer = await self._post(metadata, metadata.device_authorization_endpoint, secret, fields)
         return self._decode(answer, DeviceAuthorization)
 
     async def get_claims(self, secret: str, grant: Mapping[str, str], nonce: str | None) -> dict[str, Any]:
-        """What it says about the user, after all checks. Raises `ProviderFailed` and `LoginRefused`."""
+        """Redeem a grant and return the user's validated claims. Raises `ProviderFailed` and `LoginRefused`."""
         metadata = await self.metadata()
         answer = await self._post(metadata, metadata.token_endpoint, secret, grant)
         tokens = self._decode(answer, _Tokens)
@@ -101,15 +103,15 @@ class ProviderClient:
         return {self.provider.user_claim} | groups
 
     async def _get_user_info(self, metadata: Metadata, access_token: str, subject: str) -> dict[str, Any]:
-        """Many providers say only there what a user is called (OpenID Connect Core, 5.4)."""
+        """Fetch the UserInfo claims, the only place where many providers give the user name (Core, section 5.4)."""
         headers = {"authorization": f"Bearer {access_token}"}
         answer = await self._ask("GET", parse_url(metadata.userinfo_endpoint), headers=headers)
         try:
             found = msgspec.json.decode(self._expect(answer), type=dict[str, Any])
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            raise ProviderFailed(f"{self.provider.name} says about its user what cannot be read") from None
-        if found.get("sub") != subject:  # 5.3.2: then none of it counts
-            raise ProviderFailed(f"{self.provider.name} was asked about a user and has described another one")
+            raise ProviderFailed(f"{self.provider.name} sent an invalid UserInfo response") from None
+        if found.get("sub") != subject:  # Core 5.3.2: the response must then be discarded
+            raise ProviderFailed(f"{self.provider.name} sent UserInfo for a different subject")
         return found
 
     async def _load_metadata(self) -> Metadata:
@@ -124,7 +126,7 @@ class ProviderClient:
             raise ProviderFailed(f"{self.provider.name} publishes keys that cannot be read: {error}") from None
 
     async def _post(self, metadata: Metadata, endpoint: str, secret: str, fields: Mapping[str, str]) -> Answer:
-        """As the client that the provider knows (RFC 6749, 2.3.1)."""
+        """POST a form with client authentication (RFC 6749, section 2.3.1)."""
         client_id, body = self.provider.client_id, dict(fields)
         headers = {"content-type": "application/x-www-form-urlencoded"}
         if secret and "client_secret_basic" in metadata.token_endpoint_auth_methods_supported:
@@ -148,17 +150,17 @@ class ProviderClient:
                 max_answer_bytes=MAX_ANSWER_BYTES,
             )
         except HttpFailed as failed:
-            hint = f"{failed.hint} of `plasma iam provider put`" if failed.hint else None  # an authority is missing
-            raise ProviderFailed(f"the provider {self.provider.name} fails: {failed}", hint=hint) from None
+            hint = f"{failed.hint} of `plasma iam provider put`" if failed.hint else None  # a missing CA
+            raise ProviderFailed(f"request to provider {self.provider.name} failed: {failed}", hint=hint) from None
 
     def _expect(self, answer: Answer) -> bytes:
-        """The body of a good answer."""
+        """Return the body of a 200 response, or raise `ProviderFailed`."""
         name = self.provider.name
         if 300 <= answer.status < 400:
             place = answer.headers.get("location", "")[:200]
             raise ProviderFailed(
                 f"the provider {name} answers with a redirect to {place!r}, which is not followed",
-                hint="is the issuer written exactly as the provider writes it?",
+                hint="check that --issuer exactly matches the provider's issuer URL",
             )
         if answer.status != 200:
             raise ProviderFailed(f"the provider {name} answers with status {answer.status}")
@@ -170,28 +172,30 @@ class ProviderClient:
             try:
                 raise _explain(msgspec.json.decode(answer.body, type=_Refusal), name)
             except (msgspec.MsgspecError, UnicodeDecodeError):
-                pass  # the status has to say it all
+                pass  # fall back to reporting the status
         try:
             return msgspec.json.decode(self._expect(answer), type=kind)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise ProviderFailed(f"the provider {name} does not answer as OpenID providers do: {error}") from None
+            raise ProviderFailed(f"the provider {name} sent an invalid OpenID response: {error}") from None
 
 
 def _explain(refusal: _Refusal, name: str) -> LoginRefused | ProviderFailed:
-    """RFC 6749, 5.2, and RFC 8628, 3.5."""
+    """Convert an OAuth error response (RFC 6749, section 5.2; RFC 8628, section 3.5) to an exception."""
     more = f": {refusal.error_description[:200]!r}" if refusal.error_description else ""
     match refusal.error:
         case "authorization_pending":
-            return AuthorizationPending(f"{name} still waits for the user")
+            return AuthorizationPending(f"{name} is still waiting for the user")
         case "slow_down":
-            return SlowDown(f"{name} still waits for the user, and wants to be asked less often")
+            return SlowDown(f"{name} is still waiting for the user; poll less often")
         case "access_denied":
             return LoginRefused(f"the login was refused at {name}{more}")
         case "expired_token" | "invalid_grant":
-            return LoginRefused(f"{name} does not know this login any more{more}", hint="begin again: plasma login")
+            return LoginRefused(
+                f"the login has expired or is unknown at {name}{more}", hint="start again: plasma login"
+            )
         case "invalid_client" | "unauthorized_client":
             hint = "compare --client-id and --client-secret-file of `plasma iam provider put` with the provider's"
-            return ProviderFailed(f"{name} does not let this service ask{more}", hint=hint)
+            return ProviderFailed(f"{name} rejected the client credentials{more}", hint=hint)
     return ProviderFailed(f"{name} refuses the request: {refusal.error[:60]!r}{more}")
 
 
@@ -199,4 +203,4 @@ def _make_tls(provider: Provider) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cadata=provider.ca or None)
     except (ssl.SSLError, ValueError) as error:
-        raise ProviderFailed(f"the authorities of {provider.name} are no PEM certificates: {error}") from None
+        raise ProviderFailed(f"the CA of provider {provider.name} is not valid PEM: {error}") from None

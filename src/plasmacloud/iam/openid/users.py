@@ -1,8 +1,8 @@
-"""Which user somebody is whom a provider has named.
+"""The mapping of a provider's accounts to local users.
 
-A provider can call anybody by any name, and names change. So a user belongs to one issuer, and from his first login on
-to one *subject* of it: these two together are all that providers promise never to give to somebody else (OpenID Connect
-Core, 5.7). A local user, an administrator perhaps, is never taken over by a name alone.
+A provider can assert any name, and names change. A user is therefore tied to one issuer and, from the first login, to
+one *subject* of that issuer: this pair is the only identifier that providers guarantee never to reassign (OpenID
+Connect Core, section 5.7). A name alone never takes over a local user, who might be an administrator.
 """
 
 import secrets
@@ -19,7 +19,7 @@ from plasmacloud.iam.sessions import LoginRefused
 
 
 class ExternalUser(msgspec.Struct, frozen=True, kw_only=True):
-    """``groups``: here, of those that logins of this provider are about."""
+    """An account at a provider. ``groups`` are the local groups that its group claim maps to."""
 
     subject: str
     name: str
@@ -27,12 +27,12 @@ class ExternalUser(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_external_user(claims: Mapping[str, Any], provider: Provider) -> ExternalUser:
-    """From an ID token that has been checked. Raises `LoginRefused`."""
+    """Extract the account from validated ID token claims. Raises `LoginRefused`."""
     name = claims.get(provider.user_claim)
     if not isinstance(name, str) or not name:
         raise LoginRefused(
-            f"{provider.name} says nothing about {provider.user_claim}, which is to be the user's name",
-            hint="choose another one with `plasma iam provider put --user-claim`, or have the provider send it",
+            f"{provider.name} did not send the user name claim {provider.user_claim}",
+            hint="choose another claim with `plasma iam provider put --user-claim`, or have the provider send it",
         )
     if provider.user_claim == "email" and claims.get("email_verified") is False:
         raise LoginRefused(f"{provider.name} has not verified the address {name!r}")
@@ -43,12 +43,12 @@ def read_external_user(claims: Mapping[str, Any], provider: Provider) -> Externa
         check_name(name.lower(), "user")
     except BadName as error:
         hint = "choose another claim: plasma iam provider put --user-claim"
-        raise LoginRefused(f"the name that {provider.name} has for the user does not do: {error}", hint=hint) from None
+        raise LoginRefused(f"{provider.name} sent an unusable user name: {error}", hint=hint) from None
     return ExternalUser(subject=str(claims["sub"]), name=name.lower(), groups=ours)
 
 
 def plan_login(directory: Directory, provider: Provider, external: ExternalUser, now_s: float) -> tuple[str, Plan]:
-    """Whom to log in, and what has to be written before; mostly nothing. Raises `LoginRefused`."""
+    """Return the local user name and the records to write first, usually none. Raises `LoginRefused`."""
     known = next((user for user in directory.users.values() if _is_subject(user, provider, external)), None)
     user = known or _first_login(directory, provider, external, now_s)
     if user.disabled:
@@ -72,14 +72,14 @@ def _first_login(directory: Directory, provider: Provider, external: ExternalUse
     user = directory.users.get(name)
     if user is None:
         if not provider.make_users:
-            hint = f"an administrator can change that: plasma iam user add {name} --provider {provider.name}"
-            raise LoginRefused(f"{provider.name} says that you are {name}, and there is no such user", hint=hint)
+            hint = f"an administrator can create the user: plasma iam user add {name} --provider {provider.name}"
+            raise LoginRefused(f"{provider.name} identifies you as {name}, but there is no such user", hint=hint)
         made = User(name=name, epoch=secrets.token_hex(8), created_s=now_s, without_password=True)
         return msgspec.structs.replace(made, issuer=provider.issuer, subject=external.subject)
     if user.machine or user.issuer != provider.issuer:
-        hint = f"if it is you, an administrator can say so: plasma iam user link {name} {provider.name}"
-        raise LoginRefused(f"there is a user {name}, who does not log in with {provider.name}", hint=hint)
+        hint = f"if this user is you, an administrator can link it: plasma iam user link {name} {provider.name}"
+        raise LoginRefused(f"user {name} exists but is not linked to {provider.name}", hint=hint)
     if user.subject:
-        hint = f"if he is the same person with a new account, `plasma iam user link {name} {provider.name}` again"
-        raise LoginRefused(f"{provider.name} has called somebody else {name} before", hint=hint)
+        hint = f"for the same person with a new account, relink with: plasma iam user link {name} {provider.name}"
+        raise LoginRefused(f"user {name} is linked to a different account at {provider.name}", hint=hint)
     return msgspec.structs.replace(user, subject=external.subject)

@@ -1,4 +1,4 @@
-"""The servers of `plasma up --s3` and `--flaredb`: three of each."""
+"""The three servers each of `plasma up --s3` and `plasma up --flaredb`."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +12,7 @@ from plasmacloud.operations.local_cluster.plan import DEFAULT_PORTS, HOST, check
 from plasmacloud.operations.local_cluster.server_process import ServerProcess
 
 _PORTS: Final = {"s3": (9000, 4), "flaredb": (7400, 6)}
-"""Of the first server: by default, and behind --port-base."""
+"""The first server's default port and its offset from --port-base, by service."""
 _TO_TRY: Final = {
     "s3": 'eval "$(plasma s3 user add ann)"  # then: aws s3 mb s3://photos',
     "flaredb": "plasma flaredb query up           # Grafana reads from {url}, Prometheus writes to …/api/v1/write",
@@ -22,7 +22,7 @@ _TO_TRY: Final = {
 def data_servers(
     services: Sequence[str], endpoints: Sequence[str], data_dir: Path, *, tls: bool = False
 ) -> list[ServerProcess]:
-    """Not started yet. Their ports follow from the store's. Raises `ConfigError`."""
+    """Return the unstarted servers, with ports derived from the store's. Raises `ConfigError`."""
     if "flaredb" in services:
         need_flaredb()
     base, servers = int(endpoints[0].rpartition(":")[2]), []
@@ -41,11 +41,11 @@ def data_servers(
 
 
 def urls_of(servers: Sequence[ServerProcess]) -> dict[str, list[str]]:
-    """By service."""
+    """Return the URLs of the data servers by service."""
     return {name: urls for name in _PORTS if (urls := [each.url for each in servers if each.service == name])}
 
 
 def suggest_data(servers: Sequence[ServerProcess]) -> None:
-    """What to try."""
+    """Suggest a first command for each data service."""
     for service, urls in urls_of(servers).items():
         say("  " + _TO_TRY[service].format(url=urls[0]))

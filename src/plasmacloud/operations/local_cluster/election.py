@@ -1,8 +1,8 @@
-"""What `plasma up --election` starts beside the cluster: a PostgreSQL of its own, and two election servers on it.
+"""The services of `plasma up --election`: a private PostgreSQL and two election servers.
 
-The database is made once, below the data directory, and kept as the nodes' data are. It is made under another name and
-renamed when it is complete, so that a run that was killed meanwhile leaves nothing half made. Stopping goes the other
-way round than starting: the servers resign, and then the database is closed.
+The database is created once inside the data directory and kept. It is built under a temporary name and renamed when
+complete, so an interrupted run leaves no partial database. Shutdown is in reverse order: the servers resign, and then
+the database stops.
 """
 
 import asyncio
@@ -37,18 +37,18 @@ _LOG_LINES = 5
 
 
 class ElectionPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where the database and the servers listen."""
+    """The ports of the database and the election servers."""
 
     postgres_port: int
     server_ports: tuple[int, int]
 
 
 class ElectionStartError(PlasmaError):
-    """The database or a server did not come up."""
+    """The database or an election server failed to start."""
 
 
 def load_election_plan(data_dir: Path, port_base: int | None) -> tuple[ElectionPlan, bool]:
-    """The plan of a directory, and whether it was there before. Raises `ConfigError`."""
+    """Return the directory's election plan and whether it already existed. Raises `ConfigError`."""
     path = data_dir / PLAN_FILE
     try:
         return msgspec.json.decode(path.read_bytes(), type=ElectionPlan), True
@@ -66,7 +66,7 @@ def _check_ports(plan: ElectionPlan, *, fixed: bool) -> None:
 
 
 class _Member:
-    """One election server: its process, and what is being done about it."""
+    """An election server's process and restart state."""
 
     def __init__(self, name: str, port: int, process: ManagedProcess) -> None:
         self.name = name
@@ -79,10 +79,10 @@ class _Member:
 
 
 class ElectionSide:
-    """Starts, watches and stops them all. Construction checks what can be checked without starting anything."""
+    """Starts, monitors and stops PostgreSQL and the election servers."""
 
     def __init__(self, data_dir: Path, port_base: int | None) -> None:
-        """Raises `ConfigError`."""
+        """Check the ports and binaries without starting anything. Raises `ConfigError`."""
         self._data_dir = data_dir
         self._plan, existed = load_election_plan(data_dir, port_base)
         _check_ports(self._plan, fixed=existed)
@@ -114,10 +114,10 @@ class ElectionSide:
         env = {key: text for key, text in self._postgres.environment().items() if key not in own}
         return _Member(name, port, ManagedProcess(name, argv, log_path=self._data_dir / f"{name}.log", env=env))
 
-    # -- life ------------------------------------------------------------------------------------------------------
+    # -- life cycle ------------------------------------------------------------------------------------------------
 
     async def start(self, timeout_s: float) -> None:
-        """Start all and wait until one leads. Raises `PlasmaError`; `stop` is due in any case."""
+        """Start everything and wait for a leader. Raises `PlasmaError`; call `stop` even after a failure."""
         if not self._postgres.data_dir.exists():
             await self._create()
         self._note_down()
@@ -130,7 +130,7 @@ class ElectionSide:
         say(f"election ready on {self._binaries} (process {self._postgres.process.pid})", color="green")
 
     async def _create(self) -> None:
-        """Make the database under another name, and rename it when it is complete."""
+        """Create the database under a temporary name, and rename it when it is complete."""
         made = self._database("postgres.new")
         shutil.rmtree(made.data_dir, ignore_errors=True)
         await made.create()
@@ -157,12 +157,12 @@ class ElectionSide:
                     what = "cannot run" if member.gave_up else f"is not ready within {format_duration(timeout_s)}"
                     raise ElectionStartError(
                         f"election server {member.name} {what}:\n{_tail(member.process.log_path)}",
-                        hint=f"its whole log is {member.process.log_path}",
+                        hint=f"see the full log in {member.process.log_path}",
                     )
             await asyncio.sleep(_POLL_S)
 
     async def _ask(self, member: _Member) -> dict[str, Any] | None:
-        """What the server says, once it says that its database is well."""
+        """Return the server's status, or None until it reports a healthy database."""
         try:
             answer = await fetch("GET", parse_url(f"http://{member.address}/v1/ha/status"), timeout_s=_ASK_S)
             said: dict[str, Any] = answer.json()
@@ -171,7 +171,10 @@ class ElectionSide:
         return said if said.get("quorum_health") == "healthy" else None
 
     async def stop(self) -> None:
-        """The servers first, which resign; then the database. Bounded, and may be called at any time."""
+        """Stop the servers, which resign, and then the database.
+
+        Takes bounded time and is safe to call at any point.
+        """
         if self._watching is not None:
             self._watching.cancel()
             await asyncio.wait({self._watching})
@@ -181,11 +184,11 @@ class ElectionSide:
         try:
             await self._postgres.stop(StopMode.FAST, timeout=_GRACE_S)
         except PostgresError:
-            say("PostgreSQL does not stop; ending it at once", color="yellow")
+            say("PostgreSQL did not stop in time; killing it", color="yellow")
             await self._postgres.kill()
 
     def kill(self) -> None:
-        """At once: somebody has asked twice. PostgreSQL recovers with its next start."""
+        """Kill all processes after a second stop signal. PostgreSQL recovers on its next start."""
         for member in self._servers:
             member.process.kill()
         self._postgres.process.kill()
@@ -193,7 +196,7 @@ class ElectionSide:
     # -- watching --------------------------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """Start again what ended."""
+        """Restart processes that have exited."""
         while True:
             now = asyncio.get_running_loop().time()
             self._watch_postgres(now)
@@ -213,13 +216,13 @@ class ElectionSide:
         told = f"{member.name} {describe_ending(code)}"
         if ending is Ending.GIVE_UP:
             member.gave_up = True
-            say(f"{told} and is not started again; see {member.process.log_path}", color="red")
+            say(f"{told} and will not be restarted; see {member.process.log_path}", color="red")
         else:
             member.restart_at = now + wait_s
-            say(f"{told}; starting it again in {format_duration(wait_s)}", color="yellow")
+            say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
 
     def _watch_postgres(self, now: float) -> None:
-        """The servers find it again by themselves."""
+        """Restart PostgreSQL if it has exited. The election servers reconnect automatically."""
         if self._postgres.running:
             return
         if self._postgres_restart_at is None:
@@ -227,15 +230,15 @@ class ElectionSide:
             assert code is not None
             _, wait_s = self._postgres_restarts.ended(code, now - self._postgres_started_at)
             self._postgres_restart_at = now + wait_s
-            say(f"PostgreSQL {describe_ending(code)}; starting it again in {format_duration(wait_s)}", color="yellow")
+            say(f"PostgreSQL {describe_ending(code)}; restarting in {format_duration(wait_s)}", color="yellow")
         elif now >= self._postgres_restart_at:
             self._postgres.spawn()
             self._postgres_started_at, self._postgres_restart_at = now, None
 
-    # -- words -----------------------------------------------------------------------------------------------------
+    # -- output ----------------------------------------------------------------------------------------------------
 
     def facts(self) -> dict[str, Any]:
-        """For programs: where all of it is."""
+        """Return the addresses, PIDs and log paths as plain values."""
         return {
             "backend": self._postgres.url(),
             "passfile": str(self._postgres.passfile),
@@ -256,14 +259,14 @@ class ElectionSide:
         }
 
     def show(self) -> None:
-        """For people: the same as a table."""
+        """Show the addresses, PIDs and log paths as a table."""
         facts = self.facts()
         rows = [list(server.values()) for server in facts["servers"]]
         table(["ELECTION", "LISTENS", "PID", "LOG"], [*rows, ["postgres", self._postgres.url(), *_last_two(facts)]])
 
     def suggest(self) -> None:
-        """What to try."""
-        say("\nLeader election, on a PostgreSQL of its own:")
+        """Suggest first commands for the election service."""
+        say("\nLeader election, with its own PostgreSQL:")
         say(f"  plasma ha status {' '.join(f'--server {member.address}' for member in self._servers)}")
         say(f"  PGPASSFILE={self._postgres.passfile} psql {self._postgres.url()}")
 
@@ -273,7 +276,7 @@ def _last_two(facts: dict[str, Any]) -> list[Any]:
 
 
 def _find_binaries(made_by: Path) -> Binaries:
-    """Those that can be run here; for a database that exists, of the major version that made it."""
+    """Find usable PostgreSQL binaries, of the same major version as the database if it exists."""
     try:
         wanted = (made_by / "PG_VERSION").read_text().strip()
     except FileNotFoundError:
@@ -284,8 +287,8 @@ def _find_binaries(made_by: Path) -> Binaries:
     def suits(found: Binaries) -> None:
         if wanted and str(found.major) != wanted:
             raise PostgresUnavailable(
-                f"{found} cannot open the database in {made_by}, which PostgreSQL {wanted} made",
-                hint=f"install PostgreSQL {wanted} again, or start anew with another --data-dir",
+                f"{found} cannot open the database in {made_by}, which PostgreSQL {wanted} created",
+                hint=f"install PostgreSQL {wanted} again, or start over with another --data-dir",
             )
         confinement(found)
 
@@ -297,5 +300,5 @@ def _tail(log_path: Path) -> str:
         with log_path.open(errors="replace") as log:
             lines = deque(log, maxlen=_LOG_LINES)
     except OSError:
-        return "  (it left no log)"
+        return "  (no log file)"
     return "".join(f"  {line}" for line in lines).rstrip()

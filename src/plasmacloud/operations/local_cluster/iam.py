@@ -14,7 +14,7 @@ _BEHIND_BASE: Final = 3
 
 
 def identity_server(endpoints: Sequence[str], data_dir: Path, tls: TlsFiles | None = None) -> ServerProcess:
-    """Not started yet. Its port follows from the store's, so it stays the same. Raises `ConfigError` if it is taken."""
+    """Return the unstarted identity server, on a port derived from the store's. Raises `ConfigError` if it is taken."""
     base = int(endpoints[0].rpartition(":")[2])
     port = _DEFAULT_PORT if base == DEFAULT_PORTS[0][0] else base + _BEHIND_BASE
     check_port(port, "the identity server", fixed=True)
@@ -25,6 +25,6 @@ def identity_server(endpoints: Sequence[str], data_dir: Path, tls: TlsFiles | No
 
 
 def suggest_login(server: ServerProcess) -> None:
-    """What to try."""
+    """Suggest the commands for a first login."""
     say("  plasma iam init ann               # the first administrator")
     say(f"  plasma login ann --server {server.url}")

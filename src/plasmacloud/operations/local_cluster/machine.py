@@ -1,4 +1,4 @@
-"""One machine of `plasma up --vms`: its power, and the programs that run on it, which start when it does."""
+"""A simulated machine of `plasma up --vms`, with its power state and the programs that start when it boots."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -10,7 +10,7 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.lab.sandbox.network.machines import Machines
 
 BOOT_S = 15.0
-"""A machine that lost its power is back after so long: by then its virtual machines run elsewhere."""
+"""The reboot delay after a power loss, long enough for the machine's VMs to fail over."""
 
 
 class _Program:
@@ -20,13 +20,13 @@ class _Program:
         self.process = ManagedProcess(name, argv, log_path=log_path)
         self.restarts = Restarts()
         self.started_at = 0.0
-        self.restart_at: float | None = None  # None: running, or given up
+        self.restart_at: float | None = None  # None while running or after giving up
         self.gave_up = False
-        self.ended_before = False  # at the last look; with the power of the machine, perhaps
+        self.ended_before = False  # seen dead on the last check; the cause may be a power loss
 
 
 class Machine:
-    """``programs``: their command lines by name. Times are those of the event loop."""
+    """A simulated machine. ``programs`` maps names to command lines, and times are event loop times."""
 
     def __init__(self, name: str, machines: Machines, programs: Mapping[str, Sequence[str]], logs: Path) -> None:
         self.name = name
@@ -37,17 +37,17 @@ class Machine:
 
     @property
     def pid(self) -> int:
-        """Of the first process: killing it takes the machine's power."""
+        """The PID of the machine's init process. Killing it simulates a power cut."""
         return self._machines.pid(self.name)
 
     @property
     def logs(self) -> list[Path]:
-        """What its programs say."""
+        """The log files of the machine's programs."""
         return [program.process.log_path for program in self._programs]
 
     @property
     def gave_up(self) -> "Path | None":
-        """The log of a program that cannot run and is not started again."""
+        """The log file of a program that has failed permanently, or None."""
         return next((program.process.log_path for program in self._programs if program.gave_up), None)
 
     def start(self, now: float) -> None:
@@ -62,7 +62,7 @@ class Machine:
         program.started_at, program.restart_at, program.ended_before = now, None, False
 
     async def watch(self, now: float) -> bool:
-        """Start again what has ended. True: the machine has just been started again."""
+        """Restart programs that have exited, and return whether the machine has just rebooted."""
         if not self._machines.running(self.name):
             return await self._without_power(now)
         for program in self._programs:
@@ -79,7 +79,7 @@ class Machine:
     async def _without_power(self, now: float) -> bool:
         if self.boots_at is None:
             self.boots_at = now + BOOT_S
-            say(f"{self.name} has lost its power; it boots again in {format_duration(BOOT_S)}", color="yellow")
+            say(f"{self.name} lost power; rebooting in {format_duration(BOOT_S)}", color="yellow")
         elif now >= self.boots_at:
             self.boots_at = None
             await self._machines.power_on(self.name)
@@ -96,18 +96,18 @@ class Machine:
         told = f"{program.name} on {self.name} {describe_ending(code)}"
         if ending is Ending.GIVE_UP:
             program.gave_up = True
-            say(f"{told} and is not started again; see {program.process.log_path}", color="red")
+            say(f"{told} and will not be restarted; see {program.process.log_path}", color="red")
         else:
             program.restart_at = now + wait_s
-            say(f"{told}; starting it again in {format_duration(wait_s)}", color="yellow")
+            say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
 
     async def stop(self, program: str, grace_s: float) -> None:
-        """End one program in order. Does nothing for one that does not run here."""
+        """Stop a program gracefully, if this machine has it."""
         for each in self._programs:
             if each.name == program:
                 await each.process.stop_async(grace_s)
 
     def kill(self) -> None:
-        """End everything at once."""
+        """Kill all programs."""
         for program in self._programs:
             program.process.kill()

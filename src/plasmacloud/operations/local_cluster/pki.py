@@ -1,6 +1,6 @@
-"""The certificates of a `plasma up` cluster: an authority beside its data, one for each node, and one for clients.
+"""The certificates of a `plasma up` cluster: a CA in the data directory, one per node, and one for clients.
 
-All of it is for one machine and one user: the authority's key lies where the nodes' keys do.
+The setup is for a single machine and user, so the CA key is stored next to the nodes' keys.
 """
 
 from datetime import UTC, datetime
@@ -16,12 +16,12 @@ _RENEW_DAYS = 30.0
 
 
 def certificates(data_dir: Path) -> Path:
-    """Where they are."""
+    """Return the certificate directory inside a data directory."""
     return data_dir / DIRECTORY
 
 
 def prepare(plan: ClusterPlan, data_dir: Path) -> TlsFiles:
-    """Make what is missing, renew what expires soon; returns the files for a client. Raises `ConfigError`."""
+    """Create missing certificates, renew expiring ones, and return the client's files. Raises `ConfigError`."""
     directory = certificates(data_dir)
     if not (directory / f"{AUTHORITY}.crt").exists():
         init_authority(directory, name="plasma up")

@@ -1,7 +1,7 @@
-"""What `plasma up` runs, and what it does when a node ends: decisions only.
+"""The nodes and ports of a `plasma up` cluster.
 
-The addresses of the nodes are part of the cluster's membership, so they are chosen once, written beside the data, and
-taken from there on every later run.
+Node addresses are part of the cluster's membership, so they are chosen once, saved in the data directory and reused on
+every later run.
 """
 
 import errno
@@ -19,11 +19,11 @@ HOST = "127.0.0.1"
 DEFAULT_PORTS = ((2379, 2380), (22379, 22380), (32379, 32380))
 PLAN_FILE = "cluster.json"
 _LEAST_FREE_BYTES = 200 << 20
-"""Three members of the store prepare two segments of their logs each: 32 MiB."""
+"""The free space below which a slow start is blamed on the disk. Each member preallocates two WAL segments."""
 
 
 class NodePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One node: its name and where it listens on this machine."""
+    """The name and local ports of one node."""
 
     name: str
     client_port: int
@@ -31,36 +31,36 @@ class NodePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def client(self) -> str:
-        """Address for clients."""
+        """The client address."""
         return f"{HOST}:{self.client_port}"
 
     @property
     def peer(self) -> str:
-        """Address for the other nodes."""
+        """The peer address."""
         return f"{HOST}:{self.peer_port}"
 
 
 class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The cluster of one data directory."""
+    """The nodes of the cluster in one data directory."""
 
     nodes: tuple[NodePlan, ...]
     tls: bool = False
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where clients reach it."""
+        """The client addresses of all nodes."""
         return tuple(node.client for node in self.nodes)
 
     @property
     def initial_cluster(self) -> str:
-        """The founding members, as `plasma chainfire serve` wants them."""
+        """The value of `plasma chainfire serve --initial-cluster`."""
         return ",".join(f"{node.name}={node.peer}" for node in self.nodes)
 
 
 def new_plan(port_base: int | None, *, tls: bool = False) -> ClusterPlan:
-    """Three nodes, with TLS or without.
+    """Plan three nodes, with or without TLS.
 
-    With ``port_base`` they listen on base, base + 1; base + 10, base + 11; base + 20, base + 21.
+    With ``port_base``, their client ports are base, base + 10 and base + 20, and each peer port is one higher.
     """
     ports = (
         DEFAULT_PORTS if port_base is None else tuple((port_base + step, port_base + step + 1) for step in (0, 10, 20))
@@ -69,9 +69,10 @@ def new_plan(port_base: int | None, *, tls: bool = False) -> ClusterPlan:
 
 
 def load_plan(data_dir: Path, port_base: int | None, *, tls: bool = False) -> tuple[ClusterPlan, bool]:
-    """The plan of a directory, and whether it was there before. Raises `ConfigError`.
+    """Return the directory's plan and whether it already existed. Raises `ConfigError`.
 
-    A cluster that exists takes ``tls`` up, for its nodes are all started anew; it does not fall back by itself.
+    An existing cluster can switch to ``tls``, because all its nodes restart together. It never falls back to plain
+    text.
     """
     path = data_dir / PLAN_FILE
     try:
@@ -83,33 +84,33 @@ def load_plan(data_dir: Path, port_base: int | None, *, tls: bool = False) -> tu
             ) from None
         if data_dir.exists() and contents(os.listdir(data_dir)) - {"up.lock"}:
             raise ConfigError(
-                f"{data_dir} is not empty and was not made by `plasma up`", hint="choose another with --data-dir"
+                f"{data_dir} is not empty and was not created by `plasma up`", hint="choose another with --data-dir"
             ) from None
         return new_plan(port_base, tls=tls), False
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(f"cannot read {path}: {error}") from error
     if port_base is not None and plan.nodes != new_plan(port_base).nodes:
         raise ConfigError(
-            f"the cluster in {data_dir} lives at {', '.join(plan.endpoints)}, and its addresses cannot change",
+            f"the cluster in {data_dir} listens at {', '.join(plan.endpoints)}, and its addresses cannot change",
             hint="leave out --port-base, or start a new cluster with another --data-dir",
         )
     return msgspec.structs.replace(plan, tls=plan.tls or tls), True
 
 
 def save_plan(plan: ClusterPlan, data_dir: Path) -> None:
-    """Write the plan beside the data."""
+    """Save the plan in the data directory."""
     (data_dir / PLAN_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=2) + b"\n")
 
 
 def check_ports(plan: ClusterPlan, *, fixed: bool) -> None:
-    """Raise `ConfigError` when a port is taken. ``fixed``: the cluster exists, so other ports are no way out."""
+    """Raise `ConfigError` if a port is taken. ``fixed`` means that the cluster exists and its ports cannot change."""
     for node in plan.nodes:
         for port in (node.client_port, node.peer_port):
             check_port(port, f"node {node.name}", fixed=fixed)
 
 
 def check_port(port: int, who: str, *, fixed: bool) -> None:
-    """As `check_ports`, for one of them. ``who`` needs it, for the message."""
+    """Check one port like `check_ports`. ``who`` names its user in the error message."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -125,7 +126,7 @@ def check_port(port: int, who: str, *, fixed: bool) -> None:
 
 
 def late_hint(data_dir: Path, free_bytes: int) -> str:
-    """What helps a cluster that does not become ready in time."""
+    """Return the hint for a cluster that did not become ready in time."""
     if free_bytes < _LEAST_FREE_BYTES:
-        return f"{data_dir} has only {format_size(free_bytes)} free: make room, or choose another --data-dir"
-    return "more time: --ready-timeout"
+        return f"{data_dir} has only {format_size(free_bytes)} free: free some space, or choose another --data-dir"
+    return "allow more time with --ready-timeout"

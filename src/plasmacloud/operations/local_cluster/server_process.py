@@ -1,4 +1,4 @@
-"""A server of `plasma up` beside the store, such as the console: it runs on this machine itself, where users are."""
+"""An auxiliary server of `plasma up`, such as the console. It runs directly on this machine, where users reach it."""
 
 import asyncio
 import sys
@@ -15,7 +15,11 @@ _LOOK_S: Final = 0.1
 
 
 class ServerProcess:
-    """`plasma NAME serve`. ``address``: host:port. ``store``: flags that lead there. Times are the event loop's."""
+    """A supervised `plasma NAME serve` process.
+
+    ``address`` is its ``host:port``, and ``store`` holds the flags for connecting to the store. Times are event loop
+    times.
+    """
 
     def __init__(
         self, name: str, address: str, store: Sequence[str], logs: Path, *, flags: Sequence[str] = (), label: str = ""
@@ -30,7 +34,7 @@ class ServerProcess:
         self._restart_at = 0.0
 
     async def start(self) -> None:
-        """Returns when it answers. One that does not has a log, and holds up nobody."""
+        """Start the server and wait until it listens. A failure is reported but not raised."""
         loop = asyncio.get_running_loop()
         self._process.start()
         self._started_at = loop.time()
@@ -47,12 +51,12 @@ class ServerProcess:
         say(f"{self._process.name} does not answer; see {self._process.log_path}", color="yellow")
 
     def watch(self, now: float) -> None:
-        """Start it again when it has ended."""
+        """Restart the server if it has exited."""
         if self._started_at is None or self._process.running:
             return
         if not self._restart_at:
             code = self._process.returncode
-            assert code is not None, "it has run"
+            assert code is not None, "the process has exited"
             ending, wait_s = self._restarts.ended(code, now - self._started_at)
             if ending is Ending.GIVE_UP:
                 self._started_at = None
@@ -64,6 +68,6 @@ class ServerProcess:
             self._started_at, self._restart_at = now, 0.0
 
     async def stop(self, grace_s: float) -> None:
-        """Also one that was never started."""
+        """Stop the server. Safe to call if it was never started."""
         self._started_at = None
         await self._process.stop_async(grace_s)

@@ -1,7 +1,7 @@
-"""`plasma up --vms`: three hosts of virtual machines and their storage on this machine, until Ctrl-C.
+"""`plasma up --vms`: three VM hosts and their storage on this machine, until Ctrl-C.
 
-Each is a machine of its own as far as its programs can tell: with its network, its processes and its power. So what
-happens when a host dies can be tried here.
+Each host appears to its programs as a separate machine, with its own network, processes and power, so host failures can
+be tried locally.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ _LOG_LINES = 5
 
 
 class VmsStartError(PlasmaError):
-    """The machines did not come up."""
+    """The simulated machines failed to start."""
 
 
 def up_vms(
@@ -55,12 +55,15 @@ def up_vms(
     iam: bool = False,
     services: Sequence[str] = (),
 ) -> int:
-    """Run everything until a signal says stop; returns the exit code. Raises `ConfigError` for what is missing here."""
+    """Run the machines until a stop signal, and return the exit code.
+
+    Raises `ConfigError` for missing prerequisites.
+    """
     qemu = find_qemu()
     problem = machines_problem()
     if problem is not None:
         raise ConfigError(
-            f"hosts cannot be made on this machine: {problem}",
+            f"cannot simulate hosts on this machine: {problem}",
             hint="they need Linux namespaces (user, network, process); Debian: apt-get install iproute2 nftables",
         )
     plan, existed = load_machines(data_dir, port_base)
@@ -73,7 +76,7 @@ def up_vms(
 
 
 class VmsSupervisor:
-    """Runs the machines of one plan until a signal says stop."""
+    """Runs the machines of a plan until a stop signal."""
 
     def __init__(
         self,
@@ -96,13 +99,13 @@ class VmsSupervisor:
         self._servers += data_servers(services, plan.endpoints, data_dir)
         self._addresses: dict[str, str] = {}
         self._stop = asyncio.Event()
-        self._telling: dict[asyncio.Task[None], Machine] = {}  # those that are not ready yet
+        self._telling: dict[asyncio.Task[None], Machine] = {}  # machines that are not ready yet
 
     async def run(self) -> int:
-        """Start, wait until ready, watch, stop. Raises `PlasmaError` when it does not come up."""
+        """Start the machines and supervise them until stopped. Raises `PlasmaError` if they fail to start."""
         stop_on_signals(self._stop.set, again=self._kill_all)
         logs = self._data_dir / "machines"
-        shutil.rmtree(logs, ignore_errors=True)  # machines are known to run by what they say there
+        shutil.rmtree(logs, ignore_errors=True)  # stale files here would make machines look started
         logs.mkdir()
         names = [*(host.name for host in self._plan.hosts), STORAGE, SECOND_STORAGE]
         network = Machines(names, logs, self._plan.services)
@@ -130,7 +133,7 @@ class VmsSupervisor:
                 await asyncio.wait({watching, stopping}, return_when=asyncio.FIRST_COMPLETED)
                 stopping.cancel()
                 if watching.done():
-                    watching.result()  # raises what ended it
+                    watching.result()  # propagates the watcher's error
         finally:
             tasks = [*self._telling, *([watching] if watching is not None else [])]
             for task in tasks:
@@ -139,12 +142,12 @@ class VmsSupervisor:
             await self._stop_all()
 
     def _kill_all(self) -> None:
-        """Asked twice: no more patience."""
+        """Kill all machines after a second stop signal."""
         for machine in self._machines:
             machine.kill()
 
     async def _watch(self, client: Client) -> None:
-        """Start again what has ended, machines and programs."""
+        """Restart machines and programs that have exited."""
         while True:
             for machine in self._machines:
                 if await machine.watch(_now()):
@@ -157,7 +160,7 @@ class VmsSupervisor:
         machine.start(_now())
         self._tell(machine, client)
 
-    # -- being ready ------------------------------------------------------------------------------------------------
+    # -- readiness --------------------------------------------------------------------------------------------------
 
     def _tell(self, machine: Machine, client: Client) -> None:
         task = asyncio.create_task(self._tell_when_ready(machine, client))
@@ -176,7 +179,7 @@ class VmsSupervisor:
         say(f"{machine.name} ready after {took} (its first process is {machine.pid})", color="green")
 
     async def _become_ready(self, watching: asyncio.Task[None]) -> bool:
-        """Wait for all machines. False: told to stop. Raises `VmsStartError` when one cannot, or not in time."""
+        """Wait until all machines are ready; return False if stopped first. Raises `VmsStartError` on failure."""
         deadline = _now() + self._ready_timeout_s
         while self._telling:
             if self._stop.is_set():
@@ -185,7 +188,7 @@ class VmsSupervisor:
                 watching.result()
             log = next((machine.gave_up for machine in self._machines if machine.gave_up), None)
             if log is not None:
-                raise VmsStartError(f"a program cannot run:\n{_tail(log)}", hint=f"its whole log is {log}")
+                raise VmsStartError(f"a program cannot run:\n{_tail(log)}", hint=f"see the full log in {log}")
             if _now() >= deadline:
                 late = list(self._telling.values())
                 told = "\n".join(f"{log}:\n{_tail(log)}" for log in late[0].logs)
@@ -197,7 +200,7 @@ class VmsSupervisor:
             await asyncio.sleep(_WATCH_S)
         return True
 
-    # -- words ------------------------------------------------------------------------------------------------------
+    # -- output -----------------------------------------------------------------------------------------------------
 
     def _announce(self) -> None:
         endpoints = ",".join(self._plan.endpoints)
@@ -220,22 +223,22 @@ class VmsSupervisor:
                 told["iam"] = self._iam.url
             emit({**told, **urls_of(self._servers), "machines": facts}, self._output)
         sys.stdout.flush()
-        say(f"\nSee it happen: {self._console.url}", color="green")
+        say(f"\nWeb console: {self._console.url}", color="green")
         say("Three hosts and their storage are ready. Try, in another terminal:")
         say(f"  export PLASMA_ENDPOINTS={endpoints}")
         say("  plasma vm launch ticker t1        # a guest that counts on its disk")
         say("  plasma vm console t1              # watch it tick")
-        say("  plasma vm show t1                 # which host has it, and how it came there")
-        say("  kill -9 PID                       # of that host, as above: pulls its plug. Then show it again")
+        say("  plasma vm show t1                 # its host and placement history")
+        say("  kill -9 PID                       # that host's PID, from above, cuts its power; then show t1 again")
         if self._iam is not None:
             suggest_login(self._iam)
         suggest_data(self._servers)
-        say("A machine without power boots again by itself. One at a time: the store needs two of the three hosts, and")
-        say("the guests one of the two storages, with a copy that is in sync: plasma pool list")
-        say("Ctrl-C stops everything; VMs and disks stay.")
+        say("A killed machine reboots automatically. Kill one at a time: the store needs two of the three hosts, and")
+        say("guests need one of the two storage servers with an in-sync replica (see plasma pool list).")
+        say("Ctrl-C stops everything; VMs and disks are kept.")
 
     async def _stop_all(self) -> None:
-        """The hosts first, with their guests; then the second copies, before the disks; the store last."""
+        """Stop the hosts and their guests, then the secondary and primary storage servers, and finally the store."""
         if self._machines:
             say("stopping")
         await asyncio.gather(*(server.stop(_GRACE_S) for server in self._servers))
@@ -248,7 +251,7 @@ def _now() -> float:
 
 
 async def _serves_disks(address: str, client: Client) -> bool:
-    """Whether the server on this machine is registered."""
+    """Return whether the storage server at this address is registered."""
     try:
         found = [decode_record(kv.value, DiskServer) for kv in await client.get(SERVERS, prefix=True)]
     except ClientError:
@@ -257,7 +260,7 @@ async def _serves_disks(address: str, client: Client) -> bool:
 
 
 async def _is_ready(host: HostPlan, client: Client, since_ns: int) -> bool:
-    """Whether a host's member has a leader and its agent has said what it can do."""
+    """Return whether a host's store member has a leader and its agent has registered since ``since_ns``."""
     try:
         if (await client.status(host.client)).leader == 0:
             return False
@@ -274,5 +277,5 @@ def _tail(log: Path) -> str:
     try:
         lines = log.read_text(errors="replace").splitlines()[-_LOG_LINES:]
     except OSError:
-        lines = ["(it left no log)"]
+        lines = ["(no log file)"]
     return "\n".join(f"  {line}" for line in lines)

@@ -1,7 +1,7 @@
-"""The machines of `plasma up --vms` and what runs on them: decisions only.
+"""The machines of `plasma up --vms` and the programs that run on them.
 
-Each of the hosts runs a member of the store and `plasma host run`; two more machines serve the disks. They have
-addresses of their own behind a bridge, always the same ones. Some ports of this machine's loopback lead to them.
+Each host runs a store member and `plasma host run`, and two more machines serve the disks. The machines have fixed
+addresses behind a bridge, and some loopback ports are forwarded to them.
 """
 
 import os
@@ -22,7 +22,7 @@ _STOP_GUESTS = "5s"
 
 
 class HostPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One host, and which ports of loopback lead to its member of the store and to its consoles."""
+    """A host, and the loopback ports forwarded to its store member and its VM consoles."""
 
     name: str
     client_port: int
@@ -30,17 +30,17 @@ class HostPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def client(self) -> str:
-        """Where clients reach the member."""
+        """The client address of the host's store member."""
         return f"{HOST}:{self.client_port}"
 
     @property
     def console(self) -> str:
-        """Where `plasma vm console` reaches the host."""
+        """The address at which `plasma vm console` reaches the host."""
         return f"{HOST}:{self.console_port}"
 
     @property
     def services(self) -> Mapping[int, int]:
-        """Ports of the host by ports of loopback."""
+        """The host's forwarded ports, by loopback port."""
         return {self.client_port: CLIENT_PORT, self.console_port: CONSOLE_PORT}
 
 
@@ -51,28 +51,28 @@ class MachinesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where clients outside reach the store."""
+        """The store endpoints for clients outside the simulated machines."""
         return tuple(host.client for host in self.hosts)
 
     @property
     def image_ports(self) -> Mapping[str, int]:
-        """Which ports of loopback lead to where the storages take images: the next ones after those of two hosts."""
+        """The loopback port forwarded to each storage server's image upload port, by machine name."""
         return {name: host.console_port + 1 for name, host in zip((STORAGE, SECOND_STORAGE), self.hosts, strict=False)}
 
     @property
     def console(self) -> str:
-        """Where the console is: the port behind those of the third host."""
+        """The address of the web console, on the port after those of the third host."""
         return f"{HOST}:{self.hosts[-1].console_port + 1}"
 
     @property
     def services(self) -> dict[str, Mapping[int, int]]:
-        """Ports of each machine by ports of loopback."""
+        """The forwarded ports of each machine, by loopback port."""
         storages = {name: {port: IMAGE_PORT} for name, port in self.image_ports.items()}
         return {**{host.name: host.services for host in self.hosts}, **storages}
 
 
 def load_machines(data_dir: Path, port_base: int | None) -> tuple[MachinesPlan, bool]:
-    """The plan of a directory, and whether it was there before. Raises `ConfigError`."""
+    """Return the directory's plan and whether it already existed. Raises `ConfigError`."""
     path = data_dir / MACHINES_FILE
     ports = (
         DEFAULT_PORTS if port_base is None else tuple((port_base + step, port_base + step + 1) for step in (0, 10, 20))
@@ -88,7 +88,8 @@ def load_machines(data_dir: Path, port_base: int | None) -> tuple[MachinesPlan, 
             ) from None
         if contents(os.listdir(data_dir)) - {"up.lock"}:
             raise ConfigError(
-                f"{data_dir} is not empty and was not made by `plasma up --vms`", hint="choose another with --data-dir"
+                f"{data_dir} is not empty and was not created by `plasma up --vms`",
+                hint="choose another with --data-dir",
             ) from None
         return new, False
     except (OSError, msgspec.DecodeError) as error:
@@ -97,7 +98,7 @@ def load_machines(data_dir: Path, port_base: int | None) -> tuple[MachinesPlan, 
 
 
 def save_machines(plan: MachinesPlan, data_dir: Path) -> None:
-    """Write the plan beside the data."""
+    """Save the plan in the data directory."""
     (data_dir / MACHINES_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=2) + b"\n")
 
 
@@ -110,7 +111,7 @@ def check_machine_ports(plan: MachinesPlan) -> None:
 
 
 def programs(plan: MachinesPlan, addresses: Mapping[str, str], data_dir: Path) -> dict[str, dict[str, list[str]]]:
-    """Command lines by machine and program. ``addresses``: of the machines, as they reach each other."""
+    """Return the command lines by machine and program. ``addresses`` are the machines' addresses on the bridge."""
     plasma = [sys.executable, "-m", "plasmacloud"]
     members = {host.name: f"{addresses[host.name]}:{PEER_PORT}" for host in plan.hosts}
     endpoints = ",".join(f"{addresses[host.name]}:{CLIENT_PORT}" for host in plan.hosts)
