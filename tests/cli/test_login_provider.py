@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from plasmacloud.cli.ha.client import Refused, Unanswered
-from plasmacloud.cli.iam import login_provider
-from plasmacloud.cli.iam.login_provider import NotLoggedIn, Secrets, check_answer, log_in_by_device, read_answer
+from plasmacloud.iam.client import provider_login
+from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
+from plasmacloud.iam.client.provider_login import Secrets, check_answer, log_in_by_device, read_answer
 
 ISSUER = "https://login.example"
 PAGE = {"issuer": ISSUER, "issuer_in_response": True}
@@ -70,9 +70,9 @@ def test_how_often_it_asks(monkeypatch: pytest.MonkeyPatch) -> None:
             raise answer
         return answer
 
-    monkeypatch.setattr(login_provider.asyncio, "sleep", sleep)
-    assert asyncio.run(log_in_by_device(ask, 60)) == {"access_token": "t"}
+    monkeypatch.setattr(provider_login.asyncio, "sleep", sleep)
+    assert asyncio.run(log_in_by_device(ask, 60, print)) == {"access_token": "t"}
     assert pauses == [2, 2, 7, 7, 12]
     answers[:] = [refused("unauthenticated")]
     with pytest.raises(Refused):
-        asyncio.run(log_in_by_device(ask, 60))
+        asyncio.run(log_in_by_device(ask, 60, print))

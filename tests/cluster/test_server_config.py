@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.cluster.roles import KINDS, read_server
+from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.cli.cluster.server import EXAMPLE
 from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.roles import HOST_KEYS, KINDS
+from plasmacloud.vmc.model.records import ALIVE, HOSTS
 
 
 def written(tmp_path: Path, text: str) -> Path:
@@ -84,3 +86,7 @@ def test_no_list_of_processes_shows_a_secret(tmp_path: Path) -> None:
     notify = read_server(written(tmp_path, text))[1][-1]
     assert "SECRET" not in " ".join(notify.argv)
     assert notify.environment == {"PLASMA_NOTIFY_WEBHOOKS": "https://a.example/SECRET https://b.example/SECRET"}
+
+
+def test_the_host_probe_reads_the_keys_that_a_host_writes() -> None:
+    assert HOST_KEYS == (ALIVE, HOSTS)

@@ -7,12 +7,12 @@ import json
 
 import pytest
 
-from plasmacloud.cli.common.iam_session import ask
-from plasmacloud.cli.ha.client import Refused
 from plasmacloud.common.http_api.circuit_breaker import OPEN_S, CircuitBreaker
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.console.server.sign_in import IdentityService
+from plasmacloud.iam.client.errors import Refused
+from plasmacloud.iam.client.session import ask
 
 FROZEN = None
 TOKENS = (200, {"user": "ann", "access_token": "a", "refresh_token": "r", "expires_in": 600})

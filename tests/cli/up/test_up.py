@@ -29,8 +29,9 @@ ETCD_DRIVER = """
 import asyncio, sys
 from pathlib import Path
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.up.commands import Supervisor
+from plasmacloud.cli.up.commands import TerminalReporter
 from plasmacloud.operations.local_cluster.plan import ClusterPlan, NodePlan
+from plasmacloud.operations.local_cluster.supervisor import Supervisor
 
 directory, output, *ports = sys.argv[1:9]
 program = sys.argv[9:]
@@ -46,7 +47,8 @@ def argv(plan, node, path):
             "--initial-cluster", cluster]
 
 def main():
-    supervisor = Supervisor(ClusterPlan(nodes), Path(directory), ready_timeout_s=40.0, output=output, argv=argv)
+    reporter = TerminalReporter(output)
+    supervisor = Supervisor(ClusterPlan(nodes), Path(directory), ready_timeout_s=40.0, reporter=reporter, argv=argv)
     return asyncio.run(supervisor.run())
 
 sys.exit(errors.run(main))

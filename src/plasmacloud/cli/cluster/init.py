@@ -56,10 +56,10 @@ def init(
     machine. If init is interrupted, run the same command again to finish it.
     """
     from plasmacloud.base.address import Address
-    from plasmacloud.cli.cluster.roles import STORE_PORT
     from plasmacloud.cluster.bootstrap import forget_others, found, own_address, register, settle
     from plasmacloud.cluster.join.admission import ALL_ROLES, STORE
     from plasmacloud.cluster.machine_config import MachineConfig, read_machine
+    from plasmacloud.cluster.roles import STORE_PORT
 
     if config.exists():
         machine, given = read_machine(config, lambda _roles: ())
@@ -101,8 +101,8 @@ def _restore(machine: "MachineConfig", where: str, key_file: Path | None) -> Non
     """Create the data directory of this machine's store member from a backup."""
     from plasmacloud.base.address import Address
     from plasmacloud.cli.backup.restore import find_backup
-    from plasmacloud.cli.cluster.roles import PEER_PORT
     from plasmacloud.cluster.bootstrap import mark_restored
+    from plasmacloud.cluster.roles import PEER_PORT
     from plasmacloud.operations.backup.restore import restore
 
     place, chosen, key = find_backup(where, "", None, key_file, None)
@@ -124,7 +124,7 @@ async def _invite(machine: "MachineConfig") -> None:
         missing = _ENOUGH - (await client.get(MACHINES, prefix=True, count_only=True)).count
         authority = pki.fingerprint((Path(machine.pki) / "ca.crt").read_bytes())
         tokens = [await make_token(client, authority, _LIFETIME_S) for _ in range(missing)]
-    click.echo(f"The cluster is running on {machine.name} at {machine.address}.")
+    click.echo(f"The cloud runs on {machine.name} at {machine.address}.")
     if tokens:
         click.echo(
             "Within 24 hours, run one of these commands on each of two other machines:\n"

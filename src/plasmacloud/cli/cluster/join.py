@@ -39,11 +39,11 @@ def join(
     same command again to finish it. A rejected join leaves nothing behind.
     """
     from plasmacloud.base import pki
-    from plasmacloud.cli.cluster.roles import PORTS
     from plasmacloud.cluster.join.client import Newcomer, ask_to_join
     from plasmacloud.cluster.join.token import decode_token
     from plasmacloud.cluster.machine_config import MachineConfig
     from plasmacloud.cluster.machine_file import render, write_machine
+    from plasmacloud.cluster.roles import PORTS
 
     known, directory = decode_token(token), config.absolute().parent / "pki"
     if config.exists():

@@ -22,10 +22,10 @@ def members(settings: Settings) -> None:
     """List the machines and their roles.
 
     \b
-     STATE        ready, the roles that are not ready, or silent (no heartbeat for ten seconds)
-     RUNS         the roles, with restart counts in brackets
-     PROGRAM      the PlasmaCloud release
-     CERTIFICATE  the expiry date; certificates are renewed automatically well before it
+    STATE        ready, the roles that are not ready, or silent (no heartbeat for ten seconds)
+    RUNS         the roles, with restart counts in brackets
+    PROGRAM      the PlasmaCloud release
+    CERTIFICATE  the expiry date; certificates are renewed automatically well before it
     """
     from plasmacloud.cluster.members import list_machines
 

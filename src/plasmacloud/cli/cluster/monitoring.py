@@ -22,9 +22,9 @@ def monitoring(settings: Settings, directory: Path) -> None:
     """Write the Prometheus and Grafana configuration for this cluster into DIRECTORY.
 
     \b
-     prometheus.yml         scrapes every machine; put the cluster's ca.crt next to it
-     plasma-alerts.yml      alerting rules; each alert names the first command to run
-     plasma-dashboard.json  a dashboard to import into Grafana
+    prometheus.yml         scrapes every machine; put the cluster's ca.crt next to it
+    plasma-alerts.yml      alerting rules; each alert names the first command to run
+    plasma-dashboard.json  a dashboard to import into Grafana
 
     Run it again after adding or removing machines. `plasma notify` sends alerts without Prometheus.
     """

@@ -1,255 +1,19 @@
-"""The roles that a machine can run.
-
-Each role has a command, default flags derived from the machine's address and certificates, and a readiness probe.
-Values in the machine's configuration file override the defaults.
-"""
+"""Validation of role configurations against their commands' flags, and building of the roles' command lines."""
 
 import sys
-from collections.abc import Callable, Collection, Mapping
 from itertools import chain, starmap
 from pathlib import Path
-from typing import Any, Final, NamedTuple
 
 import click
 import msgspec
 
-from plasmacloud.base.address import Address, is_loopback, parse_address
+from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.units import parse_duration
 from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_environment, to_words
 from plasmacloud.cli.common.lazy import Lazy
-from plasmacloud.cluster.endpoint_list import read_endpoints
 from plasmacloud.cluster.machine_config import MachineConfig, Mistake, Roles, read_machine, unknown
-from plasmacloud.cluster.supervisor.readiness import Test, answers, listens, registered
+from plasmacloud.cluster.roles import KINDS, ON_EVERY_MACHINE, STORE_PORT, Flags, RoleKind, address_of, url_of
 from plasmacloud.cluster.supervisor.supervisor import Role
-
-STORE_PORT, PEER_PORT, DISK_PORT, IMAGE_PORT = 2379, 2380, 10809, 10810
-CLUSTER_PORT, CONSOLE_PORT, IDENTITY_PORT, API_PORT, HOST_PORT = 7350, 7360, 7370, 7380, 7390
-OBJECTS_PORT, METRICS_PORT = 9000, 7400
-"""Client ports of the object and metrics services. Their peer ports are one higher."""
-PORTS = (STORE_PORT, PEER_PORT, CLUSTER_PORT, IDENTITY_PORT, API_PORT, HOST_PORT, DISK_PORT, IMAGE_PORT)
-"""The ports that machines must be able to reach on each other."""
-
-Flags = Mapping[str, Any]
-
-
-class RoleKind(NamedTuple):
-    """The definition of a role.
-
-    ``words`` is its command line and ``path`` the import path of that command. ``flags`` derives default flags from the
-    machine and the configured values. ``test`` and ``stops_within_s`` receive the merged flags. ``page`` names the flag
-    with the address that serves /metrics. ``secret`` lists flags that must not appear in process listings.
-    """
-
-    words: tuple[str, ...]
-    path: str
-    flags: Callable[[MachineConfig, Flags], Flags]
-    test: Callable[[MachineConfig, Flags], Test]
-    stops_within_s: Callable[[Flags], float] = lambda _flags: 10.0
-    page: str = ""
-    secret: Collection[str] = ()
-
-    def command(self) -> click.Command:
-        """Import and return the role's command."""
-        return Lazy(self.path, "").load()
-
-
-def _at(machine: MachineConfig, port: int) -> str:
-    return str(Address(machine.address, port))
-
-
-def _as_client(machine: MachineConfig) -> Flags:
-    """Return the flags for connecting to the store."""
-    tls = machine.tls
-    files = {} if tls is None else {"cacert": tls.authority, "cert": tls.certificate, "key": tls.key}
-    return {"endpoints": f"@{machine.endpoints_file}", **files}
-
-
-def _as_server(machine: MachineConfig) -> Flags:
-    """Return the TLS flags for serving an HTTP API."""
-    tls = machine.tls
-    return {"insecure": machine.insecure} if tls is None else {"tls-cert": tls.certificate, "tls-key": tls.key}
-
-
-def _asks_for_certificates(machine: MachineConfig) -> Flags:
-    return {} if machine.tls is None else {"client-ca": machine.tls.authority}
-
-
-def _store(machine: MachineConfig, _given: Flags) -> Flags:
-    secure = {"tls": machine.pki, "client-auth": True} if machine.pki else {"insecure": machine.insecure}
-    return {
-        "name": machine.name,
-        "data-dir": machine.directory / "store",
-        "listen-client": _at(machine, STORE_PORT),
-        "listen-peer": _at(machine, PEER_PORT),
-        **secure,
-    }
-
-
-def _cluster(machine: MachineConfig, _given: Flags) -> Flags:
-    return {
-        "name": machine.name,
-        "run-dir": machine.run_dir,
-        "listen": _at(machine, CLUSTER_PORT),
-        "insecure": machine.insecure,
-        **({"pki": machine.pki} if machine.pki else {}),
-        **_as_client(machine),
-    }
-
-
-def _pool(machine: MachineConfig, _given: Flags) -> Flags:
-    return {
-        "data-dir": machine.directory / "pool",
-        "listen": _at(machine, DISK_PORT),
-        "host": machine.name,
-        "image-port": IMAGE_PORT,
-        "insecure": machine.insecure,
-        **_as_client(machine),
-    }
-
-
-def _network(machine: MachineConfig, _given: Flags) -> Flags:
-    own = {"name": machine.name, "address": machine.address, "data-dir": machine.directory / "network"}
-    return {**own, "insecure": machine.insecure, **_as_client(machine)}
-
-
-def _host(machine: MachineConfig, _given: Flags) -> Flags:
-    return {
-        "name": machine.name,
-        "data-dir": machine.directory / "host",
-        "listen": _at(machine, HOST_PORT),
-        "insecure": machine.insecure,
-        **_as_client(machine),
-    }
-
-
-def _api(machine: MachineConfig, given: Flags) -> Flags:
-    proof = {} if "token-file" in given else _asks_for_certificates(machine)
-    return {"listen": _at(machine, API_PORT), **_as_server(machine), **proof, **_as_client(machine)}
-
-
-def _identity(machine: MachineConfig, _given: Flags) -> Flags:
-    proof = _asks_for_certificates(machine)
-    return {"listen": _at(machine, IDENTITY_PORT), **_as_server(machine), **proof, **_as_client(machine)}
-
-
-def _console(machine: MachineConfig, given: Flags) -> Flags:
-    """Return the console's flags. Without IAM sign-in, the console listens on loopback only."""
-    if not given.get("iam"):
-        here = machine.address if is_loopback(machine.address) else "127.0.0.1"
-        return {"listen": str(Address(here, CONSOLE_PORT)), **_as_client(machine)}
-    signs_in = {"iam-server": f"{machine.scheme}://{_at(machine, IDENTITY_PORT)}"}
-    if machine.tls is not None:
-        signs_in["iam-ca"] = str(machine.tls.authority)
-    return {"listen": _at(machine, CONSOLE_PORT), **_as_server(machine), **signs_in, **_as_client(machine)}
-
-
-def _data_service(machine: MachineConfig, port: int) -> Flags:
-    places = {"listen": _at(machine, port), "listen-peer": _at(machine, port + 1)}
-    return {"name": machine.name, **places, **_as_server(machine), **_as_client(machine)}
-
-
-def _objects(machine: MachineConfig, _given: Flags) -> Flags:
-    return {"data-dir": [str(machine.directory / "objects")], **_data_service(machine, OBJECTS_PORT)}
-
-
-def _metrics(machine: MachineConfig, _given: Flags) -> Flags:
-    return {
-        "data-dir": machine.directory / "metrics",
-        **_data_service(machine, METRICS_PORT),
-        **_asks_for_certificates(machine),
-    }
-
-
-def _backup(machine: MachineConfig, _given: Flags) -> Flags:
-    return {"to": machine.directory / "backup", "machine": machine.name, **_as_client(machine)}
-
-
-def _notify(machine: MachineConfig, _given: Flags) -> Flags:
-    return _as_client(machine)
-
-
-def _page(name: str) -> Callable[[MachineConfig, Flags], Test]:
-    return lambda machine, flags: answers(f"{_url(flags, 'listen')}{name}", machine.tls)
-
-
-def _url(flags: Flags, listen: str) -> str:
-    """Return the base URL of the address in the flag ``listen``."""
-    secure = any(flags.get(flag) for flag in ("tls", "tls-cert", "pki"))
-    return f"{'https' if secure else 'http'}://{flags[listen]}"
-
-
-def _store_test(machine: MachineConfig, flags: Flags) -> Test:
-    return answers(f"{_url(flags, 'listen-client')}/health", machine.tls)
-
-
-def _no_test(_machine: MachineConfig, _flags: Flags) -> Test:
-    """Return the probe for a role without a listener, which is ready as long as it runs."""
-
-    async def test() -> str:
-        return ""
-
-    return test
-
-
-def _port_test(_machine: MachineConfig, flags: Flags) -> Test:
-    return listens(parse_address(str(flags["listen"])))
-
-
-def _host_test(machine: MachineConfig, flags: Flags) -> Test:
-    from plasmacloud.vmc.model.records import ALIVE, HOSTS
-
-    return _registered(machine, [f"{prefix}{flags['name']}" for prefix in (ALIVE, HOSTS)], "the host")
-
-
-def _network_test(machine: MachineConfig, flags: Flags) -> Test:
-    from plasmacloud.common.network_model.records import STATUS
-
-    return _registered(machine, [f"{STATUS}{flags['name']}"], "the network supervisor")
-
-
-def _registered(machine: MachineConfig, keys: list[str], who: str) -> Test:
-    def members() -> list[str]:
-        return [f"{machine.scheme}://{endpoint}" for endpoint in read_endpoints(machine.endpoints_file)]
-
-    return registered(keys, members, machine.tls, who)
-
-
-def _host_stops(flags: Flags) -> float:
-    """Return the host role's stop timeout, which includes the time for guests to power down."""
-    return parse_duration(str(flags.get("stop-timeout", "30s"))) + 10.0
-
-
-KINDS: Final[Mapping[str, RoleKind]] = {
-    "store": RoleKind(
-        ("chainfire", "serve"), "plasmacloud.cli.chainfire.serve:serve", _store, _store_test, page="listen-client"
-    ),
-    "cluster": RoleKind(("cluster", "serve"), "plasmacloud.cli.cluster.serve:serve", _cluster, _page("/livez")),
-    "pool": RoleKind(("pool", "serve"), "plasmacloud.cli.storage.pool:serve", _pool, _port_test),
-    "network": RoleKind(("network", "serve"), "plasmacloud.cli.network.serve:serve", _network, _network_test),
-    "host": RoleKind(("host", "run"), "plasmacloud.cli.host.commands:run", _host, _host_test, _host_stops),
-    "api": RoleKind(("vm", "serve"), "plasmacloud.cli.vm.serve:serve", _api, _page("/readyz"), page="listen"),
-    "identity": RoleKind(
-        ("iam", "serve"), "plasmacloud.cli.iam.serve:serve", _identity, _page("/readyz"), page="listen"
-    ),
-    "objects": RoleKind(("s3", "serve"), "plasmacloud.cli.s3.commands:serve", _objects, _page("/livez"), page="listen"),
-    "metrics": RoleKind(
-        ("flaredb", "serve"),
-        "plasmacloud.cli.flaredb.commands:serve",
-        _metrics,
-        _page("/livez"),
-        page="listen",
-        secret={"alert-url"},
-    ),
-    "console": RoleKind(("console", "serve"), "plasmacloud.cli.status.console:serve", _console, _page("/readyz")),
-    "backup": RoleKind(
-        ("backup", "serve"), "plasmacloud.cli.backup.commands:serve", _backup, _no_test, secret={"election"}
-    ),
-    "notify": RoleKind(("notify",), "plasmacloud.cli.status.notify:notify", _notify, _no_test, secret={"webhook"}),
-}
-"""All roles in start order. A role needs the earlier ones in order to stop cleanly."""
-_EVERYWHERE: Final = "cluster"
-"""The role that every machine runs, even without a table in its configuration file."""
 
 
 def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
@@ -258,9 +22,9 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
     if not given:
         raise ConfigError(f"{file}: no role is configured", hint=f"add a table per role: [{'], ['.join(KINDS)}]")
     if not machine.endpoints:
-        own = given.get("store", {}).get("listen-client") or _at(machine, STORE_PORT)
+        own = given.get("store", {}).get("listen-client") or address_of(machine, STORE_PORT)
         machine = msgspec.structs.replace(machine, endpoints=(own,))
-    return machine, make_roles(machine, {_EVERYWHERE: {}, **given})
+    return machine, make_roles(machine, {ON_EVERY_MACHINE: {}, **given})
 
 
 def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
@@ -272,17 +36,17 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
         flags = {**kind.flags(machine, given[name]), **given[name]}
         shown = {flag: value for flag, value in flags.items() if flag not in kind.secret}
         hidden = {flag: value for flag, value in flags.items() if flag in kind.secret}
-        words = [sys.executable, "-m", "plasmacloud", *kind.words, *to_words(kind.command(), shown)]
+        words = [sys.executable, "-m", "plasmacloud", *kind.words, *to_words(_command(kind), shown)]
         roles.append(
             Role(
                 name=name,
                 argv=tuple(words),
-                environment=to_environment(kind.words, kind.command(), hidden),
+                environment=to_environment(kind.words, _command(kind), hidden),
                 test=kind.test(machine, flags),
                 stops_within_s=kind.stops_within_s(flags),
                 has_guests=name == "host",
                 trial_flags=("--hold-cluster-version",) if name == "store" else (),
-                metrics=f"{_url(flags, kind.page)}/metrics" if kind.page else "",
+                metrics=f"{url_of(flags, kind.page)}/metrics" if kind.page else "",
             )
         )
     return roles
@@ -292,7 +56,7 @@ def _find(name: str, given: Flags) -> list[Mistake]:
     """Return the mistakes in one role's table."""
     if name not in KINDS:
         return [Mistake((name,), unknown(name, [*KINDS]))]
-    command = KINDS[name].command()
+    command = _command(KINDS[name])
     known = [key for key in flags_of(command) if key not in ("config", "help")]
     mistakes = [Mistake((name, key), f"{name}: {unknown(key, known)}") for key in given if key not in known]
     there = {key: value for key, value in given.items() if key in known}
@@ -304,3 +68,7 @@ def _find(name: str, given: Flags) -> list[Mistake]:
             except ConfigError as error:
                 mistakes.append(Mistake((name, key), str(error)))
     return mistakes
+
+
+def _command(kind: RoleKind) -> click.Command:
+    return Lazy(kind.path, "").load()

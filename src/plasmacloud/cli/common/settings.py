@@ -104,7 +104,7 @@ class Settings:
         it. Raises `ConfigError`.
         """
         from plasmacloud.base.tls import ClientTls
-        from plasmacloud.cli.common.user_options import read_user
+        from plasmacloud.cli.common.password_input import read_user
         from plasmacloud.client import Client
 
         tls = None if self.tls is None else ClientTls(self.tls)
@@ -131,7 +131,8 @@ def _own_token() -> "Callable[[float], Awaitable[str]]":
 
     async def get(timeout_s: float) -> str:
         nonlocal last
-        from plasmacloud.cli.common.iam_session import NotLoggedIn, good_credentials
+        from plasmacloud.iam.client.errors import NotLoggedIn
+        from plasmacloud.iam.client.session import good_credentials
 
         try:
             last = (await good_credentials(timeout_s, refused=last)).access_token

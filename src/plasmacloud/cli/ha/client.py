@@ -9,39 +9,21 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.settings import FORMATS, Duration, Settings
+from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
 
 if TYPE_CHECKING:
     from plasmacloud.common.http_api.http_client import Url
 
+__all__ = ["HaClient", "HaSettings", "Refused", "ha_command", "ha_options", "make_ha_settings"]
+
 DEFAULT_SERVER = "http://127.0.0.1:8997"
 FILE = click.Path(dir_okay=False, path_type=Path)
-_PROBLEM = "urn:plasma:problem:"
 
 T = TypeVar("T")
 Command = TypeVar("Command", bound=Callable[..., Any])
-
-
-class Refused(PlasmaError):
-    """A server rejected the request. ``document`` is its problem document, and ``kind`` the last part of its type."""
-
-    def __init__(self, where: str, status: int, document: Mapping[str, Any]) -> None:
-        self.kind = str(document.get("type", "")).removeprefix(_PROBLEM)
-        self.document = document
-        said = document.get("detail") or document.get("title") or f"status {status}"
-        super().__init__(f"{where}: {said}", hint=document.get("hint"))
-        unknown = document.get("outcome") == "unknown" or not self.kind
-        self.exit_code = ExitCode.OUTCOME_UNKNOWN if unknown else ExitCode.NOT_EXECUTED
-
-
-class Unanswered(PlasmaError):
-    """No server answered. With ``unknown``, a mutating request was sent and may have been executed."""
-
-    def __init__(self, message: str, *, unknown: bool, hint: str | None = None) -> None:
-        super().__init__(message, hint=hint)
-        self.exit_code = ExitCode.OUTCOME_UNKNOWN if unknown else ExitCode.UNAVAILABLE
 
 
 class HaSettings:
@@ -125,7 +107,7 @@ class HaClient:
 
     async def _log_in(self, refused: Mapping[str, str]) -> bool:
         """Get a token from the stored login, and return whether it differs from the rejected one."""
-        from plasmacloud.cli.common.iam_session import NotLoggedIn, good_credentials
+        from plasmacloud.iam.client.session import good_credentials
 
         if not self._logs_in:
             return False

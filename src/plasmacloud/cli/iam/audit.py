@@ -9,13 +9,14 @@ import click
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
-from plasmacloud.cli.common.iam_session import IamClient, credentials_path, iam_command
+from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.param_type import ParamType
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.common.audit.chain import Broken, Verification, read
 from plasmacloud.common.audit.entries import Entry, Link
+from plasmacloud.iam.client.session import credentials_path
 
 _HEADER = ["WHEN", "WHO", "FROM", "SERVICE", "WHAT", "OUTCOME", "WHY"]
 

@@ -6,9 +6,10 @@ from typing import Any
 import click
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.cli.common.iam_session import IamClient, at, iam_command
+from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
+from plasmacloud.iam.client.session import at
 
 
 @click.group(
@@ -61,9 +62,9 @@ def bind(client: IamClient, subject: str, role: str, project: str) -> None:
     """Grant ROLE on PROJECT to SUBJECT, which is a user or group:NAME.
 
     \b
-     viewer    can read
-     operator  can also start, stop and migrate
-     admin     can also create and delete, and grant roles
+    viewer    can read
+    operator  can also start, stop and migrate
+    admin     can also create and delete, and grant roles
 
     The project * covers all projects and the resources outside any project, such as hosts and users.
     """

@@ -10,25 +10,14 @@ from typing import Any, Final
 import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
-from plasmacloud.cli.common.iam_session import (
-    CA_OPTION,
-    FILE,
-    SERVER_OPTION,
-    Credentials,
-    IamClient,
-    ask,
-    at,
-    forget_credentials,
-    iam_command,
-    keep_tokens,
-    read_credentials,
-    split_servers,
-)
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.iam_session import CA_OPTION, FILE, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Duration, Settings
-from plasmacloud.cli.common.user_options import read_password
-from plasmacloud.cli.iam.login_provider import log_in_by_browser, log_in_by_device
+from plasmacloud.iam.client.provider_login import log_in_by_browser, log_in_by_device
+from plasmacloud.iam.client.session import Credentials, ask, at, forget_credentials, keep_tokens, read_credentials
 
 _PROVIDER_S: Final = 20.0
 """The minimum timeout for requests that make the identity server call an OpenID provider, possibly several times."""
@@ -105,9 +94,9 @@ def login(
     elif cert is not None:
         said = asyncio.run(post("/v1/token", {"grant_type": "certificate"}, twice=True))
     elif device:
-        said = asyncio.run(log_in_by_device(post_about_provider, wait))
+        said = asyncio.run(log_in_by_device(post_about_provider, wait, say))
     else:
-        said = asyncio.run(log_in_by_browser(post_about_provider, callback_port or 0, wait))
+        said = asyncio.run(log_in_by_browser(post_about_provider, callback_port or 0, wait, say))
     own = keep_tokens(servers, authority, said)
     click.echo(f"logged in as {own.user}")
 

@@ -6,10 +6,11 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.common.iam_session import IamClient, at, iam_command
+from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.iam.commands import done
+from plasmacloud.iam.client.session import at
 
 
 @click.group(

@@ -5,12 +5,13 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.common.iam_session import IamClient, at, iam_command
+from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Duration
-from plasmacloud.cli.common.user_options import read_password
 from plasmacloud.cli.iam.commands import done
+from plasmacloud.iam.client.session import at
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _PUT = "plasma iam provider put corp --issuer https://login.example --client-id plasma --client-secret-file secret"

@@ -6,21 +6,12 @@ from pathlib import Path
 
 import click
 
-from plasmacloud.cli.common.iam_session import (
-    CA_OPTION,
-    FILE,
-    SERVER_OPTION,
-    IamClient,
-    ask,
-    at,
-    good_credentials,
-    iam_command,
-    split_servers,
-)
+from plasmacloud.cli.common.iam_session import CA_OPTION, FILE, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Duration, Settings
 from plasmacloud.cli.iam.commands import done
+from plasmacloud.iam.client.session import ask, at, good_credentials
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma token create --user backup > token", "plasma token list"))

@@ -6,11 +6,13 @@ from pathlib import Path
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.common.iam_session import IamClient, at, iam_command, read_credentials
+from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.user_options import new_password, read_password
+from plasmacloud.cli.common.password_input import read_password
+from plasmacloud.cli.common.user_options import new_password
 from plasmacloud.cli.iam.commands import done
+from plasmacloud.iam.client.session import at, read_credentials
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _NEW_PASSWORD = click.option(

@@ -6,9 +6,9 @@ from typing import Final
 
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.cli.common.errors import say
 from plasmacloud.operations.local_cluster.pki import certificates
 from plasmacloud.operations.local_cluster.plan import DEFAULT_PORTS, HOST, check_port
+from plasmacloud.operations.local_cluster.reporter import Reporter
 from plasmacloud.operations.local_cluster.server_process import ServerProcess
 
 _PORTS: Final = {"s3": (9000, 4), "flaredb": (7400, 6)}
@@ -20,7 +20,7 @@ _TO_TRY: Final = {
 
 
 def data_servers(
-    services: Sequence[str], endpoints: Sequence[str], data_dir: Path, *, tls: bool = False
+    services: Sequence[str], endpoints: Sequence[str], data_dir: Path, reporter: Reporter, *, tls: bool = False
 ) -> list[ServerProcess]:
     """Return the unstarted servers, with ports derived from the store's. Raises `ConfigError`."""
     if "flaredb" in services:
@@ -36,7 +36,9 @@ def data_servers(
                 files = TlsFiles.of(certificates(data_dir), name)
                 store += ["--cacert", str(files.authority), "--cert", str(files.certificate), "--key", str(files.key)]
             flags = ["--name", name, "--data-dir", str(data_dir / label), "--listen-peer", f"{HOST}:{port + 1}"]
-            servers.append(ServerProcess(service, f"{HOST}:{port}", store, data_dir, flags=flags, label=label))
+            servers.append(
+                ServerProcess(service, f"{HOST}:{port}", store, data_dir, reporter, flags=flags, label=label)
+            )
     return servers
 
 
@@ -45,7 +47,7 @@ def urls_of(servers: Sequence[ServerProcess]) -> dict[str, list[str]]:
     return {name: urls for name in _PORTS if (urls := [each.url for each in servers if each.service == name])}
 
 
-def suggest_data(servers: Sequence[ServerProcess]) -> None:
+def suggest_data(servers: Sequence[ServerProcess], reporter: Reporter) -> None:
     """Suggest a first command for each data service."""
     for service, urls in urls_of(servers).items():
-        say("  " + _TO_TRY[service].format(url=urls[0]))
+        reporter.say("  " + _TO_TRY[service].format(url=urls[0]))

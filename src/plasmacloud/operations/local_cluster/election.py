@@ -19,10 +19,9 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.restart_policy import Ending, Restarts, describe_ending
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.common.output import table
 from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
 from plasmacloud.operations.local_cluster.plan import HOST, check_port
+from plasmacloud.operations.local_cluster.reporter import Reporter, Table
 from plasmacloud.postgres import Binaries, PostgresError, PostgresServer, StopMode, find_binaries
 from plasmacloud.postgres.errors import PostgresUnavailable
 from plasmacloud.postgres.privileges import confinement
@@ -81,9 +80,10 @@ class _Member:
 class ElectionSide:
     """Starts, monitors and stops PostgreSQL and the election servers."""
 
-    def __init__(self, data_dir: Path, port_base: int | None) -> None:
+    def __init__(self, data_dir: Path, port_base: int | None, reporter: Reporter) -> None:
         """Check the ports and binaries without starting anything. Raises `ConfigError`."""
         self._data_dir = data_dir
+        self._reporter = reporter
         self._plan, existed = load_election_plan(data_dir, port_base)
         _check_ports(self._plan, fixed=existed)
         self._binaries = _find_binaries(data_dir / "postgres")
@@ -127,7 +127,7 @@ class ElectionSide:
             self._start(member)
         self._watching = asyncio.create_task(self._watch())
         await self._become_ready(timeout_s)
-        say(f"election ready on {self._binaries} (process {self._postgres.process.pid})", color="green")
+        self._reporter.say(f"election ready on {self._binaries} (process {self._postgres.process.pid})", color="green")
 
     async def _create(self) -> None:
         """Create the database under a temporary name, and rename it when it is complete."""
@@ -184,7 +184,7 @@ class ElectionSide:
         try:
             await self._postgres.stop(StopMode.FAST, timeout=_GRACE_S)
         except PostgresError:
-            say("PostgreSQL did not stop in time; killing it", color="yellow")
+            self._reporter.say("PostgreSQL did not stop in time; killing it", color="yellow")
             await self._postgres.kill()
 
     def kill(self) -> None:
@@ -216,10 +216,10 @@ class ElectionSide:
         told = f"{member.name} {describe_ending(code)}"
         if ending is Ending.GIVE_UP:
             member.gave_up = True
-            say(f"{told} and will not be restarted; see {member.process.log_path}", color="red")
+            self._reporter.say(f"{told} and will not be restarted; see {member.process.log_path}", color="red")
         else:
             member.restart_at = now + wait_s
-            say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
+            self._reporter.say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
 
     def _watch_postgres(self, now: float) -> None:
         """Restart PostgreSQL if it has exited. The election servers reconnect automatically."""
@@ -230,7 +230,9 @@ class ElectionSide:
             assert code is not None
             _, wait_s = self._postgres_restarts.ended(code, now - self._postgres_started_at)
             self._postgres_restart_at = now + wait_s
-            say(f"PostgreSQL {describe_ending(code)}; restarting in {format_duration(wait_s)}", color="yellow")
+            self._reporter.say(
+                f"PostgreSQL {describe_ending(code)}; restarting in {format_duration(wait_s)}", color="yellow"
+            )
         elif now >= self._postgres_restart_at:
             self._postgres.spawn()
             self._postgres_started_at, self._postgres_restart_at = now, None
@@ -258,21 +260,18 @@ class ElectionSide:
             ],
         }
 
-    def show(self) -> None:
-        """Show the addresses, PIDs and log paths as a table."""
+    def table(self) -> Table:
+        """Return the addresses, PIDs and log paths as a table."""
         facts = self.facts()
         rows = [list(server.values()) for server in facts["servers"]]
-        table(["ELECTION", "LISTENS", "PID", "LOG"], [*rows, ["postgres", self._postgres.url(), *_last_two(facts)]])
+        rows.append(["postgres", self._postgres.url(), facts["postgres"]["pid"], facts["postgres"]["log"]])
+        return Table(["ELECTION", "LISTENS", "PID", "LOG"], rows)
 
     def suggest(self) -> None:
         """Suggest first commands for the election service."""
-        say("\nLeader election, with its own PostgreSQL:")
-        say(f"  plasma ha status {' '.join(f'--server {member.address}' for member in self._servers)}")
-        say(f"  PGPASSFILE={self._postgres.passfile} psql {self._postgres.url()}")
-
-
-def _last_two(facts: dict[str, Any]) -> list[Any]:
-    return [facts["postgres"]["pid"], facts["postgres"]["log"]]
+        self._reporter.say("\nLeader election, with its own PostgreSQL:")
+        self._reporter.say(f"  plasma ha status {' '.join(f'--server {member.address}' for member in self._servers)}")
+        self._reporter.say(f"  PGPASSFILE={self._postgres.passfile} psql {self._postgres.url()}")
 
 
 def _find_binaries(made_by: Path) -> Binaries:

@@ -6,8 +6,8 @@ from pathlib import Path
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.restart_policy import Ending, Restarts, describe_ending
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common.errors import say
 from plasmacloud.lab.sandbox.network.machines import Machines
+from plasmacloud.operations.local_cluster.reporter import Reporter
 
 BOOT_S = 15.0
 """The reboot delay after a power loss, long enough for the machine's VMs to fail over."""
@@ -28,11 +28,14 @@ class _Program:
 class Machine:
     """A simulated machine. ``programs`` maps names to command lines, and times are event loop times."""
 
-    def __init__(self, name: str, machines: Machines, programs: Mapping[str, Sequence[str]], logs: Path) -> None:
+    def __init__(
+        self, name: str, machines: Machines, programs: Mapping[str, Sequence[str]], logs: Path, reporter: Reporter
+    ) -> None:
         self.name = name
         self.boots = 0
         self.boots_at: float | None = None
         self._machines = machines
+        self._reporter = reporter
         self._programs = [_Program(program, argv, logs / f"{program}.log") for program, argv in programs.items()]
 
     @property
@@ -79,7 +82,7 @@ class Machine:
     async def _without_power(self, now: float) -> bool:
         if self.boots_at is None:
             self.boots_at = now + BOOT_S
-            say(f"{self.name} lost power; rebooting in {format_duration(BOOT_S)}", color="yellow")
+            self._reporter.say(f"{self.name} lost power; rebooting in {format_duration(BOOT_S)}", color="yellow")
         elif now >= self.boots_at:
             self.boots_at = None
             await self._machines.power_on(self.name)
@@ -96,10 +99,10 @@ class Machine:
         told = f"{program.name} on {self.name} {describe_ending(code)}"
         if ending is Ending.GIVE_UP:
             program.gave_up = True
-            say(f"{told} and will not be restarted; see {program.process.log_path}", color="red")
+            self._reporter.say(f"{told} and will not be restarted; see {program.process.log_path}", color="red")
         else:
             program.restart_at = now + wait_s
-            say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
+            self._reporter.say(f"{told}; restarting in {format_duration(wait_s)}", color="yellow")
 
     async def stop(self, program: str, grace_s: float) -> None:
         """Stop a program gracefully, if this machine has it."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.restart_policy import Ending, Restarts, describe_ending
-from plasmacloud.cli.common.errors import say
+from plasmacloud.operations.local_cluster.reporter import Reporter
 
 _READY_S: Final = 90.0
 _LOOK_S: Final = 0.1
@@ -22,11 +22,20 @@ class ServerProcess:
     """
 
     def __init__(
-        self, name: str, address: str, store: Sequence[str], logs: Path, *, flags: Sequence[str] = (), label: str = ""
+        self,
+        name: str,
+        address: str,
+        store: Sequence[str],
+        logs: Path,
+        reporter: Reporter,
+        *,
+        flags: Sequence[str] = (),
+        label: str = "",
     ) -> None:
         self.service, label = name, label or name
         self.url = f"http://{address}"
         self._address = address
+        self._reporter = reporter
         argv = [sys.executable, "-m", "plasmacloud", *store, name, "serve", "--listen", address, *flags]
         self._process = ManagedProcess(label, argv, log_path=logs / f"{label}.log")
         self._restarts = Restarts()
@@ -48,7 +57,7 @@ class ServerProcess:
             else:
                 writer.close()
                 return
-        say(f"{self._process.name} does not answer; see {self._process.log_path}", color="yellow")
+        self._reporter.say(f"{self._process.name} does not answer; see {self._process.log_path}", color="yellow")
 
     def watch(self, now: float) -> None:
         """Restart the server if it has exited."""
@@ -60,7 +69,9 @@ class ServerProcess:
             ending, wait_s = self._restarts.ended(code, now - self._started_at)
             if ending is Ending.GIVE_UP:
                 self._started_at = None
-                say(f"{self._process.name} {describe_ending(code)}; see {self._process.log_path}", color="red")
+                self._reporter.say(
+                    f"{self._process.name} {describe_ending(code)}; see {self._process.log_path}", color="red"
+                )
                 return
             self._restart_at = now + wait_s
         elif now >= self._restart_at:

@@ -6,7 +6,6 @@ be tried locally.
 
 import asyncio
 import shutil
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,14 +14,13 @@ from typing import Any
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.common.output import emit, table
 from plasmacloud.client import Client, ClientError
 from plasmacloud.lab.sandbox.network.machines import Machines, machines_problem
 from plasmacloud.operations.local_cluster.data_services import data_servers, suggest_data, urls_of
 from plasmacloud.operations.local_cluster.iam import identity_server, suggest_login
 from plasmacloud.operations.local_cluster.machine import Machine
 from plasmacloud.operations.local_cluster.plan import late_hint
+from plasmacloud.operations.local_cluster.reporter import Reporter, Table
 from plasmacloud.operations.local_cluster.server_process import ServerProcess
 from plasmacloud.operations.local_cluster.vm_plan import (
     SECOND_STORAGE,
@@ -51,7 +49,7 @@ def up_vms(
     port_base: int | None,
     *,
     ready_timeout_s: float,
-    output: str,
+    reporter: Reporter,
     iam: bool = False,
     services: Sequence[str] = (),
 ) -> int:
@@ -69,9 +67,9 @@ def up_vms(
     plan, existed = load_machines(data_dir, port_base)
     check_machine_ports(plan)
     save_machines(plan, data_dir)
-    say(f"{'continuing with' if existed else 'creating'} the hosts in {data_dir}, {qemu}")
+    reporter.say(f"{'continuing with' if existed else 'creating'} the hosts in {data_dir}, {qemu}")
     return asyncio.run(
-        VmsSupervisor(plan, data_dir.absolute(), ready_timeout_s, output, iam=iam, services=services).run()
+        VmsSupervisor(plan, data_dir.absolute(), ready_timeout_s, reporter, iam=iam, services=services).run()
     )
 
 
@@ -83,7 +81,7 @@ class VmsSupervisor:
         plan: MachinesPlan,
         data_dir: Path,
         ready_timeout_s: float,
-        output: str,
+        reporter: Reporter,
         *,
         iam: bool,
         services: Sequence[str],
@@ -91,12 +89,13 @@ class VmsSupervisor:
         self._plan = plan
         self._data_dir = data_dir
         self._ready_timeout_s = ready_timeout_s
-        self._output = output
+        self._reporter = reporter
         self._machines: list[Machine] = []
-        self._console = ServerProcess("console", plan.console, ["--endpoints", ",".join(plan.endpoints)], data_dir)
-        self._iam = identity_server(plan.endpoints, data_dir) if iam else None
+        store = ["--endpoints", ",".join(plan.endpoints)]
+        self._console = ServerProcess("console", plan.console, store, data_dir, reporter)
+        self._iam = identity_server(plan.endpoints, data_dir, reporter) if iam else None
         self._servers = [server for server in (self._console, self._iam) if server is not None]
-        self._servers += data_servers(services, plan.endpoints, data_dir)
+        self._servers += data_servers(services, plan.endpoints, data_dir, reporter)
         self._addresses: dict[str, str] = {}
         self._stop = asyncio.Event()
         self._telling: dict[asyncio.Task[None], Machine] = {}  # machines that are not ready yet
@@ -113,7 +112,9 @@ class VmsSupervisor:
             await asyncio.to_thread(network.open)
             self._addresses = {name: network.address(name) for name in names}
             argv = programs(self._plan, self._addresses, self._data_dir)
-            self._machines = [Machine(name, network, argv[name], self._data_dir / name) for name in names]
+            self._machines = [
+                Machine(name, network, argv[name], self._data_dir / name, self._reporter) for name in names
+            ]
             async with Client(self._plan.endpoints, timeout=1.0) as client:
                 await self._run(client)
         finally:
@@ -176,7 +177,7 @@ class VmsSupervisor:
             if machine.boots != boot:
                 return
         took = format_duration(_now() - began)
-        say(f"{machine.name} ready after {took} (its first process is {machine.pid})", color="green")
+        self._reporter.say(f"{machine.name} ready after {took} (its first process is {machine.pid})", color="green")
 
     async def _become_ready(self, watching: asyncio.Task[None]) -> bool:
         """Wait until all machines are ready; return False if stopped first. Raises `VmsStartError` on failure."""
@@ -215,32 +216,29 @@ class VmsSupervisor:
             }
             for machine in self._machines
         ]
-        if self._output == "table":
-            table(["MACHINE", "CLIENTS", "CONSOLES", "PID", "LOGS"], [list(each.values()) for each in facts])
-        else:
-            told = {"endpoints": endpoints, "page": self._console.url, "data_dir": str(self._data_dir)}
-            if self._iam is not None:
-                told["iam"] = self._iam.url
-            emit({**told, **urls_of(self._servers), "machines": facts}, self._output)
-        sys.stdout.flush()
-        say(f"\nWeb console: {self._console.url}", color="green")
-        say("Three hosts and their storage are ready. Try, in another terminal:")
-        say(f"  export PLASMA_ENDPOINTS={endpoints}")
-        say("  plasma vm launch ticker t1        # a guest that counts on its disk")
-        say("  plasma vm console t1              # watch it tick")
-        say("  plasma vm show t1                 # its host and placement history")
-        say("  kill -9 PID                       # that host's PID, from above, cuts its power; then show t1 again")
+        document = {"endpoints": endpoints, "page": self._console.url, "data_dir": str(self._data_dir)}
         if self._iam is not None:
-            suggest_login(self._iam)
-        suggest_data(self._servers)
-        say("A killed machine reboots automatically. Kill one at a time: the store needs two of the three hosts, and")
-        say("guests need one of the two storage servers with an in-sync replica (see plasma pool list).")
-        say("Ctrl-C stops everything; VMs and disks are kept.")
+            document["iam"] = self._iam.url
+        table = Table(["MACHINE", "CLIENTS", "CONSOLES", "PID", "LOGS"], [list(each.values()) for each in facts])
+        self._reporter.describe({**document, **urls_of(self._servers), "machines": facts}, [table])
+        self._reporter.say(f"\nWeb console: {self._console.url}", color="green")
+        self._reporter.say("Three hosts and their storage are ready. Try, in another terminal:")
+        self._reporter.say(f"  export PLASMA_ENDPOINTS={endpoints}")
+        self._reporter.say("  plasma vm launch ticker t1        # a guest that counts on its disk")
+        self._reporter.say("  plasma vm console t1              # watch it tick")
+        self._reporter.say("  plasma vm show t1                 # its host and placement history")
+        self._reporter.say("  kill -9 PID                       # that host's PID, from above, cuts its power")
+        if self._iam is not None:
+            suggest_login(self._iam, self._reporter)
+        suggest_data(self._servers, self._reporter)
+        self._reporter.say("Killed machines reboot. Kill one at a time: the store needs two of the three hosts, and")
+        self._reporter.say("guests need a storage server with an in-sync replica (see plasma pool list).")
+        self._reporter.say("Ctrl-C stops everything; VMs and disks are kept.")
 
     async def _stop_all(self) -> None:
         """Stop the hosts and their guests, then the secondary and primary storage servers, and finally the store."""
         if self._machines:
-            say("stopping")
+            self._reporter.say("stopping")
         await asyncio.gather(*(server.stop(_GRACE_S) for server in self._servers))
         for program in ("host", "copy", "pool", "store"):
             await asyncio.gather(*(machine.stop(program, _GRACE_S) for machine in self._machines))

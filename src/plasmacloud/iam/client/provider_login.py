@@ -12,11 +12,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
-import click
-
-from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.printable import without_commands
-from plasmacloud.cli.ha.client import Refused, Unanswered
+from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
 
 PATH: Final = "/callback"
 _REQUEST_S: Final = 5.0
@@ -25,12 +23,8 @@ _SLOWER_S: Final = 5
 
 Ask = Callable[[str, object], Awaitable[Any]]
 """A function that POSTs to a path under the provider's API and returns the response."""
-
-
-class NotLoggedIn(PlasmaError):
-    """The provider or the user denied the login, or did not respond."""
-
-    exit_code = ExitCode.NOT_EXECUTED
+Show = Callable[[str], None]
+"""A function that shows instructions to the user."""
 
 
 class Secrets(NamedTuple):
@@ -70,7 +64,7 @@ def check_answer(answer: dict[str, str], page: dict[str, Any]) -> str:
     raise NotLoggedIn(f"the provider denied the login: {without_commands(said)[:200]}")
 
 
-async def log_in_by_browser(ask: Ask, port: int, wait_s: float) -> Any:
+async def log_in_by_browser(ask: Ask, port: int, wait_s: float, show: Show) -> Any:
     """Run the browser flow and return the tokens. Raises `NotLoggedIn`, and the errors of ``ask``."""
     own = Secrets(*(secrets.token_urlsafe(32) for _ in Secrets._fields))
     came: asyncio.Future[dict[str, str]] = asyncio.get_running_loop().create_future()
@@ -100,8 +94,8 @@ async def log_in_by_browser(ask: Ask, port: int, wait_s: float) -> Any:
         redirect_uri = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}{PATH}"
         request = {"state": own.state, "nonce": own.nonce, "code_challenge": own.challenge}
         page = await ask("authorization", {"redirect_uri": redirect_uri, **request})
-        click.echo("open this in a browser on this machine, and log in:", err=True)
-        click.echo(f"\n  {without_commands(page['url'])}\n", err=True)
+        show("open this in a browser on this machine, and log in:")
+        show(f"\n  {without_commands(page['url'])}\n")
         try:
             async with asyncio.timeout(wait_s):
                 answer = await came
@@ -118,12 +112,12 @@ async def log_in_by_browser(ask: Ask, port: int, wait_s: float) -> Any:
         raise NotLoggedIn(f"the login could not be completed: {lost}", hint="log in again") from None
 
 
-async def log_in_by_device(ask: Ask, wait_s: float) -> Any:
+async def log_in_by_device(ask: Ask, wait_s: float, show: Show) -> Any:
     """Run the device flow (RFC 8628) and return the tokens. Raises `NotLoggedIn`, and the errors of ``ask``."""
     codes = await ask("device-authorization", None)
-    click.echo("open this in a browser on any machine, and enter the code:", err=True)
-    click.echo(f"\n  {without_commands(codes['verification_uri'])}", err=True)
-    click.echo(f"  {without_commands(codes['user_code'])}\n", err=True)
+    show("open this in a browser on any machine, and enter the code:")
+    show(f"\n  {without_commands(codes['verification_uri'])}")
+    show(f"  {without_commands(codes['user_code'])}\n")
     lasts_s, pause_s = min(wait_s, codes["expires_in"]), max(codes["interval"], 1)
     try:
         async with asyncio.timeout(lasts_s):

@@ -1,0 +1,40 @@
+"""Reading of existing passwords, such as that of ``--user``.
+
+Every local user can read a command line with ``ps``, so a file, the environment or a prompt is preferable.
+"""
+
+import os
+import sys
+from pathlib import Path
+
+import click
+
+from plasmacloud.base.errors import ConfigError
+
+PASSWORD_VARIABLE = "PLASMA_PASSWORD"
+_HINT = f"pass --password-file FILE, set {PASSWORD_VARIABLE}, or run in a terminal to be prompted"
+
+
+def read_user(user: str | None, password_file: Path | None) -> tuple[str, str] | None:
+    """Return the user name and password, or None if no user was given. Raises `ConfigError` without a password."""
+    if not user:
+        return None
+    name, colon, password = user.partition(":")
+    if password_file is not None:
+        return name, read_password(password_file)
+    if colon:
+        return name, password
+    if PASSWORD_VARIABLE in os.environ:
+        return name, os.environ[PASSWORD_VARIABLE]
+    if not sys.stdin.isatty():
+        raise ConfigError(f"no password given for user {name}", hint=_HINT)
+    return name, click.prompt(f"password of {name}", hide_input=True, err=True)
+
+
+def read_password(file: Path) -> str:
+    """Return the first line of a file, or of standard input for ``-``. Raises `ConfigError`."""
+    try:
+        text = sys.stdin.readline() if str(file) == "-" else file.read_text()
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"cannot read the password in {file}: {error}") from error
+    return text.partition("\n")[0].rstrip("\r")
