@@ -6,6 +6,7 @@ import pytest
 from cli_runner import Plasma
 
 from plasmacloud.base.process import free_ports
+from plasmacloud.cli.main import cli
 
 
 @pytest.fixture
@@ -39,3 +40,42 @@ def test_a_machine_that_has_never_run_says_so(plasma: Plasma, machine: Path) -> 
     output = plasma("kv", "get", "x").output
     assert "cannot read the endpoints" in output
     assert "plasma server" in output
+
+
+@pytest.fixture
+def default_endpoint(machine: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Replace the default endpoint with a free port, so that a store on this machine is never contacted."""
+    endpoint = f"127.0.0.1:{free_ports(1)[0]}"
+    monkeypatch.setattr(next(param for param in cli.params if param.name == "endpoints"), "default", endpoint)
+    return endpoint
+
+
+def hint_of(plasma: Plasma, *args: str) -> str:
+    output = plasma(*args).output
+    assert "cannot be reached" in output
+    return output.partition("hint: ")[2]
+
+
+def test_an_installed_cluster_is_not_told_to_run_plasma_up(
+    plasma: Plasma, machine: Path, default_endpoint: str
+) -> None:
+    hint = hint_of(plasma, "kv", "get", "x")
+    assert "systemctl status plasma" in hint
+    assert "plasma up" not in hint
+    machine.write_text("not TOML")
+    hint = hint_of(plasma, "kv", "get", "x")
+    assert str(machine) in hint
+    assert "plasma up" not in hint
+
+
+def test_plasma_up_is_suggested_only_without_endpoints(
+    plasma: Plasma, machine: Path, default_endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.unlink()
+    get, flag = ("kv", "get", "x"), ("--endpoints", default_endpoint)
+    assert "plasma up" in hint_of(plasma, *get)
+    hints = [hint_of(plasma, *flag, *get), hint_of(plasma, *get, *flag)]
+    monkeypatch.setenv("PLASMA_ENDPOINTS", default_endpoint)
+    for hint in (*hints, hint_of(plasma, *get)):
+        assert "PLASMA_ENDPOINTS" in hint
+        assert "plasma up" not in hint

@@ -11,7 +11,7 @@ from click.core import ParameterSource
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.local_endpoints import own_cluster
+from plasmacloud.cli.common.local_endpoints import default_endpoint_hint, own_cluster
 from plasmacloud.cli.common.settings import make_settings, print_version, root_options
 
 _YOUNG_OBJECTS = 50_000
@@ -139,8 +139,10 @@ def cli(ctx: click.Context, /, **options: Any) -> None:
       9  partly done; the rest is unchanged
     """
     settings = make_settings(**options)
-    if ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT and settings.tls is None:
-        settings = own_cluster(settings)
+    if ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT:
+        settings.unreachable_hint = default_endpoint_hint()
+        if settings.tls is None:
+            settings = own_cluster(settings)
     ctx.obj = settings
 
 

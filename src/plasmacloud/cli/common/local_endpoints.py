@@ -12,7 +12,7 @@ _DEFAULT = "/etc/plasma/server.toml"
 
 def own_cluster(settings: Settings) -> Settings:
     """Return the settings with this machine's endpoints and certificate, if it has a `plasma server` configuration."""
-    file = Path(os.environ.get(VARIABLE) or _DEFAULT)
+    file = _config_file()
     if not os.access(file, os.R_OK):
         return settings
     from plasmacloud.base.errors import ConfigError
@@ -30,4 +30,17 @@ def own_cluster(settings: Settings) -> Settings:
         user=settings.user,
         password_file=settings.password_file,
         own_cluster=True,
+        unreachable_hint="check that `plasma server` is running on the store's machines: systemctl status plasma",
     )
+
+
+def default_endpoint_hint() -> str:
+    """Return the hint for an unreachable default endpoint. It suggests `plasma up` only without an installation."""
+    file = _config_file()
+    if os.path.exists(file):
+        return f"pass --endpoints, or omit the TLS flags and make sure that {file} is valid and readable"
+    return "start a cluster with `plasma up`, or name one with --endpoints"
+
+
+def _config_file() -> Path:
+    return Path(os.environ.get(VARIABLE) or _DEFAULT)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cli.common import errors
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 DEFAULT_ENDPOINTS = "127.0.0.1:2379"
+_CHECK_ENDPOINTS = "check that the store is running, and that --endpoints (or PLASMA_ENDPOINTS) is correct"
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _NO_SETTINGS = frozenset({"config", "help", "version"})  # flags that make no sense in a configuration file
 FORMATS = ("table", "json", "yaml")
@@ -49,8 +50,13 @@ class Settings:
         user: str | None = None,
         password_file: Path | None = None,
         own_cluster: bool = False,
+        unreachable_hint: str = _CHECK_ENDPOINTS,
     ) -> None:
-        """``own_cluster`` is true if no endpoints were given and those of this machine's cluster are used."""
+        """``own_cluster`` is true if no endpoints were given and those of this machine's cluster are used.
+
+        ``unreachable_hint`` is shown when no endpoint can be reached, and depends on where the endpoints came from.
+        """
+        self.unreachable_hint = unreachable_hint
         self.own_cluster = own_cluster
         self.endpoints = endpoints
         self.tls = tls
@@ -83,6 +89,7 @@ class Settings:
             output=output or self.output,
             tls=_tls_files(cacert, cert, key, None if elsewhere else self.tls),
             own_cluster=self.own_cluster and not elsewhere,
+            unreachable_hint=_CHECK_ENDPOINTS if endpoints else self.unreachable_hint,
             user=user or self.user,
             password_file=password_file or self.password_file,
         )
@@ -314,7 +321,12 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
             user=as_user,
             password_file=as_user_file,
         )
-        return command(settings, *args, **kwargs)
+        try:
+            return command(settings, *args, **kwargs)
+        except PlasmaError as error:
+            if _is_unreachable(error):
+                error.hint = settings.unreachable_hint
+            raise
 
     shared: dict[str, Any] = {"allow_from_autoenv": False, "default": None}
     timeout_option = click.option("--timeout", type=Duration(), metavar="TIME", help="Request timeout.", **shared)
@@ -334,6 +346,15 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
     for option in reversed(options):
         wrapped = option(wrapped)
     return wrapped  # type: ignore[no-any-return]
+
+
+def _is_unreachable(error: PlasmaError) -> bool:
+    """Return whether the store client reached no endpoint: the only `Unavailable` with both attempts and a hint."""
+    if error.exit_code != ExitCode.UNAVAILABLE:
+        return False
+    from plasmacloud.client.errors import Unavailable
+
+    return isinstance(error, Unavailable) and bool(error.attempts and error.hint)
 
 
 def _read_config(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
