@@ -66,7 +66,7 @@ def test_every_flag_and_command_is_explained(path: tuple[str, ...]) -> None:
         (["kv", "del", ""], "a key is not empty"),
         (["kv", "compact", "0"], "0 is not in the range"),
         (["--timeout", "5", "kv", "get", "a"], "not a duration"),
-        (["--timeout", "0s", "kv", "get", "a"], "not longer than zero"),
+        (["--timeout", "0s", "kv", "get", "a"], "must be greater than zero"),
         (["-o", "xml", "kv", "get", "a"], "xml"),
         (["completion", "tcsh"], "tcsh"),
     ],
@@ -144,12 +144,12 @@ def test_the_flags_of_a_command_come_from_file_and_environment_too(plasma: Plasm
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("endpoint = 'a'", "no flag --endpoint"),
-        ("[kv.get]\nlimits = 3", "[kv.get]: there is no flag --limits"),
-        ("[kw]\nx = 1", "no command 'kw'"),
-        ("[kv.get.deeper]\nx = 1", "no command 'deeper'"),
+        ("endpoint = 'a'", "unknown flag --endpoint"),
+        ("[kv.get]\nlimits = 3", "[kv.get]: unknown flag --limits"),
+        ("[kw]\nx = 1", "unknown command 'kw'"),
+        ("[kv.get.deeper]\nx = 1", "unknown command 'deeper'"),
         ("endpoints = ", "Invalid value"),
-        ("config = 'b.toml'", "no flag --config"),
+        ("config = 'b.toml'", "unknown flag --config"),
     ],
 )
 def test_a_mistake_in_the_file_is_named_and_exits_6(plasma: Plasma, tmp_path: Path, text: str, message: str) -> None:

@@ -16,7 +16,7 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client
 from plasmacloud.cluster.join import client as joining
 from plasmacloud.cluster.join.admission import PROTOCOL, STORE, JoinRequest, Refused
-from plasmacloud.cluster.join.client import Newcomer, ask_to_join
+from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
 from plasmacloud.cluster.join.server import call_back
 from plasmacloud.cluster.join.token import JoinToken, decode_token
 from plasmacloud.cluster.join.token_store import make_token
@@ -81,8 +81,8 @@ async def a_cluster(store: ChainFire, directory: Path) -> AsyncIterator[Cluster]
                 await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def newcomer(directory: Path, name: str = "n2", **changes: object) -> Newcomer:
-    made = Newcomer(name, NEW, tuple(free_ports(2)), directory / name, ())
+def newcomer(directory: Path, name: str = "n2", **changes: object) -> JoiningMachine:
+    made = JoiningMachine(name, NEW, tuple(free_ports(2)), directory / name, ())
     return made._replace(**changes)  # type: ignore[arg-type]
 
 
@@ -108,7 +108,7 @@ def test_an_interrupted_join_is_finished_by_the_same_command(
             assert pki.verify_issued(machine.pki, pki.read_certificate(machine.pki / "n2.crt"))
             assert (machine.pki / "ca.key").read_bytes() == (tmp_path / "gate" / "ca.key").read_bytes()
 
-            with pytest.raises(Refused, match="used already, by n2"):
+            with pytest.raises(Refused, match="already used by n2"):
                 await ask_to_join(token, newcomer(tmp_path, "n3"))
             assert list((tmp_path / "n3").iterdir()) == []
 
@@ -137,7 +137,7 @@ def test_what_is_refused_leaves_nothing_behind(store: ChainFire, tmp_path: Path)
             token = await cluster.token()
 
             other = token.__class__(token.ask, token.secret, b"x" * 32, token.until_s)
-            with pytest.raises(Refused, match="belongs to another cluster than the token"):
+            with pytest.raises(Refused, match="is not in the cluster that issued the token"):
                 await ask_to_join(other, newcomer(tmp_path))
 
             with socket.create_server((NEW, 0)) as taken:

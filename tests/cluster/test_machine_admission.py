@@ -55,14 +55,14 @@ def test_a_machine_that_has_not_heard_the_answer_asks_again_and_gets_the_same() 
 @pytest.mark.parametrize(
     ("asked", "others", "token", "message"),
     [
-        (request(), [], None, "not good any more"),
-        (request(), [], TokenRecord(name="n2", key="key2"), "used already, by n2"),
+        (request(), [], None, "has expired or is unknown"),
+        (request(), [], TokenRecord(name="n2", key="key2"), "already used by n2"),
         (request(now_s=NOW_S + 300), [], NEW, "clock of n4 is 5m00s ahead"),
         (request(now_s=NOW_S - 61), [], NEW, "clock of n4 is 1m01s behind"),
-        (request(name="n1"), [machine(1)], NEW, "there is a machine n1 already, at 10.0.0.1"),
+        (request(name="n1"), [machine(1)], NEW, "machine n1 already exists, at 10.0.0.1"),
         (request(address="10.0.0.1"), [machine(1)], NEW, "10.0.0.1 is the address of n1"),
-        (request(name="old"), [], NEW, "the store has a member old already"),
-        (request(protocol=2), [], NEW, "another release"),
+        (request(name="old"), [], NEW, "the store already has a member named old"),
+        (request(protocol=2), [], NEW, "an incompatible PlasmaCloud release"),
     ],
 )
 def test_refusals(asked: JoinRequest, others: list[MachineRecord], token: TokenRecord | None, message: str) -> None:

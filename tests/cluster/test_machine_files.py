@@ -10,7 +10,7 @@ import pytest
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.cli.cluster.startup import check_machine
-from plasmacloud.cluster.bootstrap import found, settle
+from plasmacloud.cluster.bootstrap import bootstrap_machine, disable_bootstrap
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.machine_metrics import merge
 from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleReport
@@ -22,19 +22,19 @@ def test_a_cluster_is_founded_once_and_what_an_operator_has_written_stays(tmp_pa
     file = tmp_path / "server.toml"
     pki, store = str(tmp_path / "pki"), ("10.0.0.1:2379",)
     machine = MachineConfig(name="n1", address="10.0.0.1", data_dir="/data", pki=pki, insecure=True, endpoints=store)
-    found(machine, ["store", "host"], file)
+    bootstrap_machine(machine, ["store", "host"], file)
     authority = (tmp_path / "pki" / "ca.crt").read_bytes()
     assert "--bootstrap" in read_server(file)[1][0].argv
     file.write_text(file.read_text() + 'memory = "8GiB"\n')
 
-    settle(machine, file)
+    disable_bootstrap(machine, file)
     read, (store, _, host) = read_server(file)
     assert read.name == "n1"
     assert read.insecure
     assert "--bootstrap" not in store.argv
     assert store.argv[-2:] == ("--join", "10.0.0.1:2379")
     assert host.argv[-2:] == ("--memory", "8GiB")
-    found(machine, ["store"], file)  # it was interrupted, and is done again
+    bootstrap_machine(machine, ["store"], file)  # it was interrupted, and is done again
     assert (tmp_path / "pki" / "ca.crt").read_bytes() == authority
 
 
@@ -74,8 +74,8 @@ def test_one_page_has_the_numbers_of_all_roles() -> None:
 
 def test_what_would_fail_later_is_said_before_anything_is_done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plasmacloud.cluster.systemd.shutil.which", lambda _name: None)
-    with pytest.raises(ConfigError, match="systemd does not run this machine"):
+    with pytest.raises(ConfigError, match="systemd is not running on this machine"):
         check_machine(["store"], [tmp_path], systemd=True)
     monkeypatch.setattr("os.access", lambda *_: False)
-    with pytest.raises(ConfigError, match=f"{tmp_path} belongs to somebody else"):
+    with pytest.raises(ConfigError, match=f"{tmp_path} is not writable by this user"):
         check_machine(["store"], [tmp_path / "etc" / "plasma"], systemd=False)

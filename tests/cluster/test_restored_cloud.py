@@ -60,7 +60,7 @@ def test_a_cloud_begins_with_a_backup(tmp_path: Path) -> None:
     new = ManagedProcess("new", command, log_path=log)
     new.start()
     try:
-        wait_for(log, "The cloud runs, on n1", new)
+        wait_for(log, "The cloud runs on n1", new)
         here = {"PLASMA_SERVER_CONFIG": str(config)}
         assert plasma("kv", "get", "greeting", "--print-value-only", **here).stdout.strip() == "hello"
         machines = json.loads(plasma("cluster", "members", "-o", "json", **here).stdout)

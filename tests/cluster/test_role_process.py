@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cluster.supervisor.log_files import keep_small
+from plasmacloud.cluster.supervisor.log_files import rotate_log
 from plasmacloud.cluster.supervisor.role_process import RoleProcess
 
 SLEEPS = (sys.executable, "-I", "-S", "-c", "import time; print('hello', flush=True); time.sleep(60)")
@@ -74,13 +74,13 @@ def test_one_that_ended_leaves_nothing_to_find(make: Callable[[], RoleProcess]) 
 
 def test_a_log_is_moved_while_it_is_written_to(tmp_path: Path) -> None:
     log = tmp_path / "store.log"
-    keep_small(log, 100)
+    rotate_log(log, 100)
     with log.open("ab", buffering=0) as writer:
         writer.write(b"a" * 50)
-        keep_small(log, 100)
+        rotate_log(log, 100)
         assert not (tmp_path / "store.log.1").exists()
         writer.write(b"b")
-        keep_small(log, 100)
+        rotate_log(log, 100)
         writer.write(b"c")
     assert (tmp_path / "store.log.1").read_bytes() == b"a" * 50 + b"b"
     assert log.read_bytes() == b"c"

@@ -43,15 +43,15 @@ iam = "yes"
         read_server(written(tmp_path, text))
     lines = [line.partition("server.toml:")[2] for line in str(caught.value).split("\n")]
     assert [line.partition(":")[0] for line in lines] == ["1", "2", "3", "5", "6", "7", "8", "10"]
-    assert lines[0] == "1: there is no 'nam'; did you mean 'name'?"
-    assert lines[4] == "6: store: there is no 'boostrap'; did you mean 'bootstrap'?"
+    assert lines[0] == "1: unknown key 'nam'; did you mean 'name'?"
+    assert lines[4] == "6: store: unknown key 'boostrap'; did you mean 'bootstrap'?"
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
         ("name = ?", "line 1"),
-        ("", "has no role"),
+        ("", "no role is configured"),
         ("[store]\nname = 1 2", "line 2"),
         ('pki = "pki"\n[store]', ":1: pki"),
     ],

@@ -1,7 +1,7 @@
 """When roles start, start again and stop, told as a story with times."""
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.cluster.supervisor.policy import PATIENCE_S, REFUSED_S, Kill, RoleState, Start, Stop, Supervision
+from plasmacloud.cluster.supervisor.policy import REFUSED_S, START_WAIT_S, Kill, RoleState, Start, Stop, Supervision
 
 
 def three(*ready: str, now: float = 0.0) -> Supervision:
@@ -30,8 +30,8 @@ def test_nobody_waits_for_ever() -> None:
     machine = three()
     machine.started("store", 0.0)
     machine.tested("store", "no majority")
-    assert machine.next_step(PATIENCE_S - 1) is None
-    assert machine.next_step(PATIENCE_S) == Start("pool")
+    assert machine.next_step(START_WAIT_S - 1) is None
+    assert machine.next_step(START_WAIT_S) == Start("pool")
     assert not machine.ready
 
 

@@ -53,7 +53,7 @@ def test_a_bad_release_is_taken_back_a_good_one_stays_and_survives_a_drill(cloud
 
     drill = ("lab", "drill", "host-death", "--within", "2m")
     assert "would show nothing" in ends_with(ExitCode.NOT_EXECUTED, other, *drill, "--yes")
-    assert "say --yes" in ends_with(ExitCode.USAGE, here, *drill)
+    assert "pass --yes" in ends_with(ExitCode.USAGE, here, *drill)
     assert "PASS" in ends_with(0, here, *drill, "--yes")
     assert runs()[0] == Release(good)
     assert runs()[1] != here

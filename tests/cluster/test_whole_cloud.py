@@ -34,7 +34,7 @@ def test_the_platform_keeps_its_metrics_and_backups_in_its_own_services(tmp_path
         plasma("flaredb", "import", tmp_path / "samples", "--tenant", "back")
         assert 'instance="h3"' in plasma("flaredb", "query", "up[1h]", "--tenant", "back")
 
-        assert "there is a VM t1" in cloud.run("h2", "backup", "restore-vm", *map(str, place), "t1").stderr
+        assert "VM t1 already exists" in cloud.run("h2", "backup", "restore-vm", *map(str, place), "t1").stderr
         plasma("backup", "restore-vm", *place, "t1", "--as", "t2", "--start")
         cloud.until(lambda: cloud.ask("h2", "vm", "show", "t2")["state"] == "running", "restored VM")
         cloud.until(

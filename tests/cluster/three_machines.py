@@ -126,7 +126,7 @@ def found(cloud: Cloud, roles: str = "") -> None:
     for host, token in zip(NAMES[1:], tokens, strict=True):
         cloud.start(host, "join", token, "--roles", roles or "store,pool,host")
     for host in NAMES[1:]:
-        cloud.until(lambda host=host: "is a machine of the cloud" in cloud.said(host), host)  # type: ignore[misc]
+        cloud.until(lambda host=host: "has joined the cluster" in cloud.said(host), host)  # type: ignore[misc]
 
     assert cloud.ask("h2", "vm", "launch", "ticker", "t1") is not None
     cloud.until(lambda: cloud.ask("h2", "status") is not None, "moment in which any machine may die")

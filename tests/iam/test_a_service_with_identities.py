@@ -160,7 +160,7 @@ def test_it_goes_on_without_an_identity_server(site: Site) -> None:
     own.write_text(json.dumps(json.loads(own.read_text()) | {"expires_s": 0}))
     assert site.ann.does("token", "show").strip() == login, "nobody can renew it, and services take it"
     waits = site.ann.plasma("iam", "user", "disable", "watcher")
-    assert (waits.exit_code, "what runs goes on without it" in waits.stderr) == (ExitCode.UNAVAILABLE, True)
+    assert (waits.exit_code, "running services are unaffected" in waits.stderr) == (ExitCode.UNAVAILABLE, True)
 
     site.iam.start()
     site.ann.does("iam", "user", "disable", "watcher")

@@ -127,7 +127,7 @@ def test_an_export_verifies_anywhere_and_goes_on_where_it_ended(site: Site, tmp_
     assert f"entries 1 to {last + 1}" in site.ann.does("audit", "verify", str(file))
     file.write_text(file.read_text().replace('"who":"ann"', '"who":"eve"', 1))
     broken = site.ann.plasma("audit", "verify", str(file))
-    assert (broken.exit_code, "is not the one that entry" in broken.stderr) == (ExitCode.FAILED, True)
+    assert (broken.exit_code, "does not match the digest" in broken.stderr) == (ExitCode.FAILED, True)
 
 
 def test_changes_wait_while_the_store_is_away(site: Site) -> None:
@@ -140,7 +140,7 @@ def test_changes_wait_while_the_store_is_away(site: Site) -> None:
     finally:
         site.store.start()
     until(lambda: len(site.log()) >= before + 2, "they do not come later")
-    assert "as they were written" in site.ann.does("audit", "verify")
+    assert "are intact" in site.ann.does("audit", "verify")
 
 
 def test_whoever_changes_the_log_is_found_out(site: Site) -> None:
@@ -153,14 +153,14 @@ def test_whoever_changes_the_log_is_found_out(site: Site) -> None:
         batches = client.get(entries.ENTRIES, prefix=True).kvs
         client.put(batches[2].key, batches[2].value.replace(b'"who":"ann"', b'"who":"eve"'))
         broken = site.ann.plasma("audit", "verify")
-        assert (broken.exit_code, "is not the one that entry" in broken.stderr) == (ExitCode.FAILED, True)
+        assert (broken.exit_code, "does not match the digest" in broken.stderr) == (ExitCode.FAILED, True)
         client.put(batches[2].key, batches[2].value)
         assert site.ann.does("audit", "verify")
 
         client.delete(entries.PREFIX, prefix=True)
     site.ann.does("iam", "project", "put", "later")
     broken = site.ann.plasma("audit", "verify")
-    assert (broken.exit_code, "there have been" in broken.stderr) == (ExitCode.FAILED, True), "this machine remembers"
+    assert (broken.exit_code, "the log had" in broken.stderr) == (ExitCode.FAILED, True), "this machine remembers"
     assert "--anew" in broken.stderr
     assert site.ann.plasma("audit", "verify", "--known", head).exit_code == ExitCode.FAILED
     assert "entries 1 to 1 are" in site.ann.does("audit", "verify", "--anew")

@@ -59,17 +59,17 @@ def test_the_common_name_is_the_user(secure: IamServer, ann: User, pki: Path) ->
     assert ann.does("whoami") == "ann\n  admin of everything\n"
     ann.does("logout")
     unknown = ann.plasma("login", *with_certificate(secure, pki, "bob"))
-    assert (unknown.exit_code, "there is no user 'bob'" in unknown.stderr) == (ExitCode.NOT_EXECUTED, True)
+    assert (unknown.exit_code, "user 'bob' does not exist" in unknown.stderr) == (ExitCode.NOT_EXECUTED, True)
 
 
 def test_certificates_that_prove_nothing(secure: IamServer, server: IamServer, ann: User, pki: Path) -> None:
     foreign = ann.plasma("login", *with_certificate(secure, pki, "other/ann"))
-    assert (foreign.exit_code, "not accept the certificate" in foreign.stderr) == (ExitCode.UNAVAILABLE, True)
+    assert (foreign.exit_code, "may have rejected --cert" in foreign.stderr) == (ExitCode.UNAVAILABLE, True)
     unasked = ann.plasma("login", *with_certificate(server, pki, "ann"))
-    assert "does not ask for certificates" in unasked.stderr
+    assert "does not accept client certificates" in unasked.stderr
     assert "--client-ca" in unasked.stderr
     lone = ann.plasma("login", "--cert", f"{pki}/ann.crt")
-    assert (lone.exit_code, "belong together" in lone.stderr) == (ExitCode.USAGE, True)
+    assert (lone.exit_code, "must be given together" in lone.stderr) == (ExitCode.USAGE, True)
 
 
 def test_a_workloads_token_needs_its_certificate(
@@ -97,7 +97,7 @@ def test_a_workloads_token_needs_its_certificate(
     assert [ask(secure.url, other) for other in ("n2", "ann", "")] == [401, 401, 401]
     assert ask(server.url, "") == 200, "a server that sees no certificates cannot tell"
     assert token not in secure.log + server.log
-    assert "a machine's: nobody logs in with it" in ann.plasma("login", *get_token[2:]).stderr
+    assert "a server certificate and cannot log in" in ann.plasma("login", *get_token[2:]).stderr
     ann.does("iam", "user", "disable", "n1")
     until(lambda: ask(secure.url, "n1") == 401, "it is still good")
     assert "n1 is disabled" in ann.plasma(*get_token).stderr
@@ -118,8 +118,8 @@ def test_which_name_counts() -> None:
     assert read_holder(shown("ann"), NOW.timestamp()) == ("ann", 3600, True), (
         "without a purpose it does for servers, too"
     )
-    for certificate, why in ((None, "does not ask"), (b"", "no certificate"), (shown(), "no common name")):
+    for certificate, why in ((None, "not accept"), (b"", "no client certificate"), (shown(), "one common name")):
         with pytest.raises(LoginRefused, match=why):
             read_holder(certificate, NOW.timestamp())
-    with pytest.raises(LoginRefused, match="or several"):
+    with pytest.raises(LoginRefused, match="exactly one common name"):
         read_holder(shown("ann", "bob"), NOW.timestamp())

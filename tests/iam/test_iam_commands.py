@@ -76,7 +76,7 @@ def test_a_projects_administrator_gives_roles_in_it_and_nowhere_else(ann: User, 
 def test_a_name_leads_nowhere_else(ann: User, bob: User) -> None:
     for name in ("bob/disable", "..", "", "a b", "Bob", "a%2Fb", "ä?x"):
         refused = ann.plasma("iam", "user", "add", name, "--machine")
-        assert "cannot be" in refused.stderr, name
+        assert "is not a valid" in refused.stderr, name
     assert bob.does("whoami") == "bob\n"
 
 
@@ -86,7 +86,7 @@ def test_credentials_are_the_users_alone(ann: User) -> None:
     ann.does("logout")
     assert not path.exists()
     gone = ann.plasma("whoami")
-    assert (gone.exit_code, "nobody is logged in here" in gone.stderr) == (ExitCode.NOT_EXECUTED, True)
+    assert (gone.exit_code, "not logged in" in gone.stderr) == (ExitCode.NOT_EXECUTED, True)
 
 
 def test_a_machine_forgets_a_login_though_nobody_can_be_told(ann: User, server: IamServer) -> None:
@@ -131,7 +131,7 @@ def test_all_logins_of_a_user_end_at_once(ann: User, bob: User, server: IamServe
     phone.log_in("bob", SECRET, server.url)
     assert phone.does("logout", "--everywhere")
     until(lambda: bob.call("GET", "/v1/whoami") == 401, "his other login goes on")
-    assert "the login is over" in bob.plasma("whoami").stderr
+    assert "the session has ended" in bob.plasma("whoami").stderr
     assert ann.does("whoami")
 
 
@@ -181,12 +181,12 @@ def test_tokens_are_renewed_by_themselves(ann: User) -> None:
 def test_wrong_passwords_and_the_last_administrator(ann: User, server: IamServer) -> None:
     for name in ("ann", "nobody"):
         wrong = ann.plasma("login", name, "--server", server.url, "--password-file", "-", input="wrong password")
-        assert "the name or the password is wrong" in wrong.stderr
+        assert "wrong user name or password" in wrong.stderr
     for args in (("user", "delete", "ann"), ("user", "disable", "ann"), ("unbind", "ann", "*")):
         refused = ann.plasma("iam", *args)
-        assert "nobody would be left" in refused.stderr, args
+        assert "would leave no global administrator" in refused.stderr, args
     assert (
-        "there is an administrator: ann"
+        "an administrator already exists: ann"
         in ann.plasma("iam", "init", "eve", "--new-password-file", "-", input=SECRET).stderr
     )
 
@@ -198,16 +198,16 @@ def test_api_tokens(ann: User) -> None:
     assert token["id"] in ann.does("token", "list")
     assert token["token"] not in ann.does("token", "list", "-o", "json")
     ann.does("token", "revoke", token["id"])
-    assert "there is no API token" in ann.plasma("token", "revoke", token["id"]).stderr
+    assert f"API token {token['id']} does not exist" in ann.plasma("token", "revoke", token["id"]).stderr
     ann.does("iam", "user", "delete", "backup")
 
 
 def test_a_new_password_ends_all_logins(ann: User, bob: User, server: IamServer) -> None:
     (bob.directory / "old").write_text(SECRET)
     change = ("iam", "user", "passwd", "--new-password-file", "-", "--old-password-file")
-    assert "the name or the password is wrong" in bob.plasma(*change, "/dev/null", input="another one").stderr
+    assert "wrong user name or password" in bob.plasma(*change, "/dev/null", input="another one").stderr
     bob.does(*change, str(bob.directory / "old"), input="another one")
-    assert "the login is over" in bob.plasma("whoami").stderr
+    assert "the session has ended" in bob.plasma("whoami").stderr
     bob.log_in("bob", "another one", server.url)
     assert bob.does("whoami") == "bob\n"
 
@@ -239,9 +239,9 @@ def test_a_refresh_token_that_comes_again_ends_the_login(ann: User, bob: User, s
         bob.does("whoami")
     renewed = json.loads(path.read_text())
     path.write_text(json.dumps(stolen))
-    assert "this refresh token was used before" in bob.plasma("whoami").stderr
+    assert "refresh token was already used" in bob.plasma("whoami").stderr
     path.write_text(json.dumps(renewed | {"expires_s": 0}))
-    assert "the login is over" in bob.plasma("whoami").stderr, "nobody knows which of the two was bob"
+    assert "the session has ended" in bob.plasma("whoami").stderr, "nobody knows which of the two was bob"
 
 
 def test_another_implementation_takes_the_tokens(ann: User, server: IamServer) -> None:

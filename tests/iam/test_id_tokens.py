@@ -74,11 +74,11 @@ def test_what_is_allowed_to_differ() -> None:
         ({"nbf": NOW_S + LEEWAY_S + 1}, "not valid yet"),
         ({"nonce": "n2"}, "another login"),
         ({"nonce": None}, "another login"),
-        ({"sub": ""}, "whom it is about"),
-        ({"sub": "u" * 256}, "whom it is about"),
-        ({"sub": None}, "lacks claims"),
-        ({"exp": None}, "lacks claims"),
-        ({"exp": "soon"}, "lacks claims"),
+        ({"sub": ""}, "no valid subject"),
+        ({"sub": "u" * 256}, "no valid subject"),
+        ({"sub": None}, "lacks required claims"),
+        ({"exp": None}, "lacks required claims"),
+        ({"exp": "soon"}, "lacks required claims"),
     ],
 )
 def test_claims_that_are_refused(claims: dict[str, Any], why: str) -> None:
@@ -87,10 +87,10 @@ def test_claims_that_are_refused(claims: dict[str, Any], why: str) -> None:
 
 def test_signatures_that_prove_nothing() -> None:
     unsigned = f"{encoded({'alg': 'none'})}.{encoded(CLAIMS)}."
-    assert "proves nothing" in refusal(unsigned)
+    assert "is not accepted" in refusal(unsigned)
     signing = f"{encoded({'alg': 'HS256', 'kid': 'rsa'})}.{encoded(CLAIMS)}"
     by_public_key = hmac.digest(RSA.as_pem(private=False), signing.encode(), "sha256")
-    assert "proves nothing" in refusal(f"{signing}.{urlsafe_b64encode(by_public_key).rstrip(b'=').decode()}")
+    assert "is not accepted" in refusal(f"{signing}.{urlsafe_b64encode(by_public_key).rstrip(b'=').decode()}")
     head, _, signature = signed().split(".")
     assert "signature" in refusal(f"{head}.{encoded(CLAIMS | {'sub': 'u2'})}.{signature}")
     stranger = ECKey.generate_key("P-256", {"kid": "ec"})

@@ -134,16 +134,16 @@ def test_groups_follow_the_provider(corp: OpenIdProvider, ann: User, carol: User
 def test_a_name_alone_takes_nobody_over(corp: OpenIdProvider, ann: User, carol: User, server: IamServer) -> None:
     ann.does("iam", "user", "add", "carol", "--new-password-file", "-", input="a local user")
     code, said = log_in(carol, server)
-    assert (code, "there is a user carol, who does not log in with corp" in said) == (ExitCode.NOT_EXECUTED, True)
+    assert (code, "user carol exists but is not linked to corp" in said) == (ExitCode.NOT_EXECUTED, True)
     until(lambda: "log in at corp" in ann.does("audit"), "the refusal is not in the audit")
     ann.does("iam", "user", "link", "carol", "corp")
     assert log_in(carol, server)[0] == ExitCode.OK, "now the two are the same person"
     corp.person["preferred_username"] = "carol.married"
     assert log_in(carol, server)[1].endswith("logged in as carol\n"), "whatever her name is there"
     corp.person = {"sub": "u-2", "preferred_username": "carol"}
-    assert "has called somebody else carol before" in log_in(carol, server)[1]
+    assert "carol is linked to a different account" in log_in(carol, server)[1]
     ann.does("iam", "user", "link", "carol")
-    assert "the login is over" in carol.plasma("whoami").stderr
+    assert "the session has ended" in carol.plasma("whoami").stderr
 
 
 def test_only_users_that_there_are(corp: OpenIdProvider, ann: User, carol: User, server: IamServer) -> None:
@@ -205,7 +205,7 @@ def test_a_provider_that_takes_one_address_only(corp: OpenIdProvider, carol: Use
 def test_it_does_not_wait_for_ever(corp: OpenIdProvider, carol: User, server: IamServer) -> None:
     with logging_in(carol, server, "--wait", "100ms") as login:
         code, said = login.end()
-        assert (code, "no browser came back within 0.1 s" in said) == (ExitCode.NOT_EXECUTED, True)
+        assert (code, "not completed within 0.1 s" in said) == (ExitCode.NOT_EXECUTED, True)
     with logging_in(carol, server) as login:
         assert login.page
         login.process.send_signal(signal.SIGINT)

@@ -38,15 +38,15 @@ def log_in(here: Installation, claims: dict[str, Any], **changed: Any) -> str:
 def test_somebody_stays_himself_whatever_he_is_called(here: Installation) -> None:
     assert log_in(here, CAROL) == "carol"
     assert log_in(here, CAROL | {"preferred_username": "ann"}) == "carol"
-    with pytest.raises(LoginRefused, match="somebody else carol before"):
+    with pytest.raises(LoginRefused, match="carol is linked to a different account"):
         log_in(here, {"sub": "u2", "preferred_username": "carol"})
 
 
 def test_a_local_user_is_taken_over_by_nobody(here: Installation) -> None:
-    with pytest.raises(LoginRefused, match="does not log in with corp"):
+    with pytest.raises(LoginRefused, match="is not linked to corp"):
         log_in(here, {"sub": "u1", "preferred_username": "ann"})
     here.write(plans.link_user(here.directory, "ann", "corp"))
-    with pytest.raises(LoginRefused, match="does not log in with corp"):
+    with pytest.raises(LoginRefused, match="is not linked to corp"):
         log_in(here, {"sub": "u1", "preferred_username": "ann"}, issuer="https://elsewhere.example")
     assert log_in(here, {"sub": "u1", "preferred_username": "ann"}) == "ann"
     before = here.directory.users["ann"].epoch
@@ -65,10 +65,10 @@ def test_a_service_account_does_not_log_in(here: Installation) -> None:
 @pytest.mark.parametrize(
     ("claims", "changed", "why"),
     [
-        ({"sub": "u1"}, {}, "says nothing about preferred_username"),
-        (CAROL | {"preferred_username": ["carol"]}, {}, "says nothing about"),
-        (CAROL | {"preferred_username": "carol+test@example.org"}, {}, "does not do"),
-        (CAROL | {"preferred_username": "a/../b"}, {}, "does not do"),
+        ({"sub": "u1"}, {}, "did not send the user name claim preferred_username"),
+        (CAROL | {"preferred_username": ["carol"]}, {}, "did not send the user name claim"),
+        (CAROL | {"preferred_username": "carol+test@example.org"}, {}, "unusable user name"),
+        (CAROL | {"preferred_username": "a/../b"}, {}, "unusable user name"),
         (CAROL | {"email": "carol@example.org", "email_verified": False}, {"user_claim": "email"}, "not verified"),
         (CAROL, {"make_users": False}, "there is no such user"),
     ],
@@ -105,7 +105,7 @@ def test_the_last_administrators_provider_stays(here: Installation) -> None:
     here.give("carol", EVERYWHERE, Role.ADMIN)
     assert here.directory.administrators() == ["carol"]
     for plan in (plans.delete_provider(here.directory, "corp"), plans.link_user(here.directory, "carol", "")):
-        with pytest.raises(IamError, match="nobody would be left"):
+        with pytest.raises(IamError, match="would leave no global administrator"):
             check_administrators(here.found, plan)
     here.write(plans.set_password(here.directory, "carol", "hashed"))
     check_administrators(here.found, plans.delete_provider(here.directory, "corp"))

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from plasmacloud.iam.passwords import MAX_CHARS, Passwords, TooMany
+from plasmacloud.iam.passwords import MAX_CHARS, Passwords, TooManyLogins
 from plasmacloud.iam.plans import IamError
 
 
@@ -21,7 +21,7 @@ def test_nobody_waits_longer_than_clients_do() -> None:
     assert asyncio.run(main(60.0)) == [True, True, False]
     first, *others = asyncio.run(main(0.0))
     assert first is True
-    assert [type(other) for other in others] == [TooMany, TooMany]
+    assert [type(other) for other in others] == [TooManyLogins, TooManyLogins]
 
 
 @pytest.mark.parametrize(
@@ -48,6 +48,6 @@ def test_what_is_no_hash_lets_nobody_in_and_what_is_no_password_gets_none() -> N
     for hashed in ("", "correct horse", "$argon2id$v=19$m=64"):
         assert not asyncio.run(passwords.is_right("correct horse", hashed))
     for password in ("short", "x" * (MAX_CHARS + 1)):
-        with pytest.raises(IamError, match="at least 8 characters, and at most 256"):
+        with pytest.raises(IamError, match="at least 8 characters and at most 256"):
             asyncio.run(passwords.hash(password))
     passwords.close()

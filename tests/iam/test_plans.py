@@ -30,12 +30,12 @@ def test_the_last_administrator_cannot_be_locked_out(here: Installation) -> None
         "with less": plans.bind(now, EVERYWHERE, "ann", Role.VIEWER),
     }
     for way, plan in ways.items():
-        with pytest.raises(IamError, match="nobody would be left"):
+        with pytest.raises(IamError, match="would leave no global administrator"):
             check_administrators(here.found, plan)
         assert plan, way
     here.write(plans.add_user(now, "backup", hashed="", machine=True, now_s=NOW_S))
     here.give("backup", EVERYWHERE, Role.ADMIN)
-    with pytest.raises(IamError, match="nobody would be left"):
+    with pytest.raises(IamError, match="would leave no global administrator"):
         check_administrators(here.found, ways["unbound"])  # a machine cannot log in
     here.write(plans.add_user(here.directory, "bob", hashed="x", machine=False, now_s=NOW_S))
     here.give("bob", EVERYWHERE, Role.ADMIN)
@@ -61,7 +61,7 @@ def test_names_that_are_refused(here: Installation) -> None:
     with pytest.raises(IamError, match="already"):
         plans.add_user(here.directory, "ann", hashed="x", machine=False, now_s=NOW_S)
     for subject in ("bob", "group:ops"):
-        with pytest.raises(IamError, match="there is no"):
+        with pytest.raises(IamError, match="does not exist"):
             plans.bind(here.directory, EVERYWHERE, subject, Role.VIEWER)
 
 

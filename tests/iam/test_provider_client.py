@@ -41,7 +41,7 @@ def log_in(corp: OpenIdProvider, secret: str = SECRET, ca: str = "") -> str:
     return asyncio.run(main())
 
 
-NONSENSE = "does not describe itself|does not answer as|cannot be read|described another"
+NONSENSE = "invalid (OpenID|UserInfo)|cannot be read|a different subject"
 PATHS = ["/.well-known/openid-configuration", "/device", "/token", "/keys", "/userinfo"]
 
 
@@ -93,12 +93,12 @@ def test_one_that_is_not_there(corp: OpenIdProvider) -> None:
 def test_what_is_said_about_somebody_else_does_not_count(corp: OpenIdProvider) -> None:
     corp.terse = True
     corp.claims = {"sub": "u-2"}
-    with pytest.raises(ProviderFailed, match="described another one"):
+    with pytest.raises(ProviderFailed, match="a different subject"):
         log_in(corp)
 
 
 def test_a_wrong_secret(corp: OpenIdProvider) -> None:
-    with pytest.raises(ProviderFailed, match="does not let this service ask") as failed:
+    with pytest.raises(ProviderFailed, match="rejected the client credentials") as failed:
         log_in(corp, "wrong secret")
     assert "--client-secret-file" in str(failed.value.hint)
     assert "wrong secret" not in f"{failed.value} {failed.value.hint}"
@@ -120,7 +120,7 @@ def test_a_provider_with_an_authority_of_its_own(tmp_path: Path) -> None:
         with pytest.raises(ProviderFailed, match="not trusted") as failed:
             log_in(corp)
     assert failed.value.hint == "--ca FILE of `plasma iam provider put`"
-    with pytest.raises(ProviderFailed, match="no PEM certificates"):
+    with pytest.raises(ProviderFailed, match="not valid PEM"):
         log_in(corp, ca="-----BEGIN CERTIFICATE-----")
 
 
@@ -134,12 +134,12 @@ def test_what_a_provider_may_say_about_itself() -> None:
 
     assert read_metadata(described(), issuer).token_endpoint == f"{issuer}/t"
     for changed, why in (
-        ({"issuer": "https://login.example/"}, "calls itself"),
-        ({"token_endpoint": "http://login.example/t"}, "cannot be used"),
-        ({"jwks_uri": "http://127.0.0.1/k"}, "cannot be used"),
-        ({"jwks_uri": "file:///etc/keys"}, "cannot be used"),
-        ({"authorization_endpoint": "javascript:alert(1)"}, "cannot be used"),
-        ({"device_authorization_endpoint": "login.example"}, "cannot be used"),
+        ({"issuer": "https://login.example/"}, "reports a different issuer"),
+        ({"token_endpoint": "http://login.example/t"}, "invalid or insecure endpoint"),
+        ({"jwks_uri": "http://127.0.0.1/k"}, "invalid or insecure endpoint"),
+        ({"jwks_uri": "file:///etc/keys"}, "invalid or insecure endpoint"),
+        ({"authorization_endpoint": "javascript:alert(1)"}, "invalid or insecure endpoint"),
+        ({"device_authorization_endpoint": "login.example"}, "invalid or insecure endpoint"),
     ):
         with pytest.raises(ProviderFailed, match=why):
             read_metadata(described(**changed), issuer)

@@ -26,7 +26,7 @@ _RESTORED: Final = "restored"
 _FOUNDS: Final = re.compile(r"^bootstrap = true$", re.MULTILINE)
 
 
-def found(machine: MachineConfig, roles: Sequence[str], file: Path) -> None:
+def bootstrap_machine(machine: MachineConfig, roles: Sequence[str], file: Path) -> None:
     """Write the CA, certificate and configuration that the first machine needs to start. Raises `ConfigError`."""
     directory = Path(machine.pki)
     if not (directory / "ca.crt").exists():
@@ -65,7 +65,7 @@ async def forget_others(client: Client, machine: MachineConfig) -> None:
         mark.unlink()
 
 
-def settle(machine: MachineConfig, file: Path) -> None:
+def disable_bootstrap(machine: MachineConfig, file: Path) -> None:
     """Replace ``bootstrap = true`` with ``join`` in the configuration file.
 
     Otherwise a machine that lost its disk would bootstrap a second, empty cluster.

@@ -53,7 +53,7 @@ def stop_server(machine: MachineConfig) -> None:
         time.sleep(_POLL_S)
 
 
-def put_away(machine: MachineConfig, config: Path) -> None:
+def archive_config(machine: MachineConfig, config: Path) -> None:
     """Rename the configuration and certificates, so that the machine can join another cluster. Raises `ConfigError`."""
     try:
         for place in (Path(machine.pki), config):

@@ -18,7 +18,7 @@ from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.join.admission import JoinAnswer, JoinRequest, Refused
-from plasmacloud.cluster.join.server import Gate
+from plasmacloud.cluster.join.server import JoinService
 from plasmacloud.cluster.machine_metrics import collect
 from plasmacloud.cluster.registration import Machine, keep_certificate, keep_endpoints, keep_registered
 from plasmacloud.cluster.supervisor.machine_state import read_state
@@ -74,13 +74,13 @@ def get_authority(machine: Machine) -> bytes:
 
 
 @post("/v1/join", summary="Join the cluster", status_code=200)
-async def join(data: JoinRequest, gate: Gate) -> JoinAnswer:
+async def join(data: JoinRequest, gate: JoinService) -> JoinAnswer:
     """Admit a machine. The request is idempotent for the same machine."""
     return await gate.admit(data, time.time())
 
 
 @post("/v1/certificate", summary="Renew a machine's certificate", media_type="application/x-pem-file")
-async def renew(request: Request[Any, Any, Any], gate: Gate) -> bytes:
+async def renew(request: Request[Any, Any, Any], gate: JoinService) -> bytes:
     """Sign the PEM signing request in the body. The caller authenticates with its current certificate."""
     extensions = cast("dict[str, Any]", request.scope.get("extensions") or {})
     name = subject_of(extensions.get(PEER_SCOPE_KEY))
@@ -92,14 +92,17 @@ async def renew(request: Request[Any, Any, Any], gate: Gate) -> bytes:
 
 
 def make_app(client: Client, machine: Machine, access: Access, *, insecure: bool) -> IdentifiedRequests:
-    """Build the machine API application. See `Gate` for ``insecure``."""
+    """Build the machine API application. See `JoinService` for ``insecure``."""
     gate = () if machine.pki is None or not machine.admits else (join, renew)
     only_here = is_loopback(access.listen.host)
     app = make_application(
         title="PlasmaCloud machine",
         description="Health and metrics of a machine, and joining its cluster.",
         routes=[livez, readyz, get_metrics, get_authority, *gate],
-        values={"machine": machine, **({"gate": Gate(client, machine.pki, insecure=insecure)} if machine.pki else {})},
+        values={
+            "machine": machine,
+            **({"gate": JoinService(client, machine.pki, insecure=insecure)} if machine.pki else {}),
+        },
         max_body_bytes=_MAX_BODY_BYTES,
         guards=[lambda connection, _handler: refuse_web_pages(connection, only_here=only_here)],
         refusals={

@@ -21,7 +21,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import Lease
 from plasmacloud.cluster import records
 from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
-from plasmacloud.cluster.join.server import Gate, endpoints_of
+from plasmacloud.cluster.join.server import JoinService, endpoints_of
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.supervisor.machine_state import read_state
 from plasmacloud.cluster.supervisor.readiness import ask
@@ -135,7 +135,7 @@ async def _ask_for_certificate(client: Client, machine: Machine, request: bytes)
     """Get a request signed by the local CA key, or by another machine that has it. Raises `PlasmaError`."""
     if machine.admits:
         assert machine.pki is not None
-        return await Gate(client, machine.pki, insecure=False).renew(request, machine.name)
+        return await JoinService(client, machine.pki, insecure=False).renew(request, machine.name)
     problem = "no machine with the CA key is running"
     for kv in await client.get(records.ALIVE, prefix=True):
         other = records.decode(kv.value, MachineStatus)

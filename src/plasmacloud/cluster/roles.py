@@ -11,7 +11,7 @@ from plasmacloud.base.address import Address, is_loopback, parse_address
 from plasmacloud.base.units import parse_duration
 from plasmacloud.cluster.endpoint_list import read_endpoints
 from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.cluster.supervisor.readiness import Test, answers, listens, registered
+from plasmacloud.cluster.supervisor.readiness import Probe, answers, listens, registered
 
 STORE_PORT, PEER_PORT, DISK_PORT, IMAGE_PORT = 2379, 2380, 10809, 10810
 CLUSTER_PORT, CONSOLE_PORT, IDENTITY_PORT, API_PORT, HOST_PORT = 7350, 7360, 7370, 7380, 7390
@@ -36,7 +36,7 @@ class RoleKind(NamedTuple):
     words: tuple[str, ...]
     path: str
     flags: Callable[[MachineConfig, Flags], Flags]
-    test: Callable[[MachineConfig, Flags], Test]
+    test: Callable[[MachineConfig, Flags], Probe]
     stops_within_s: Callable[[Flags], float] = lambda _flags: 10.0
     page: str = ""
     secret: Collection[str] = ()
@@ -158,7 +158,7 @@ def _notify(machine: MachineConfig, _given: Flags) -> Flags:
     return _as_client(machine)
 
 
-def _page(name: str) -> Callable[[MachineConfig, Flags], Test]:
+def _page(name: str) -> Callable[[MachineConfig, Flags], Probe]:
     return lambda machine, flags: answers(f"{url_of(flags, 'listen')}{name}", machine.tls)
 
 
@@ -168,11 +168,11 @@ def url_of(flags: Flags, listen: str) -> str:
     return f"{'https' if secure else 'http'}://{flags[listen]}"
 
 
-def _store_test(machine: MachineConfig, flags: Flags) -> Test:
+def _store_test(machine: MachineConfig, flags: Flags) -> Probe:
     return answers(f"{url_of(flags, 'listen-client')}/health", machine.tls)
 
 
-def _no_test(_machine: MachineConfig, _flags: Flags) -> Test:
+def _no_test(_machine: MachineConfig, _flags: Flags) -> Probe:
     """Return the probe for a role without a listener, which is ready as long as it runs."""
 
     async def test() -> str:
@@ -181,21 +181,21 @@ def _no_test(_machine: MachineConfig, _flags: Flags) -> Test:
     return test
 
 
-def _port_test(_machine: MachineConfig, flags: Flags) -> Test:
+def _port_test(_machine: MachineConfig, flags: Flags) -> Probe:
     return listens(parse_address(str(flags["listen"])))
 
 
-def _host_test(machine: MachineConfig, flags: Flags) -> Test:
+def _host_test(machine: MachineConfig, flags: Flags) -> Probe:
     return _registered(machine, [f"{prefix}{flags['name']}" for prefix in HOST_KEYS], "the host")
 
 
-def _network_test(machine: MachineConfig, flags: Flags) -> Test:
+def _network_test(machine: MachineConfig, flags: Flags) -> Probe:
     from plasmacloud.common.network_model.records import STATUS
 
     return _registered(machine, [f"{STATUS}{flags['name']}"], "the network supervisor")
 
 
-def _registered(machine: MachineConfig, keys: list[str], who: str) -> Test:
+def _registered(machine: MachineConfig, keys: list[str], who: str) -> Probe:
     def members() -> list[str]:
         return [f"{machine.scheme}://{endpoint}" for endpoint in read_endpoints(machine.endpoints_file)]
 

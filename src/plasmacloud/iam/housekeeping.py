@@ -23,7 +23,7 @@ _DAY_S: Final = 24 * 3600.0
 log = get_logger("iam")
 
 
-async def keep_up(client: Client, verifier: Verifier, audit_days: int = AUDIT_DAYS) -> None:
+async def run_housekeeping(client: Client, verifier: Verifier, audit_days: int = AUDIT_DAYS) -> None:
     """Run the periodic tasks until cancelled. Failed work is retried in the next round."""
     problem = ""
     while True:

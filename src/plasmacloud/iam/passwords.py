@@ -23,7 +23,7 @@ LONGEST_WAIT_S: Final = 4.0
 T = TypeVar("T")
 
 
-class TooMany(IamError):
+class TooManyLogins(IamError):
     """The server has more concurrent logins than it can check."""
 
 
@@ -65,7 +65,7 @@ class Passwords:
 
     async def _run(self, compute: Callable[[], T]) -> T:
         if self._waiting * self._took_s > self._longest_wait_s:
-            raise TooMany("too many concurrent logins", hint="try again in a few seconds")
+            raise TooManyLogins("too many concurrent logins", hint="try again in a few seconds")
 
         def compute_and_time() -> T:
             begun_s = time.monotonic()

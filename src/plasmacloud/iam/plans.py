@@ -37,7 +37,7 @@ class IamError(PlasmaError):
     exit_code = ExitCode.NOT_EXECUTED
 
 
-class NotThere(IamError):
+class NotFound(IamError):
     """The object of the request does not exist."""
 
 
@@ -47,13 +47,13 @@ class BadPolicy(IamError):
 
 def _user(directory: Directory, name: str) -> User:
     if name not in directory.users:
-        raise NotThere(f"user {name} does not exist", hint="see `plasma iam user list`")
+        raise NotFound(f"user {name} does not exist", hint="see `plasma iam user list`")
     return directory.users[name]
 
 
 def _provider(directory: Directory, name: str) -> Provider:
     if name not in directory.providers:
-        raise NotThere(f"provider {name} does not exist", hint="see `plasma iam provider list`")
+        raise NotFound(f"provider {name} does not exist", hint="see `plasma iam provider list`")
     return directory.providers[name]
 
 
@@ -123,7 +123,7 @@ def put_provider(directory: Directory, provider: Provider, secret: str | None) -
     check_name(provider.name, "provider")
     for group in provider.groups.values():
         if group not in directory.groups:
-            raise NotThere(f"group {group} does not exist", hint=f"plasma iam group put {group}")
+            raise NotFound(f"group {group} does not exist", hint=f"plasma iam group put {group}")
     if not _SHORTEST_LOGIN_S <= provider.login_s <= _LONGEST_LOGIN_S:
         raise IamError("the login lifetime must be between a minute and 30 days")
     before = directory.providers.get(provider.name)
@@ -157,7 +157,7 @@ def put_group(directory: Directory, name: str, members: tuple[str, ...]) -> Plan
 def delete_group(directory: Directory, name: str) -> Plan:
     """Plan the deletion of a group and its role bindings."""
     if name not in directory.groups:
-        raise NotThere(f"group {name} does not exist")
+        raise NotFound(f"group {name} does not exist")
     bound: Plan = {key: None for key, binding in directory.bindings.items() if binding.subject == GROUP + name}
     return {records.GROUPS + name: None, **bound}
 
@@ -171,7 +171,7 @@ def put_project(_directory: Directory, name: str, description: str) -> Plan:
 def delete_project(directory: Directory, name: str) -> Plan:
     """Plan the deletion of a project and its bindings. Its resources remain accessible through global roles."""
     if name not in directory.projects:
-        raise NotThere(f"project {name} does not exist")
+        raise NotFound(f"project {name} does not exist")
     bound: Plan = {key: None for key, binding in directory.bindings.items() if binding.project == name}
     return {records.PROJECTS + name: None, **bound}
 
@@ -179,10 +179,10 @@ def delete_project(directory: Directory, name: str) -> Plan:
 def bind(directory: Directory, project: str, subject: str, role: Role) -> Plan:
     """Plan granting a role, replacing the subject's current role in the project."""
     if project != EVERYWHERE and project not in directory.projects:
-        raise NotThere(f"project {project} does not exist", hint="use * for all projects")
+        raise NotFound(f"project {project} does not exist", hint="use * for all projects")
     if subject.startswith(GROUP):
         if subject.removeprefix(GROUP) not in directory.groups:
-            raise NotThere(f"{subject.replace(':', ' ', 1)} does not exist")
+            raise NotFound(f"{subject.replace(':', ' ', 1)} does not exist")
     else:
         _user(directory, subject)
     binding = Binding(project=project, subject=subject, role=role)
@@ -193,7 +193,7 @@ def unbind(directory: Directory, project: str, subject: str) -> Plan:
     """Plan revoking a subject's role in a project."""
     key = f"{records.BINDINGS}{project}/{subject}"
     if key not in directory.bindings:
-        raise NotThere(f"{subject} has no direct role in {project}")
+        raise NotFound(f"{subject} has no direct role in {project}")
     return {key: None}
 
 
@@ -211,7 +211,7 @@ def put_policy(directory: Directory, name: str, text: str) -> Plan:
 def delete_policy(directory: Directory, name: str) -> Plan:
     """Plan the deletion of a policy."""
     if name not in directory.policies:
-        raise NotThere(f"policy {name} does not exist")
+        raise NotFound(f"policy {name} does not exist")
     return {records.POLICIES + name: None}
 
 
@@ -224,7 +224,7 @@ def add_api_token(directory: Directory, token: ApiToken) -> Plan:
 def revoke_api_token(directory: Directory, token_id: str) -> Plan:
     """Plan the revocation of an API token."""
     if token_id not in directory.api_tokens:
-        raise NotThere(f"API token {token_id} does not exist")
+        raise NotFound(f"API token {token_id} does not exist")
     return {records.API_TOKENS + token_id: None}
 
 

@@ -17,7 +17,7 @@ from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.app import make_app
 from plasmacloud.iam.changes import change
-from plasmacloud.iam.housekeeping import AUDIT_DAYS, keep_up
+from plasmacloud.iam.housekeeping import AUDIT_DAYS, run_housekeeping
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.signing import rotate
 
@@ -34,7 +34,7 @@ async def serve(client: Client, access: Access, *, audit_days: int = AUDIT_DAYS)
         async with open_verifier(client) as verifier, open_audit(client, "iam") as audit:
             http = HttpServer(make_app(client, verifier, passwords, access, audit), access.tls)
             stop_on_signals(http.stop, log=log)
-            upkeep = asyncio.ensure_future(keep_up(client, verifier, audit_days))
+            upkeep = asyncio.ensure_future(run_housekeeping(client, verifier, audit_days))
             log.info("serving", url=access.listen.url_with("https" if access.tls else "http"))
             try:
                 await asyncio.ensure_future(http.serve(sockets=[listener]))

@@ -80,7 +80,7 @@ class Sessions:
     async def check_password(self, name: str, password: str) -> tuple[Directory, User]:
         """Check a password, and return the records read and the user.
 
-        Raises `LoginRefused`, `TooMany`, `ClientError`.
+        Raises `LoginRefused`, `TooManyLogins`, `ClientError`.
         """
         found = await self._read(name, records.PASSWORDS + name)
         directory, secret = read_directory(found), found.get(records.PASSWORDS + name)

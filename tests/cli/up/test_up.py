@@ -230,7 +230,7 @@ def test_plasma_up_as_users_run_it(plasma: Plasma, tmp_path: Path) -> None:
 
         second = subprocess.run(up_argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
         assert second.returncode == ExitCode.CONFIG
-        assert "another `plasma up` runs" in second.stderr
+        assert "another `plasma up` is using" in second.stderr
 
         up.child.send_signal(signal.SIGINT)
         assert up.child.wait(TIMEOUT_S) == 0

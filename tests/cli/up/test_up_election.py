@@ -15,7 +15,7 @@ from test_up import TIMEOUT_S, Up, gone, running
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.cli.up.commands import TerminalReporter
-from plasmacloud.operations.local_cluster.election import PLAN_FILE, ElectionPlan, ElectionSide, load_election_plan
+from plasmacloud.operations.local_cluster.election import PLAN_FILE, ElectionPlan, ElectionServices, load_election_plan
 from plasmacloud.operations.local_cluster.plan import check_port, check_ports, new_plan, save_plan
 from plasmacloud.postgres import find_usable
 from reachable_directories import open_to_other_users
@@ -46,7 +46,7 @@ def test_a_taken_port_is_named_before_anything_starts(tmp_path: Path) -> None:
         first, second = free_ports(2)
         (tmp_path / PLAN_FILE).write_text(json.dumps({"postgres_port": first, "server_ports": [second, port]}))
         with pytest.raises(ConfigError, match=f"port {port}, which election server e2 needs, is taken"):
-            ElectionSide(tmp_path, None, TerminalReporter("table"))
+            ElectionServices(tmp_path, None, TerminalReporter("table"))
 
 
 def test_a_database_of_another_version_is_not_opened(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_a_database_of_another_version_is_not_opened(tmp_path: Path) -> None:
     (tmp_path / "postgres").mkdir()
     (tmp_path / "postgres" / "PG_VERSION").write_text("9\n")
     with pytest.raises(ConfigError, match="which PostgreSQL 9 made"):
-        ElectionSide(tmp_path, None, TerminalReporter("table"))
+        ElectionServices(tmp_path, None, TerminalReporter("table"))
 
 
 def _free_base() -> int:

@@ -75,9 +75,9 @@ def test_certificates_are_made_once_and_renewed_before_they_expire(tmp_path: Pat
 
 def test_a_directory_of_somebody_else_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").touch()
-    with pytest.raises(ConfigError, match="not made by `plasma up`"):
+    with pytest.raises(ConfigError, match="not created by `plasma up`"):
         load_plan(tmp_path, None)
-    with pytest.raises(ConfigError, match="not made by `plasma up --vms`"):
+    with pytest.raises(ConfigError, match="not created by `plasma up --vms`"):
         load_machines(tmp_path, None)
 
 
@@ -106,7 +106,7 @@ def test_a_taken_port_is_named_with_a_way_out() -> None:
 
 
 def test_a_cluster_that_is_not_ready_in_time_may_lack_space_and_not_time() -> None:
-    assert late_hint(Path("data"), 1 << 30) == "more time: --ready-timeout"
+    assert late_hint(Path("data"), 1 << 30) == "allow more time with --ready-timeout"
     assert late_hint(Path("data"), 24 << 20).startswith("data has only 24.0 MiB free")
 
 

@@ -68,14 +68,14 @@ def test_a_vm_goes_on_when_its_host_loses_power_and_after_a_second_start(plasma:
         up.wait_for(lambda: ticks_of_boot(data, 1), "tick")
 
         os.kill(pids[first], signal.SIGKILL)
-        up.wait_told(f"{first} has lost its power")
+        up.wait_told(f"{first} lost power")
         up.wait_for(lambda: vm("t1")["host"] != first and ticks_of_boot(data, 2), "tick elsewhere")
         up.wait_told(f"{first} ready", times=2)
         assert find_flaws(log_of(data)) == ()
 
         up.wait_for(lambda: (vm("t1")["copies"] or {})["in_sync"], "second copy")
         os.kill(pids["storage"], signal.SIGKILL)
-        up.wait_told("storage has lost its power")
+        up.wait_told("storage lost power")
         lost = log_of(data).ring[-1].counter
         up.wait_for(lambda: log_of(data, "storage2").ring[-1].counter > lost, "tick on the second copy")
         up.wait_told("storage ready", times=2)

@@ -19,7 +19,7 @@ LINES, HEAD = link([event("a"), event("b"), event("c\n\x1b[31m"), event("d")], B
 
 def verified(lines: list[bytes], *known: Link, start: Link = BEGINNING) -> Link:
     verification = Verification(start, *known)
-    verification.go_on(lines)
+    verification.verify(lines)
     return verification.at
 
 
@@ -47,7 +47,7 @@ def test_missing_entries_and_those_of_another_log_are_found() -> None:
     with pytest.raises(Broken, match="entry 2 is missing"):
         verified([LINES[0], *LINES[2:]])
     others, _ = link([event("x"), event("b")], BEGINNING)
-    with pytest.raises(Broken, match="entry 1 is not the one that entry 2"):
+    with pytest.raises(Broken, match="entry 1 does not match the digest recorded in entry 2"):
         verified([others[0], *LINES[1:]])
 
 
@@ -55,7 +55,7 @@ def test_a_log_that_was_written_anew_lacks_what_somebody_remembers() -> None:
     assert verified(LINES, HEAD) == HEAD
     anew, _ = link([event("a"), event("b"), event("c"), event("d")], BEGINNING)
     assert verified(anew)
-    with pytest.raises(Broken, match="entry 4 is not the one"):
+    with pytest.raises(Broken, match="entry 4 does not match"):
         verified(anew, HEAD)
 
 

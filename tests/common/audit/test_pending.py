@@ -67,7 +67,7 @@ def test_a_store_that_stays_away_costs_bounded_memory() -> None:
     pending.add_refusal(refusal("10.0.0.1"))
     assert len(pending) == MOST
     *listed, refused, dropped = sorted(
-        pending.take(NOW_S, at_last=True), key=lambda event: event.what == "more than there was room for"
+        pending.take(NOW_S, at_last=True), key=lambda event: event.what == "events omitted by the rate limit"
     )
     assert len(listed) == MOST
     assert {(event.outcome, event.times) for event in (refused, dropped)} == {

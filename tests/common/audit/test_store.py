@@ -36,7 +36,7 @@ async def read_all(client: Client) -> tuple[list[bytes], Verification]:
     forgotten, head = await store.read_ends(client)
     verification, lines = Verification(forgotten), []
     while page := await store.read_after(client, verification.at.number, 2):
-        verification.go_on(page)
+        verification.verify(page)
         lines += page
     assert verification.at == head
     return lines, verification

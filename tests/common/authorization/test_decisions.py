@@ -52,9 +52,9 @@ def test_nobody_else(here: Installation) -> None:
     here.write({records.USERS + "bob": User(name="bob", epoch="b1", disabled=True)})
     here.give("bob", "shop", Role.ADMIN)
     assert decide(here.directory, "bob", "vm.read", "shop").why == "bob is disabled"
-    assert decide(here.directory, "eve", "vm.read", "shop").why == "there is no user eve"
+    assert decide(here.directory, "eve", "vm.read", "shop").why == "user eve does not exist"
     assert decide(here.directory, "ann", "vm.fly", "shop").why.startswith(
-        "there is no action vm.fly, but vm.read, vm.start"
+        "unknown action vm.fly; known actions: vm.read, vm.start"
     )
 
 

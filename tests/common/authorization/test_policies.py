@@ -45,7 +45,7 @@ def test_no_policy_keeps_an_administrator_from_taking_it_back(here: Installation
 
 def test_what_cannot_be_read_forbids(here: Installation) -> None:
     here.write({records.POLICIES + "later": Policy(name="later", text="forbid of a later version")})
-    assert decide(here.directory, "ann", "vm.read", "shop").why == "a policy forbids it: one that cannot be read"
+    assert decide(here.directory, "ann", "vm.read", "shop").why == "a policy forbids it: (unreadable policy)"
 
 
 @pytest.mark.parametrize(
@@ -53,8 +53,8 @@ def test_what_cannot_be_read_forbids(here: Installation) -> None:
     [
         ("", "unexpected end"),
         ("forbid everything", "unexpected"),
-        (KEEP + KEEP, "one statement"),
-        ("permit(principal == ?principal, action, resource);", "one statement"),
+        (KEEP + KEEP, "exactly one permit or forbid statement"),
+        ("permit(principal == ?principal, action, resource);", "exactly one permit or forbid statement"),
         ('forbid(principal, action == Action::"vm.stpo", resource);', "vm.stpo"),
         ('forbid(principal, action, resource) when { resource.nmae == "x" };', "nmae"),
         ('permit(principal, action == Action::"iam.change", resource);', "iam.change"),

@@ -105,7 +105,7 @@ def test_a_revocation_counts_at_once(here: Installation) -> None:
     here.write({records.USERS + "ann": User(name="ann", epoch="e2")})
     assert "revoked" in refusal(here, token)
     here.write({records.USERS + "ann": User(name="ann", epoch="e1"), records.KEYS + here.public.kid: None})
-    assert "a key that is not known" in refusal(here, token), "though its signature has been checked before"
+    assert "an unknown key" in refusal(here, token), "though its signature has been checked before"
 
 
 def test_while_nobody_can_renew_tokens_the_last_ones_stay_good(here: Installation) -> None:
@@ -161,7 +161,7 @@ def test_a_token_that_is_bound_to_a_certificate(here: Installation) -> None:
     assert jwt.decode(token, options={"verify_signature": False})["cnf"] == {"x5t#S256": thumbprint}
     for shown in (b"certificate", None):
         assert here.verifier.identify(token, shown).name == "ann"
-    for shown, why in ((b"another", "another certificate was shown"), (b"", "no certificate was shown")):
+    for shown, why in ((b"another", "another certificate was presented"), (b"", "no certificate was presented")):
         with pytest.raises(TokenRefused, match=why):
             here.verifier.identify(token, shown)
     assert here.verifier.identify(here.token(), b"another").name == "ann", "this one is bound to none"

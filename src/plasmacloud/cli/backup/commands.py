@@ -121,9 +121,8 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
     def tell(subject: "BackupSubject", made: "Backup") -> None:
         taken[subject.below] = _plain(made)
         if settings.output == "table":
-            click.echo(
-                f"{schedule.place.below(subject.below)}/{made.name}: {format_size(made.size_bytes)}, {_judge(made)}"
-            )
+            place = schedule.place.below(subject.below)
+            click.echo(f"{place}/{made.name}: {format_size(made.size_bytes)}, {_verification(made)}")
 
     problems = settings.run(lambda client: schedule.take_due(client, tell))
     if settings.output != "table" and taken:
@@ -188,7 +187,7 @@ def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path |
             each.keys or "",
             each.revision or "",
             "encrypted" if each.sealed else "",
-            _judge(each),
+            _verification(each),
         ]
         for each in found
     ]
@@ -205,7 +204,7 @@ def key(file: Path) -> None:
     click.echo(f"wrote {file}; keep a copy separately from the backups")
 
 
-def _judge(backup: "Backup") -> str:
+def _verification(backup: "Backup") -> str:
     if backup.trial is None:
         return "not verified"
     if backup.trial.problem:

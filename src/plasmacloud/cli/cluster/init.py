@@ -56,7 +56,7 @@ def init(
     machine. If init is interrupted, run the same command again to finish it.
     """
     from plasmacloud.base.address import Address
-    from plasmacloud.cluster.bootstrap import forget_others, found, own_address, register, settle
+    from plasmacloud.cluster.bootstrap import bootstrap_machine, disable_bootstrap, forget_others, own_address, register
     from plasmacloud.cluster.join.admission import ALL_ROLES, STORE
     from plasmacloud.cluster.machine_config import MachineConfig, read_machine
     from plasmacloud.cluster.roles import STORE_PORT
@@ -85,13 +85,13 @@ def init(
         )
         if from_backup is not None:
             _restore(machine, from_backup, key_file)
-        found(machine, chosen, config)
+        bootstrap_machine(machine, chosen, config)
 
     async def when_ready(machine: "MachineConfig") -> None:
         async with connect(machine) as client:
             await forget_others(client, machine)
             await register(client, machine, chosen)
-        settle(machine, config)
+        disable_bootstrap(machine, config)
         await _invite(machine)
 
     start(config, when_ready, systemd=systemd)

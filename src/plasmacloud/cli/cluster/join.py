@@ -39,7 +39,7 @@ def join(
     same command again to finish it. A rejected join leaves nothing behind.
     """
     from plasmacloud.base import pki
-    from plasmacloud.cluster.join.client import Newcomer, ask_to_join
+    from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
     from plasmacloud.cluster.join.token import decode_token
     from plasmacloud.cluster.machine_config import MachineConfig
     from plasmacloud.cluster.machine_file import render, write_machine
@@ -56,7 +56,7 @@ def join(
             )
         own, wanted = name or own_name(), parse_roles(roles)
         check_machine(wanted, (config.parent, data_dir), systemd=systemd)
-        newcomer = Newcomer(own, address or "", PORTS, directory, wanted)
+        newcomer = JoiningMachine(own, address or "", PORTS, directory, wanted)
         answer, found = asyncio.run(ask_to_join(known, newcomer))
         machine = MachineConfig(
             name=own,

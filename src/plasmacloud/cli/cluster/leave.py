@@ -47,9 +47,9 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
         settings.run(lambda client: _leave(client, own))
         _stop(own)
         settings.run(lambda client: _forget(client, own.name))
-        from plasmacloud.cluster.leave import put_away
+        from plasmacloud.cluster.leave import archive_config
 
-        put_away(own, config)
+        archive_config(own, config)
         say(f"this machine's data remains in {own.data_dir}; remove it before joining again")
         _done(settings, own.name)
         return
@@ -57,7 +57,7 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
         raise ConfigError(
             "this machine is not in a cluster", hint="to remove a lost machine: plasma cluster leave NAME"
         )
-    settings.run(lambda client: _bury(client, name))
+    settings.run(lambda client: _remove_lost(client, name))
     _done(settings, name)
 
 
@@ -114,7 +114,7 @@ async def _forget(client: "Client", name: str) -> None:
     await forget(client, name)
 
 
-async def _bury(client: "Client", name: str) -> None:
+async def _remove_lost(client: "Client", name: str) -> None:
     """Remove a permanently lost machine from the cluster."""
     from plasmacloud.cluster.leave import leave_store
     from plasmacloud.cluster.members import list_machines

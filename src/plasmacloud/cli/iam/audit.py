@@ -154,7 +154,7 @@ def _verify_kept(client: IamClient, ends: _Ends, known: Link) -> Link:
     """Verify the retained entries and return the last link, which may be newer than the head in ``ends``."""
     verification = Verification(ends.forgotten, ends.head, known)
     while lines := _lines(client, f"after?after={verification.at.number}"):
-        verification.go_on(lines)
+        verification.verify(lines)
     there, been = verification.at.number, max(ends.head.number, known.number)
     if there < been:
         raise Broken(there + 1, f"entry {there + 1} is missing: the log had {been} entries")
@@ -175,7 +175,7 @@ def _verify_file(file: Path, known: Link | None) -> tuple[int, Link]:
                 except msgspec.MsgspecError as error:
                     raise PlasmaError(f"{file} is not an audit log export: {error}") from None
                 verification, first = Verification(start, *([known] if known else [])), start.number + 1
-            verification.go_on([line.rstrip(b"\n")])
+            verification.verify([line.rstrip(b"\n")])
     if verification is None:
         raise PlasmaError(f"{file} is empty")
     return first, verification.at

@@ -27,7 +27,7 @@ from plasmacloud.operations.local_cluster.reporter import Reporter, Table
 from plasmacloud.operations.local_cluster.supervisor import Supervisor
 
 if TYPE_CHECKING:
-    from plasmacloud.operations.local_cluster.election import ElectionSide
+    from plasmacloud.operations.local_cluster.election import ElectionServices
 
 
 class TerminalReporter:
@@ -135,7 +135,7 @@ def up(
     with _only_one(data_dir):
         plan, existed = load_plan(data_dir, port_base, tls=tls)
         check_ports(plan, fixed=existed)
-        beside = _election_side(data_dir, port_base, reporter) if with_election else None
+        election = _election_services(data_dir, port_base, reporter) if with_election else None
         if not existed or tls:
             save_plan(plan, data_dir)
         files = prepare(plan, data_dir) if plan.tls else None
@@ -148,7 +148,7 @@ def up(
             ready_timeout_s=ready_timeout,
             reporter=reporter,
             tls=files,
-            beside=beside,
+            election=election,
             iam=iam,
             data=data,
         )
@@ -156,10 +156,10 @@ def up(
     click.get_current_context().exit(code)
 
 
-def _election_side(data_dir: Path, port_base: int | None, reporter: Reporter) -> "ElectionSide":
-    from plasmacloud.operations.local_cluster.election import ElectionSide
+def _election_services(data_dir: Path, port_base: int | None, reporter: Reporter) -> "ElectionServices":
+    from plasmacloud.operations.local_cluster.election import ElectionServices
 
-    return ElectionSide(data_dir, port_base, reporter)
+    return ElectionServices(data_dir, port_base, reporter)
 
 
 @contextmanager

@@ -29,7 +29,7 @@ _ASK_S: Final = 5.0
 _JOIN_S: Final = 20.0
 
 
-class Newcomer(NamedTuple):
+class JoiningMachine(NamedTuple):
     """The machine that wants to join.
 
     An empty ``address`` means the local address from which it reaches the cluster. ``ports`` must be reachable from the
@@ -43,7 +43,7 @@ class Newcomer(NamedTuple):
     roles: tuple[str, ...]
 
 
-async def ask_to_join(token: JoinToken, newcomer: Newcomer) -> tuple[JoinAnswer, str]:
+async def ask_to_join(token: JoinToken, newcomer: JoiningMachine) -> tuple[JoinAnswer, str]:
     """Join the cluster, install the certificates, and return the response and this machine's address.
 
     Raises `Refused` if the cluster rejects the join, which leaves no files behind, and `ConfigError` if the outcome is
@@ -74,7 +74,7 @@ async def ask_to_join(token: JoinToken, newcomer: Newcomer) -> tuple[JoinAnswer,
     )
 
 
-async def _ask(place: str, token: JoinToken, newcomer: Newcomer) -> JoinAnswer:
+async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAnswer:
     authority = await _authority(place, token)
     request = pki.request_certificate(newcomer.pki, newcomer.name)
     trusted = pki.install(newcomer.pki, "ca", authority).path
@@ -132,7 +132,7 @@ def _own_address(place: Address) -> str:
 
 
 @asynccontextmanager
-async def _answering(newcomer: Newcomer, proof: str) -> AsyncIterator[None]:
+async def _answering(newcomer: JoiningMachine, proof: str) -> AsyncIterator[None]:
     """Answer the cluster's call-backs with ``proof`` on all ports. Raises `Refused` if a port cannot be bound."""
 
     def called(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -152,7 +152,7 @@ async def _answering(newcomer: Newcomer, proof: str) -> AsyncIterator[None]:
         yield
 
 
-def _install(answer: JoinAnswer, newcomer: Newcomer) -> None:
+def _install(answer: JoinAnswer, newcomer: JoiningMachine) -> None:
     if answer.authority_key:
         pki.install_authority_key(newcomer.pki, answer.authority_key.encode())
     pki.install(newcomer.pki, newcomer.name, answer.certificate.encode())

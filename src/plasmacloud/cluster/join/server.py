@@ -25,7 +25,7 @@ _MAX_PORTS: Final = 20
 log = get_logger("cluster")
 
 
-class Gate:
+class JoinService:
     """Admits machines and renews their certificates.
 
     ``directory`` holds the certificates and the CA key. ``insecure`` is this machine's setting, which joining machines

@@ -13,7 +13,7 @@ _END_BYTES = 4096
 _LAST_LINES = 5
 
 
-def keep_small(log: Path, limit_bytes: int) -> None:
+def rotate_log(log: Path, limit_bytes: int) -> None:
     """Rotate the log to ``ROLE.log.1`` once it exceeds half of the limit. Raises `OSError`."""
     try:
         if log.stat().st_size <= limit_bytes // 2:
@@ -28,7 +28,7 @@ def keep_small(log: Path, limit_bytes: int) -> None:
         os.truncate(log, 0)
 
 
-def last_words(log: Path) -> str:
+def last_error(log: Path) -> str:
     """Return the error message at the end of a log, or else its last line."""
     lines: list[str] = []
     with contextlib.suppress(OSError), log.open("rb") as file:

@@ -1,6 +1,6 @@
 """The pure state machine that decides when to start and stop a machine's roles.
 
-Roles start in order. Each waits until the earlier ones are ready or have had `PATIENCE_S` to start, so that a local
+Roles start in order. Each waits until the earlier ones are ready or have had `START_WAIT_S` to start, so that a local
 store member without a quorum cannot block a host that uses other members. A role that exits is restarted with
 increasing backoff. A role that rejects its configuration, or whose disk fails, is retried every `REFUSED_S` in case an
 operator has fixed it; no role is ever given up. Roles stop one at a time in reverse order, and are killed if they
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from plasmacloud.base.restart_policy import Ending, Restarts
 
-PATIENCE_S = 60.0
+START_WAIT_S = 60.0
 REFUSED_S = 60.0
 
 
@@ -153,7 +153,7 @@ class Supervision:
         for name, role in self._roles.items():
             if not role.running and now >= role.start_at:
                 return Start(name)
-            if not (role.passed or (role.first_at is not None and now >= role.first_at + PATIENCE_S)):
+            if not (role.passed or (role.first_at is not None and now >= role.first_at + START_WAIT_S)):
                 return None
         return None
 

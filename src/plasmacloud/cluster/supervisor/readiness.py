@@ -17,7 +17,7 @@ from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_t
 
 ANSWER_S = 2.0
 
-Test = Callable[[], Awaitable[str]]
+Probe = Callable[[], Awaitable[str]]
 
 
 async def ask(method: str, url: str, tls: TlsFiles | None, body: bytes | None = None) -> Answer:
@@ -26,7 +26,7 @@ async def ask(method: str, url: str, tls: TlsFiles | None, body: bytes | None = 
     return await fetch(method, parse_url(url), body=body, timeout_s=ANSWER_S, tls=context)
 
 
-def answers(url: str, tls: TlsFiles | None) -> Test:
+def answers(url: str, tls: TlsFiles | None) -> Probe:
     """Return a probe that expects status 200 from a URL, and otherwise reports the body's first line."""
 
     async def test() -> str:
@@ -40,7 +40,7 @@ def answers(url: str, tls: TlsFiles | None) -> Test:
     return test
 
 
-def listens(address: Address) -> Test:
+def listens(address: Address) -> Probe:
     """Return a probe that opens a TCP connection, for servers without a health endpoint."""
 
     async def test() -> str:
@@ -55,7 +55,7 @@ def listens(address: Address) -> Test:
     return test
 
 
-def registered(keys: Sequence[str], store: Callable[[], Sequence[str]], tls: TlsFiles | None, what: str) -> Test:
+def registered(keys: Sequence[str], store: Callable[[], Sequence[str]], tls: TlsFiles | None, what: str) -> Probe:
     """Return a probe for a server that registers itself in the store.
 
     The records at ``keys`` must all exist and name the same ``incarnation``. ``store`` returns the current URLs of the

@@ -19,7 +19,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.units import format_duration
-from plasmacloud.cluster.supervisor.log_files import keep_small, last_words
+from plasmacloud.cluster.supervisor.log_files import last_error, rotate_log
 from plasmacloud.cluster.supervisor.machine_state import (
     FILE,
     OWN_LOCK,
@@ -29,7 +29,7 @@ from plasmacloud.cluster.supervisor.machine_state import (
     write_state,
 )
 from plasmacloud.cluster.supervisor.policy import Kill, RoleState, Start, Stop, Supervision
-from plasmacloud.cluster.supervisor.readiness import Test
+from plasmacloud.cluster.supervisor.readiness import Probe
 from plasmacloud.cluster.supervisor.releases import Release, release_in_force
 from plasmacloud.cluster.supervisor.role_process import RoleProcess
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, read_hold
@@ -52,7 +52,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     argv: tuple[str, ...]
-    test: Test
+    test: Probe
     stops_within_s: float = 10.0
     environment: Mapping[str, str] = {}
     metrics: str = ""
@@ -261,7 +261,7 @@ class Supervisor:
             log.info("stopped", role=name)
             self._changed.discard(name)
             return
-        facts = {} if process.log is None else {"said": last_words(process.log), "log": str(process.log)}
+        facts = {} if process.log is None else {"said": last_error(process.log), "log": str(process.log)}
         log.error(words, role=name, again_in=format_duration(wait_s), **facts)
 
     def _stop(self) -> None:
@@ -305,7 +305,7 @@ class Supervisor:
             for process in self._processes.values():
                 try:
                     if process.log is not None:
-                        await asyncio.to_thread(keep_small, process.log, self._log_bytes)
+                        await asyncio.to_thread(rotate_log, process.log, self._log_bytes)
                 except OSError as error:
                     log.warning("cannot rotate log file", file=str(process.log), reason=str(error))
 

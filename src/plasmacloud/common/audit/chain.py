@@ -54,7 +54,7 @@ class Verification:
         self.forgotten: Link | None = None
         """The link recorded by the latest expiry entry seen so far."""
 
-    def go_on(self, lines: Iterable[bytes]) -> None:
+    def verify(self, lines: Iterable[bytes]) -> None:
         """Verify the next lines. Raises `Broken`."""
         for line in lines:
             self._check(line)

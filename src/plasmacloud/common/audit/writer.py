@@ -28,7 +28,7 @@ class Audit:
     def __init__(self, service: str) -> None:
         self.service = service
         self._pending = Pending(service)
-        self._news = asyncio.Event()
+        self._wake = asyncio.Event()
         self._written: asyncio.Future[None] | None = None  # resolved when the pending changes are written
         self._silent = False
         self._leaving = False
@@ -36,7 +36,7 @@ class Audit:
     async def record_change(self, event: Event) -> None:
         """Record a change, waiting until it is written or, if the store is down, buffered. Never raises."""
         self._pending.add_change(event)
-        self._news.set()
+        self._wake.set()
         if self._written is None:
             self._written = asyncio.get_running_loop().create_future()
         if not self._silent:
@@ -46,7 +46,7 @@ class Audit:
     def record_refusal(self, event: Event) -> None:
         """Record a refusal without waiting. It is written or counted later."""
         self._pending.add_refusal(event)
-        self._news.set()
+        self._wake.set()
 
     async def write(self, client: Client) -> None:
         """Write events as they become due until `leave` is called, then flush the rest."""
@@ -55,10 +55,10 @@ class Audit:
             if due_s == 0:
                 await self._write_due(client)
                 continue
-            self._news.clear()
+            self._wake.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(due_s):
-                    await self._news.wait()
+                    await self._wake.wait()
         await self._write_due(client)
 
     async def _write_due(self, client: Client) -> None:
@@ -73,7 +73,7 @@ class Audit:
     def leave(self) -> None:
         """Make `write` flush the pending events and return."""
         self._leaving = True
-        self._news.set()
+        self._wake.set()
 
 
 @contextlib.asynccontextmanager

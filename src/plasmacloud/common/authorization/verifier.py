@@ -161,7 +161,7 @@ def _check_enabled(user: User | None) -> User:
     return user
 
 
-class _CopyToCome:
+class _PendingMirror:
     """A mirror for services that can start without the store. It is infinitely stale until the first sync."""
 
     def __init__(self) -> None:
@@ -200,7 +200,7 @@ async def open_verifier(client: Client, *, max_stale_s: float = MAX_STALE_S) -> 
 @contextlib.asynccontextmanager
 async def open_verifier_at_once(client: Client, *, max_stale_s: float = MAX_STALE_S) -> AsyncIterator[Verifier]:
     """Like `open_verifier`, but do not wait for the store. Until it answers, `Verifier.identify` raises `Stale`."""
-    copy = _CopyToCome()
+    copy = _PendingMirror()
     following = asyncio.ensure_future(copy.follow(client))
     try:
         yield Verifier(copy, max_stale_s=max_stale_s)

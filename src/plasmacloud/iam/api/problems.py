@@ -4,8 +4,8 @@ from plasmacloud.common.authorization.records import BadName
 from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, UNAUTHENTICATED, ProblemKind, answer_refusals
 from plasmacloud.iam.openid.metadata import ProviderFailed
 from plasmacloud.iam.openid.provider_client import AuthorizationPending, SlowDown
-from plasmacloud.iam.passwords import TooMany
-from plasmacloud.iam.plans import BadPolicy, NotThere
+from plasmacloud.iam.passwords import TooManyLogins
+from plasmacloud.iam.plans import BadPolicy, NotFound
 from plasmacloud.iam.sessions import LoginRefused
 
 BUSY = ProblemKind("busy", 503, "Too many concurrent requests")
@@ -17,9 +17,9 @@ answer_refusal = answer_refusals(
     {
         BadName: INVALID,
         BadPolicy: INVALID,
-        NotThere: NOT_FOUND,
+        NotFound: NOT_FOUND,
         LoginRefused: UNAUTHENTICATED,
-        TooMany: BUSY,
+        TooManyLogins: BUSY,
         ProviderFailed: PROVIDER,
         AuthorizationPending: PENDING,
         SlowDown: TOO_FAST,

@@ -23,6 +23,20 @@ from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
 from plasmacloud.common.http_api.http_client import HttpFailed, client_tls, fetch, parse_url
 from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
 
+__all__ = [
+    "Credentials",
+    "NotLoggedIn",
+    "ask",
+    "ask_as_user",
+    "at",
+    "credentials_path",
+    "forget_credentials",
+    "good_credentials",
+    "keep_tokens",
+    "read_credentials",
+    "write_credentials",
+]
+
 _ROUNDS: Final = 3
 _PAUSE_S: Final = 0.3
 _AWAY: Final = "running services are unaffected; only IAM changes and new logins need an identity server"

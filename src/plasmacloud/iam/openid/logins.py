@@ -22,8 +22,8 @@ from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.openid.provider_client import DEVICE_GRANT, DeviceAuthorization, ProviderClient
 from plasmacloud.iam.openid.users import plan_login, read_external_user
-from plasmacloud.iam.passwords import TooMany
-from plasmacloud.iam.plans import IamError, NotThere
+from plasmacloud.iam.passwords import TooManyLogins
+from plasmacloud.iam.plans import IamError, NotFound
 from plasmacloud.iam.sessions import Sessions, Tokens
 
 _MOST_UNDER_WAY: Final = 50
@@ -146,7 +146,7 @@ class ProviderLogins:
         found, secret = ([kv.value for kv in each.kvs] for each in done.responses if isinstance(each, RangeResult))
         if not found:
             self._clients.pop(name, None)
-            raise NotThere(f"provider {name} does not exist", hint="administrators can run: plasma iam provider list")
+            raise NotFound(f"provider {name} does not exist", hint="administrators can run: plasma iam provider list")
         provider = msgspec.json.decode(found[0], type=Provider)
         known = self._clients.get(name)
         if known is None or known.provider != provider:
@@ -157,7 +157,7 @@ class ProviderLogins:
     def _counted(self) -> Iterator[None]:
         """Limit concurrent logins, since anyone can start one and a hung provider must not exhaust the server."""
         if self._under_way >= _MOST_UNDER_WAY:
-            raise TooMany("too many concurrent logins", hint="try again in a few seconds")
+            raise TooManyLogins("too many concurrent logins", hint="try again in a few seconds")
         self._under_way += 1
         try:
             yield

@@ -77,7 +77,7 @@ class _Member:
         self.gave_up = False
 
 
-class ElectionSide:
+class ElectionServices:
     """Starts, monitors and stops PostgreSQL and the election servers."""
 
     def __init__(self, data_dir: Path, port_base: int | None, reporter: Reporter) -> None:

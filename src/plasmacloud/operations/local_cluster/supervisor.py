@@ -32,7 +32,7 @@ from plasmacloud.operations.local_cluster.reporter import Reporter, Table
 from plasmacloud.operations.local_cluster.server_process import ServerProcess
 
 if TYPE_CHECKING:
-    from plasmacloud.operations.local_cluster.election import ElectionSide
+    from plasmacloud.operations.local_cluster.election import ElectionServices
 
 STOP_GRACE_S = 10.0
 WATCH_S = 0.1
@@ -86,14 +86,14 @@ class Supervisor:
         reporter: Reporter,
         argv: Argv = serve_argv,
         tls: TlsFiles | None = None,
-        beside: "ElectionSide | None" = None,
+        election: "ElectionServices | None" = None,
         iam: ServerProcess | None = None,
         data: Sequence[ServerProcess] = (),
     ) -> None:
         """``tls`` holds the client certificate for connecting to the nodes."""
         self._tls = tls
         self._plan = plan
-        self._beside = beside
+        self._election = election
         self._iam = iam
         self._servers = [*filter(None, [iam]), *data]
         self._data_dir = data_dir
@@ -121,7 +121,7 @@ class Supervisor:
                 for node in self._nodes:
                     self._start(node, client)
                 watch = asyncio.create_task(self._watch(client))
-                if await self._become_ready() and await self._beside_is_ready():
+                if await self._become_ready() and await self._start_election():
                     for server in self._servers:
                         if not self._stop.is_set():
                             await server.start()
@@ -131,8 +131,8 @@ class Supervisor:
                 if watch is not None:
                     watch.cancel()
                     await asyncio.wait({watch})
-                if self._beside is not None:
-                    await self._beside.stop()
+                if self._election is not None:
+                    await self._election.stop()
                 for server in self._servers:
                     await server.stop(STOP_GRACE_S)
                 await self._stop_all()
@@ -142,16 +142,16 @@ class Supervisor:
         """Kill all processes after a second stop signal."""
         for node in self._nodes:
             node.process.kill()
-        if self._beside is not None:
-            self._beside.kill()
+        if self._election is not None:
+            self._election.kill()
 
     def _start(self, node: _Node, client: Client) -> None:
         node.process.start()
         node.started_at = asyncio.get_running_loop().time()
         node.restart_at = None
-        node.watcher = asyncio.create_task(self._tell_when_ready(node, client))
+        node.watcher = asyncio.create_task(self._report_when_ready(node, client))
 
-    async def _tell_when_ready(self, node: _Node, client: Client) -> None:
+    async def _report_when_ready(self, node: _Node, client: Client) -> None:
         while True:
             try:
                 status = await client.status(node.plan.client)
@@ -187,11 +187,11 @@ class Supervisor:
                 return False
         return True
 
-    async def _beside_is_ready(self) -> bool:
+    async def _start_election(self) -> bool:
         """Start the election services, if any; return False if stopped first."""
-        if self._beside is None:
+        if self._election is None:
             return True
-        starting = asyncio.create_task(self._beside.start(self._ready_timeout_s))
+        starting = asyncio.create_task(self._election.start(self._ready_timeout_s))
         stopping = asyncio.create_task(self._stop.wait())
         try:
             await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -231,9 +231,9 @@ class Supervisor:
         document |= {**files, **urls_of(self._servers)}
         if self._iam is not None:
             document["iam"] = self._iam.url
-        if self._beside is not None:
-            document["election"] = self._beside.facts()
-            tables.append(self._beside.table())
+        if self._election is not None:
+            document["election"] = self._election.facts()
+            tables.append(self._election.table())
         self._reporter.describe(document, tables)
         self._reporter.say("\nThe cluster is ready. Try, in another terminal:")
         self._reporter.say(f"  export PLASMA_ENDPOINTS={endpoints}")
@@ -243,8 +243,8 @@ class Supervisor:
             )
         self._reporter.say("  plasma kv put greeting hello")
         self._reporter.say("  plasma chainfire status")
-        if self._beside is not None:
-            self._beside.suggest()
+        if self._election is not None:
+            self._election.suggest()
         if self._iam is not None:
             suggest_login(self._iam, self._reporter)
         suggest_data(self._servers, self._reporter)

@@ -98,7 +98,7 @@ class VmsSupervisor:
         self._servers += data_servers(services, plan.endpoints, data_dir, reporter)
         self._addresses: dict[str, str] = {}
         self._stop = asyncio.Event()
-        self._telling: dict[asyncio.Task[None], Machine] = {}  # machines that are not ready yet
+        self._starting: dict[asyncio.Task[None], Machine] = {}  # machines that are not ready yet
 
     async def run(self) -> int:
         """Start the machines and supervise them until stopped. Raises `PlasmaError` if they fail to start."""
@@ -136,7 +136,7 @@ class VmsSupervisor:
                 if watching.done():
                     watching.result()  # propagates the watcher's error
         finally:
-            tasks = [*self._telling, *([watching] if watching is not None else [])]
+            tasks = [*self._starting, *([watching] if watching is not None else [])]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -164,11 +164,11 @@ class VmsSupervisor:
     # -- readiness --------------------------------------------------------------------------------------------------
 
     def _tell(self, machine: Machine, client: Client) -> None:
-        task = asyncio.create_task(self._tell_when_ready(machine, client))
-        self._telling[task] = machine
-        task.add_done_callback(self._telling.pop)
+        task = asyncio.create_task(self._report_when_ready(machine, client))
+        self._starting[task] = machine
+        task.add_done_callback(self._starting.pop)
 
-    async def _tell_when_ready(self, machine: Machine, client: Client) -> None:
+    async def _report_when_ready(self, machine: Machine, client: Client) -> None:
         began, began_ns, boot = _now(), time.time_ns(), machine.boots
         host = next((host for host in self._plan.hosts if host.name == machine.name), None)
         address = self._addresses[machine.name]
@@ -182,7 +182,7 @@ class VmsSupervisor:
     async def _become_ready(self, watching: asyncio.Task[None]) -> bool:
         """Wait until all machines are ready; return False if stopped first. Raises `VmsStartError` on failure."""
         deadline = _now() + self._ready_timeout_s
-        while self._telling:
+        while self._starting:
             if self._stop.is_set():
                 return False
             if watching.done():
@@ -191,7 +191,7 @@ class VmsSupervisor:
             if log is not None:
                 raise VmsStartError(f"a program cannot run:\n{_tail(log)}", hint=f"see the full log in {log}")
             if _now() >= deadline:
-                late = list(self._telling.values())
+                late = list(self._starting.values())
                 told = "\n".join(f"{log}:\n{_tail(log)}" for log in late[0].logs)
                 raise VmsStartError(
                     f"{', '.join(machine.name for machine in late)} not ready within "
