@@ -112,7 +112,7 @@ def survives_a_kill_and_stops_cleanly(up: Up, plasma: Plasma) -> None:
 
     victim = cluster["nodes"][1]
     os.kill(victim["pid"], signal.SIGKILL)
-    up.wait_told("n2 was ended by SIGKILL; starting it again in 500.0ms")
+    up.wait_told("n2 was ended by SIGKILL; restarting in 500.0ms")
     up.wait_told("n2 ready at", times=2)
     get = plasma("kv", "get", "story", "--print-value-only", "--endpoints", victim["client"], "--timeout", "20s")
     assert (get.exit_code, get.stdout) == (0, "told")

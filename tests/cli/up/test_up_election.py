@@ -54,7 +54,7 @@ def test_a_database_of_another_version_is_not_opened(tmp_path: Path) -> None:
     (tmp_path / PLAN_FILE).write_text(json.dumps({"postgres_port": ports[0], "server_ports": ports[1:]}))
     (tmp_path / "postgres").mkdir()
     (tmp_path / "postgres" / "PG_VERSION").write_text("9\n")
-    with pytest.raises(ConfigError, match="which PostgreSQL 9 made"):
+    with pytest.raises(ConfigError, match="which PostgreSQL 9 created"):
         ElectionServices(tmp_path, None, TerminalReporter("table"))
 
 
@@ -108,10 +108,10 @@ def test_the_election_survives_kills_and_goes_on_in_the_next_run(plasma: Plasma,
         (leader,) = [state["node_id"] for state in states if state["role"] == "leader"]
         (victim,) = [server for server in first["servers"] if server["name"] == leader]
         os.kill(victim["pid"], signal.SIGKILL)
-        up.wait_told(f"{leader} was ended by SIGKILL; starting it again")
+        up.wait_told(f"{leader} was ended by SIGKILL; restarting")
         up.wait_for(lambda: _newest_epoch(plasma, first) >= 2, "new leader")
         os.kill(first["postgres"]["pid"], signal.SIGKILL)
-        up.wait_told("PostgreSQL was ended by SIGKILL; starting it again")
+        up.wait_told("PostgreSQL was ended by SIGKILL; restarting")
         epoch = up.wait_for(lambda: max(_newest_epoch(plasma, first) - 2, 0), "leader after the database's crash") + 2
         up.child.send_signal(signal.SIGINT)
         assert up.child.wait(TIMEOUT_S) == 0
