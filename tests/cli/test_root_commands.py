@@ -58,12 +58,12 @@ def test_every_flag_and_command_is_explained(path: tuple[str, ...]) -> None:
         (["--frobnicate"], "No such option"),
         (["fly"], "No such command"),
         (["kv", "get"], "Missing argument"),
-        (["kv", "get", ""], "a key is not empty"),
-        (["kv", "get", "a", "b", "--prefix"], "exclude each other"),
-        (["kv", "get", "a", "--keys-only", "--count-only"], "exclude each other"),
+        (["kv", "get", ""], "KEY must not be empty"),
+        (["kv", "get", "a", "b", "--prefix"], "mutually exclusive"),
+        (["kv", "get", "a", "--keys-only", "--count-only"], "mutually exclusive"),
         (["kv", "put", "a"], "give the value once"),
         (["kv", "put", "a", "b", "--lease", "xyz"], "not a lease ID"),
-        (["kv", "del", ""], "a key is not empty"),
+        (["kv", "del", ""], "KEY must not be empty"),
         (["kv", "compact", "0"], "0 is not in the range"),
         (["--timeout", "5", "kv", "get", "a"], "not a duration"),
         (["--timeout", "0s", "kv", "get", "a"], "must be greater than zero"),
@@ -134,9 +134,9 @@ def test_a_flag_wins_over_the_environment_which_wins_over_the_file(plasma: Plasm
 def test_the_flags_of_a_command_come_from_file_and_environment_too(plasma: Plasma, tmp_path: Path) -> None:
     config = tmp_path / "plasma.toml"
     config.write_text("[kv.get]\nkeys-only = true\ncount-only = true\n")
-    assert "exclude each other" in plasma("--config", str(config), "kv", "get", "a").stderr
+    assert "mutually exclusive" in plasma("--config", str(config), "kv", "get", "a").stderr
     assert (
-        "exclude each other"
+        "mutually exclusive"
         in plasma("kv", "get", "a", PLASMA_KV_GET_KEYS_ONLY="1", PLASMA_KV_GET_COUNT_ONLY="1").stderr
     )
 
