@@ -109,7 +109,9 @@ def test_a_guest_goes_on_from_the_second_copy(store: Store, tmp_path: Path) -> N
             eventually("it goes on without the one that is frozen", lambda: counter("b") > before + 20)
             for pid in frozen:
                 os.kill(pid, signal.SIGCONT)
-            eventually("that one hears that it was replaced", lambda: "taken this disk over" in log_of("a"))
+            eventually(
+                "that one hears that it was replaced", lambda: "taken over as the primary of this disk" in log_of("a")
+            )
             eventually("it has the second copy", lambda: "in sync on" in say("vm", "show", "clock"))
             told = acknowledged()  # first: the guest runs on
             log = read_disk(next((tmp_path / "a" / "disks").glob("clock-*.raw")))
