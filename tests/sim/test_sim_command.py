@@ -77,9 +77,9 @@ def test_a_failure_is_made_smaller(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("--seed", "1", "--seeds", "1..2"), "exclude each other"),
-        (("--seeds", "2..1"), "no range of seeds"),
-        (("--seeds", "x"), "no range of seeds"),
+        (("--seed", "1", "--seeds", "1..2"), "are mutually exclusive"),
+        (("--seeds", "2..1"), "not a range of seeds"),
+        (("--seeds", "x"), "not a range of seeds"),
     ],
 )
 def test_wrong_arguments_are_refused(arguments: tuple[str, ...], said: str) -> None:

@@ -1,8 +1,8 @@
-"""Many seeds, on as many processors as there are, or on other machines.
+"""Run many seeds in parallel, on local CPUs or on a Dask cluster.
 
-Runs know nothing of each other, so any ``concurrent.futures.Executor`` will do. Seeds are handed out in order and few
-in advance, so that a campaign can end at any time; what it found so far is always that of a whole range of seeds but
-for the last few.
+Runs are independent, so any ``concurrent.futures.Executor`` works. Seeds are submitted in order and only a few in
+advance. A campaign can therefore stop at any time, and its results cover a contiguous range of seeds except for the
+last few.
 """
 
 import hashlib
@@ -18,12 +18,12 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.sim.case import Case, case_of_seed
 from plasmacloud.sim.simulation import Simulation, SimulationOutcome
 
-_AHEAD = 2  # seeds handed out for each processor
+_AHEAD = 2  # seeds submitted per worker
 _POLL_S = 0.5
 
 
 class Totals(msgspec.Struct):
-    """What a campaign has done."""
+    """Accumulated results of a campaign."""
 
     runs: int = 0
     simulated_s: float = 0.0
@@ -37,7 +37,6 @@ class Totals(msgspec.Struct):
     failures: list[SimulationOutcome] = []
 
     def add(self, outcome: SimulationOutcome) -> None:
-        """One more run."""
         self.runs += 1
         self.simulated_s += outcome.simulated_s
         self.steps += outcome.steps
@@ -52,7 +51,7 @@ class Totals(msgspec.Struct):
 
     @property
     def digest(self) -> str:
-        """One hash for all runs, whatever the order in which they ended."""
+        """A combined trace hash of all runs, independent of the order in which they finished."""
         whole = hashlib.blake2b(digest_size=16)
         for seed in sorted(self.digests):
             whole.update(f"{seed} {self.digests[seed]}\n".encode())
@@ -60,7 +59,7 @@ class Totals(msgspec.Struct):
 
 
 class ClusterClient(Protocol):
-    """What is needed of a Dask client."""
+    """The subset of the Dask client interface that a campaign uses."""
 
     def get_executor(self) -> Executor: ...
 
@@ -70,12 +69,12 @@ class ClusterClient(Protocol):
 
 
 def run_case(case: Case) -> SimulationOutcome:
-    """One run, in whatever process this is called."""
+    """Run one case in the calling process."""
     return Simulation(case.options, case.faults).run()
 
 
 def run_seed(seed: int) -> SimulationOutcome:
-    """One run, in whatever process this is called."""
+    """Run one seed in the calling process."""
     return run_case(case_of_seed(seed))
 
 
@@ -87,10 +86,10 @@ def run_seeds(
     on_outcome: Callable[[SimulationOutcome], bool],
     on_idle: Callable[[], bool],
 ) -> None:
-    """Run seeds until there are none left, or a callback says that it is enough by returning False.
+    """Run seeds until they are exhausted or a callback returns False.
 
-    ``on_outcome`` is called with every outcome, in the order in which runs end; ``on_idle`` now and then. What is under
-    way at the end is abandoned.
+    ``on_outcome`` receives each outcome in completion order, and ``on_idle`` is called periodically. Runs still in
+    progress at the end are abandoned.
     """
     pending: set[Future[SimulationOutcome]] = set()
     go_on = True
@@ -111,9 +110,10 @@ def run_seeds(
 
 @contextmanager
 def processors(jobs: int, dask: str) -> Iterator[tuple[Executor, int]]:
-    """Where runs take place, and how many at a time. ``dask``: the address of a scheduler, or empty for this machine.
+    """Yield an executor and the number of runs that it executes in parallel.
 
-    Raises `ConfigError`.
+    ``dask`` is the address of a Dask scheduler, or empty to use ``jobs`` local processes. Raises `ConfigError` if Dask
+    is not installed or the scheduler is unreachable.
     """
     if dask:
         client = _connect(dask)
@@ -134,8 +134,8 @@ def _connect(address: str) -> ClusterClient:
         import distributed
     except ImportError as error:
         raise ConfigError(
-            "--dask needs the package distributed, which is not installed",
-            hint="pip install distributed, here and on the workers; or use --jobs on this machine",
+            "--dask requires the Python package `distributed`, which is not installed",
+            hint="run `pip install distributed` here and on the workers, or use --jobs to run locally",
         ) from error
     try:
         return cast(ClusterClient, distributed.Client(address, timeout=10))
@@ -144,7 +144,7 @@ def _connect(address: str) -> ClusterClient:
 
 
 def _be_quiet() -> None:
-    """Simulated members have nothing to say to the operator of the simulator; and an interrupt is the parent's."""
+    """Prepare a worker process: tie its lifetime to the parent, leave Ctrl-C to the parent, and silence logging."""
     import gc
     import signal
 
@@ -153,4 +153,4 @@ def _be_quiet() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     silence_logging()
     gc.freeze()
-    gc.set_threshold(100_000, 50, 50)  # a run leaves few cycles behind
+    gc.set_threshold(100_000, 50, 50)  # a run creates few reference cycles

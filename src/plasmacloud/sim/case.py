@@ -1,7 +1,7 @@
-"""A run that can be repeated elsewhere and later: its options and its faults, written down.
+"""A serialized simulation run: its options and its fault schedule.
 
-A seed is enough as long as what is drawn from it stays the same. A failure that shall be kept for ever, or that was
-made smaller, is kept as a case.
+A seed reproduces a run only while the code that draws from it is unchanged. Failures that must be kept permanently, and
+shrunk failures, are therefore stored as cases.
 """
 
 from pathlib import Path
@@ -14,28 +14,28 @@ from plasmacloud.sim.schedule import Fault, draw_schedule
 
 
 class Case(msgspec.Struct, frozen=True):
-    """``about``: what it showed, for people."""
+    """The options and faults of one run. ``about`` is a human-readable note on the bug that the case exposed."""
 
     options: Options
     faults: tuple[Fault, ...]
     about: str = ""
 
     def encode(self) -> bytes:
-        """As JSON, for a file."""
+        """Return the case as formatted JSON."""
         return msgspec.json.format(msgspec.json.encode(self)) + b"\n"
 
 
 def case_of_seed(seed: int) -> Case:
-    """What a seed stands for today."""
+    """Return the case that the current code generates from a seed."""
     options = draw_options(seed)
     return Case(options, tuple(draw_schedule(options)))
 
 
 def read_case(path: Path) -> Case:
-    """A case from its file. Raises `ConfigError`."""
+    """Read a case file. Raises `ConfigError` if the file is unreadable or invalid."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Case)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     except msgspec.MsgspecError as error:
-        raise ConfigError(f"{path} is no case of the simulator: {error}") from error
+        raise ConfigError(f"{path} is not a valid simulator case file: {error}") from error

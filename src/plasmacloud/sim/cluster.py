@@ -1,9 +1,9 @@
-"""The machines of a run and what keeps them going: the operator, whom nothing surprises, and the supervisor.
+"""The machines of a simulated cluster, with a process supervisor and a simulated operator.
 
-The supervisor starts again what ended by itself. The operator knows which disks are lost for good (`ruined`) and
-replaces such members, as the documentation of the product tells him to: the member is removed, and a new one joins on
-a new machine. He never does two things at a time, and he does nothing that would leave fewer intact voters than a
-majority: a cluster that lost more than that may lose data, by whatever protocol, so losing it proves nothing.
+The supervisor restarts processes that exit. The operator knows which disks are permanently lost (`ruined`) and replaces
+those members as the manual describes: the member is removed and a new one joins on a new machine. The operator makes
+one change at a time and never leaves fewer intact voters than a majority. A cluster that has lost more than that may
+lose data under any protocol, so such a run would prove nothing.
 """
 
 import random
@@ -54,7 +54,7 @@ _OPERATOR_S = 1.0
 
 
 class Cluster:
-    """``violation`` is the first rule that was broken; the world stops there."""
+    """A simulated cluster. ``violation`` holds the first rule violation, which stops the simulation."""
 
     def __init__(self, options: Options, member_class: type[RunningMember] = RunningMember) -> None:
         self.options = options
@@ -69,11 +69,11 @@ class Cluster:
         self.violation: Violation | None = None
         self.rng = random.Random(f"cluster/{options.seed}")
         self.nodes: dict[str, Node] = {}
-        self.ruined: set[str] = set()  # machines whose data is lost, or may be
+        self.ruined: set[str] = set()  # machines whose data is or may be lost
         self.retired: set[str] = set()  # machines whose member has left
-        self.amnesiacs: set[str] = set()  # machines that were started with an empty disk, against all advice
-        self.held_down: set[str] = set()  # machines that nobody starts for the moment
-        self.disk_trouble = False  # a process may end because of its disk
+        self.amnesiacs: set[str] = set()  # machines wrongly restarted with an empty or outdated disk
+        self.held_down: set[str] = set()  # machines that must not be started for now
+        self.disk_trouble = False  # a process may exit because of a disk error
         self.on_death: Callable[[Node], None] = lambda _: None
         self.network = Network(
             self.world,
@@ -100,7 +100,7 @@ class Cluster:
     # Machines
 
     def found(self) -> None:
-        """The founding members start."""
+        """Create and start the initial members."""
         names = [f"n{i}" for i in range(1, self.options.members + 1)]
         identity = found_cluster(",".join(f"{name}={name}:{_PEER_PORT}" for name in names), f"sim-{self.options.seed}")
         old = FaultKind.UPGRADE in self.options.mean_gap_s
@@ -116,7 +116,7 @@ class Cluster:
     def config(
         self, name: str, member: Member, cluster: ClusterIdentity, contacts: tuple[Member, ...] = ()
     ) -> ServerConfig:
-        """The settings of a member on a machine."""
+        """Return the server configuration for a member on the machine ``name``."""
         options = self.options
         return ServerConfig(
             member=member,
@@ -136,7 +136,7 @@ class Cluster:
         )
 
     def add_machine(self, name: str, config: ServerConfig) -> Node:
-        """A new machine, switched off."""
+        """Add a machine without starting it."""
         node = Node(self._machinery, name, config, random.Random(f"node/{self.options.seed}/{name}"))
         node.clock_rate = 1.0 + self.options.clock_drift * node.rng.uniform(-1.0, 1.0)
         node.wall_offset_ns = node.rng.randrange(-NS_PER_S, NS_PER_S)
@@ -144,12 +144,12 @@ class Cluster:
         return node
 
     def start(self, node: Node) -> None:
-        """Start a process on a machine, unless there is one or there should be none."""
+        """Start the node's process, unless it is already running or must stay down."""
         if not node.running and node.name not in self.held_down | self.ruined | self.retired:
             node.start()
 
     def kill(self, node: Node, *, power_lost: bool) -> None:
-        """End a process, or the power of a machine."""
+        """Kill the node's process, or cut the power of its machine."""
         self.trace.note(node.name, "loses power" if power_lost else "is killed")
         life = node.life
         node.end(power_lost=power_lost)
@@ -157,57 +157,57 @@ class Cluster:
             self.on_death(node)
 
     def ruin(self, node: Node) -> None:
-        """Its data is lost for good."""
+        """Stop the node and mark its data as permanently lost."""
         if node.running:
             self.kill(node, power_lost=True)
         self.ruined.add(node.name)
         self.observer.forgets(node.member_id)
 
     def restart_later(self, node: Node, after_s: float) -> None:
-        """Somebody switches it on again."""
         self.world.after(round(after_s * NS_PER_S), self.start, node)
 
-    # What everybody knows
+    # Queries
 
     def alive(self) -> list[Node]:
-        """Machines with a process that takes requests, be it paused."""
+        """Return the nodes whose process accepts requests, including paused ones."""
         return [node for node in self.nodes.values() if node.member is not None]
 
     def leader(self) -> Node | None:
-        """The running member that leads the latest term."""
+        """Return the running leader with the highest term, if there is one."""
         leaders = [node for node in self.alive() if node.member is not None and node.member.replica.is_leader]
         return max(leaders, key=lambda node: node.member.raft.term, default=None)  # type: ignore[union-attr]
 
     def intact(self) -> list[Node]:
-        """Machines whose data is what their member left there."""
+        """Return the nodes that have neither lost their data nor left the cluster."""
         return [node for node in self.nodes.values() if node.name not in self.ruined | self.retired]
 
     def node_of(self, member_id: int) -> Node | None:
-        """The machine of a member."""
+        """Return the node that hosts a member."""
         return next((node for node in self.nodes.values() if node.member_id == member_id), None)
 
     def can_spare(self, node: Node) -> bool:
-        """Whether the data of one more machine may be lost: a majority of intact voters is left in every case."""
+        """Return whether every possible voter set keeps an intact majority if this node loses its data."""
         lost = {other.member_id for other in self.nodes.values() if other.damaged or other.name in self.ruined}
         lost.add(node.member_id)
         leaving = self.operator.asked_to_leave
         conf = self.observer.latest_conf
-        electorates = [*self.observer.electorates(), conf.voters | conf.learners]  # they may be promoted any moment,
-        for learner in sorted(conf.learners):  # or one of them, in place of whom it replaces
+        # All learners may be promoted at any moment, or a single one, possibly in place of the voter that it replaces.
+        electorates = [*self.observer.electorates(), conf.voters | conf.learners]
+        for learner in sorted(conf.learners):
             electorates.append(conf.voters | {learner})
             electorates += [conf.voters - {voter} | {learner} for voter in self._replaced_by(learner)]
         electorates += [voters - leaving for voters in electorates if voters & leaving]
         return all(2 * len(voters - lost) > len(voters) for voters in electorates)
 
     def _replaced_by(self, learner: int) -> list[int]:
-        """Whose place a learner is meant to take, as far as anybody knows: one member or none."""
+        """Return the ID of the member that a learner will replace, as a list that is empty if none is known."""
         states = [node.member.machine.cluster for node in self.nodes.values() if node.member is not None]
         return sorted({state.replaced_by(learner) for state in states} - {0})
 
-    # What happens
+    # Event handlers
 
     def _observe(self, node: Node, loop: SimLoop, member: RunningMember | None) -> None:
-        """Behind every turn of a process. ``member`` is None until it has opened its data."""
+        """Check a process after each event loop iteration. ``member`` is None until it has opened its data."""
         if loop.errors:
             context = loop.errors.pop(0)
             error = context.get("exception")
@@ -220,14 +220,14 @@ class Cluster:
                 self.fail(violation)
 
     def _executed(self, *what: Any) -> None:
-        """A member has executed an entry."""
+        """Check an entry that a member has just applied."""
         try:
             check_executed(self.observer.model, *what)
         except Violation as violation:
             self.fail(violation)
 
     def fail(self, violation: Violation, cause: object = None) -> None:
-        """A rule was broken: the run is over."""
+        """Record a rule violation and stop the run."""
         if self.violation is None:
             if isinstance(cause, BaseException):
                 violation.__cause__ = cause
@@ -236,13 +236,13 @@ class Cluster:
         self.world.stop()
 
     def _died(self, node: Node) -> None:
-        """In the middle of a start: half of the times it is the machine that lost power."""
+        """Handle a crash during startup. Half of these crashes are power losses."""
         self.trace.count("false starts")
         self.kill(node, power_lost=node.disk.coin())
         self.restart_later(node, _SUPERVISOR_S)
 
     def _ended(self, node: Node, error: BaseException | None) -> None:
-        """A process ended by itself."""
+        """Handle a process that exited without being killed."""
         self.on_death(node)
         self.trace.count("processes that ended by themselves")
         if isinstance(error, TooOld):
@@ -273,54 +273,54 @@ class Cluster:
 
 
 class Operator:
-    """One change of the membership at a time, and the care of machines that were lost."""
+    """A simulated operator that replaces lost machines and makes one membership change at a time."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._joining: str | None = None  # the machine for which a place was asked
-        self._wanted = 0  # machines that shall join
-        self._leaving: set[str] = set()  # machines whose members shall leave
-        self._surely_replaced: set[str] = set()  # and whose place somebody new shall take
-        self._replaces = 0  # the member whose place the one that joins takes, in one joint change
+        self._joining: str | None = None  # the machine for which a MEMBER_ADD is pending
+        self._wanted = 0  # number of machines still to add
+        self._leaving: set[str] = set()  # machines whose members are to be removed
+        self._surely_replaced: set[str] = set()  # those of them that must be replaced by a new member
+        self._replaces = 0  # the member that the joining one replaces in a joint change
         self._machines = cluster.options.members
         self._busy = False
         self.active = True
-        self.asked_to_leave: set[int] = set()  # members: perhaps they have left, perhaps they will
+        self.asked_to_leave: set[int] = set()  # members whose removal was requested and may have happened
 
     def start(self) -> None:
-        """Look after the cluster from now on."""
+        """Start the operator's periodic checks."""
         self._cluster.world.after(round(_OPERATOR_S * NS_PER_S), self._round)
 
     def add_member(self) -> None:
-        """One more shall join."""
+        """Queue the addition of a member."""
         self._wanted += 1
 
     def remove_member(self, node: Node) -> None:
-        """It shall leave."""
+        """Queue the removal of a member."""
         self._leaving.add(node.name)
 
     def replace_member(self, node: Node) -> None:
-        """It shall leave, and somebody new take its place in the same step."""
+        """Queue the replacement of a member by a new one in a single joint change."""
         self._leaving.add(node.name)
         self._surely_replaced.add(node.name)
 
     def forget_wishes(self) -> None:
-        """From now on only what was lost is replaced."""
+        """Cancel queued additions and removals. Lost members are still replaced."""
         self._wanted = 0
         self._leaving.clear()
 
     @property
     def idle(self) -> bool:
-        """Whether everything is as it should be."""
+        """Whether the operator has no pending work."""
         altered = self._cluster.alterations.pending()
         return not (self._wanted or self._leaving or self._joining or self._to_replace() or altered)
 
     def describe(self) -> str:
-        """What is still to be done."""
+        """Return a summary of the pending work."""
         lost = [node.name for node in self._to_replace()]
         altered = self._cluster.alterations.pending()
         return (
-            f"wanted {self._wanted}, leaving {sorted(self._leaving)}, joining {self._joining}, lost {lost}, "
+            f"to add {self._wanted}, leaving {sorted(self._leaving)}, joining {self._joining}, lost {lost}, "
             f"altered {altered}"
         )
 
@@ -352,7 +352,7 @@ class Operator:
                 self._wanted += 1
             self._remove(leader, lost[0])
         elif conf.learners:
-            return  # one after the other
+            return  # one change at a time
         elif self._joining is not None:
             place = AddMember((Address(self._joining, _PEER_PORT),), self._joining, replaces=self._replaces)
             self._ask(leader, CommandKind.MEMBER_ADD, place)
@@ -371,7 +371,7 @@ class Operator:
         self._joining = f"n{self._machines}"
 
     def _replace(self, node: Node, conf: ConfState) -> bool:
-        """Let somebody new take a voter's place, if that is asked for or every other time: that is a joint change."""
+        """Start replacing a voter through a joint change, if that was requested or else with probability 0.5."""
         busy = self._joining is not None or conf.learners or node.member_id not in conf.voters
         if busy or (node.name not in self._surely_replaced and self._cluster.rng.random() < 0.5):
             return False
@@ -400,7 +400,7 @@ class Operator:
             self._cluster.trace.note("operator", f"is told: {problem}"[:150])
 
     def _find_place(self, leader: Node) -> None:
-        """The machine that joins starts as soon as the cluster has a place for it."""
+        """Start the joining machine as soon as the cluster has registered its member."""
         name, cluster = self._joining, self._cluster
         if name is None or leader.member is None:
             return
@@ -419,21 +419,19 @@ class Operator:
 
 
 class Answer(msgspec.Struct):
-    """Waits for the outcome of the operator's request."""
+    """The waiter for an operator request. ``told`` receives the error text, which is empty on success."""
 
     told: Callable[[str], None]
     done: bool = False
 
     def reply(self, _body: bytes) -> None:
-        """It was done."""
         self._tell("")
 
     def fail(self, code: StatusCode, message: str) -> None:
-        """It was not done, or nobody knows."""
         self._tell(f"{code.name} {message}")
 
     def give_up(self) -> None:
-        """No answer."""
+        """Report a timeout, unless a response has already arrived."""
         self._tell("nothing")
 
     def _tell(self, problem: str) -> None:

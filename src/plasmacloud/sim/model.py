@@ -1,12 +1,12 @@
-"""What the store has to answer, by the simplest means: a dictionary for every revision, and the commands as they come.
+"""A reference model of the key-value store: one dictionary per revision, and commands applied in log order.
 
-Members are compared with each other, and clients judge what they see of a few registers. Neither notices what all
-members do alike and wrongly: a comparison that holds when it should not, a version that does not begin anew, a command
-that is executed twice everywhere. So every committed entry is executed here as well, once, and every member has to have
-the same answers for it. What reads return is looked up here, too.
+Comparing members with each other, and checking the clients' history on a few registers, cannot detect a bug that all
+members share. Examples are a comparison that wrongly succeeds, a version that is not reset, or a command that every
+member applies twice. Each committed entry is therefore also applied here, once, and every member must return the same
+responses. Reads are checked against the model too.
 
-It takes membership from the members (`observer` has rules for that). Of leases it knows what holds without any time:
-which there are, and what goes with them; who holds them judges when they may end (`clients.lease_holders`).
+Membership is taken from the members, and `observer` checks it. For leases, the model covers what does not depend on
+time: which leases exist and which keys they own. `clients.lease_holders` checks when a lease may expire.
 """
 
 import struct
@@ -32,14 +32,14 @@ from plasmacloud.storage.entry import Entry, EntryKind
 
 _KEPT_REVISIONS = 400
 _KEPT_ENTRIES = 5000
-_EXPIRY = struct.Struct("<QqQ")  # the term in which a leader judged, the lease that ends, and when it was granted
+_EXPIRY = struct.Struct("<QqQ")  # the term of the leader's decision, the lease ID, and the grant's index
 
 Answer = Message | RefusalKind | None
-"""A reply with nothing in its header but the revision; None: it is not known here."""
+"""An expected response, with only the revision set in its header. None means that it is not modelled."""
 
 
 class Version(NamedTuple):
-    """What a key holds."""
+    """The value and metadata of one version of a key."""
 
     value: bytes
     create: int
@@ -48,7 +48,7 @@ class Version(NamedTuple):
     lease: int = 0
 
     def message(self, key: bytes) -> kv_pb2.KeyValue:
-        """As replies have it."""
+        """Return this version as a protobuf ``KeyValue``."""
         return kv_pb2.KeyValue(
             key=key,
             value=self.value,
@@ -64,9 +64,10 @@ _NOTHING = Version(b"", 0, 0, 0)
 
 
 class Executed(NamedTuple):
-    """What an entry did. ``answers``: by origin and incarnation, with the numbers of the commands executed.
+    """The expected effect of a log entry.
 
-    ``leases``: all that there are behind it, if it has ended any.
+    ``answers`` maps (origin, incarnation) to the sequence number and response of each executed command. ``leases``
+    holds the remaining leases if the entry ended any.
     """
 
     revision: int
@@ -75,24 +76,27 @@ class Executed(NamedTuple):
 
 
 class Model:
-    """The store as of the newest entry that anybody has executed."""
+    """The expected store state at the latest entry that any member has applied."""
 
     def __init__(self) -> None:
         self.applied = 0
         self.revision = 1
         self.compacted = -1
         self.states: dict[int, State] = {1: {}}
-        self.leases: dict[int, tuple[int, int]] = {}  # by id: seconds to live, and the entry that granted it
+        self.leases: dict[int, tuple[int, int]] = {}  # lease ID -> (TTL in seconds, index of the granting entry)
         self.led_term = 0
-        """The newest term in which somebody led; the observer knows."""
+        """The highest term that has had a leader, as set by the observer."""
         self.on_expired: Callable[[int], None] | None = None
-        """Told of each lease whose time is up, when the first member executes that."""
-        self._ended = False  # a lease, by the entry being executed
+        """Called with the ID of each expired lease when the first member applies the expiry."""
+        self._ended = False  # whether the current entry ended a lease
         self._sessions: dict[int, tuple[int, int]] = {}
         self._executed: dict[int, Executed] = {}
 
     def executed(self, entry: Entry, departed: Mapping[int, int]) -> Executed | None:
-        """What the entry did; None: that was too long ago. ``departed``: members whose commands do not count."""
+        """Return the effect of an entry, applying it first if it is new, or None if it is too old.
+
+        Commands from the members in ``departed`` are ignored.
+        """
         if entry.index > self.applied:
             self.applied, self._ended = entry.index, False
             answers = self._execute(entry, departed) if entry.kind is EntryKind.COMMANDS else {}
@@ -184,15 +188,15 @@ class Model:
         return answer
 
     def read(self, request: RangeRequest, revision: int) -> rpc_pb2.RangeResponse | None:
-        """What a range has to return as of a revision; None: that is not remembered."""
+        """Return the expected response to a range request at a revision, or None if that state was discarded."""
         state = self.states.get(revision)
         return None if state is None else read_range(state, request)
 
 
 class Writing:
-    """One request that writes. ``state`` and ``revision`` are those behind it; the state before is not changed.
+    """Applies one write request to a copy of the state. ``state`` and ``revision`` hold the result.
 
-    ``past`` knows the states of earlier revisions.
+    ``past`` returns the state at an earlier revision.
     """
 
     def __init__(
@@ -205,13 +209,12 @@ class Writing:
         self._before = revision
 
     def _change(self) -> State:
-        """The state to change: all changes of a request have one revision."""
+        """Return the state to modify, copying it on first use. All changes of a request share one revision."""
         if self.revision == self._before:
             self.revision, self.state = self._before + 1, dict(self.state)
         return self.state
 
     def put(self, request: rpc_pb2.PutRequest) -> rpc_pb2.PutResponse | RefusalKind:
-        """One put."""
         if request.lease and request.lease not in self._leases:
             return LEASE_NOT_FOUND
         old = self.state.get(request.key)
@@ -226,7 +229,7 @@ class Writing:
         return rpc_pb2.PutResponse(header=self.header(), prev_kv=shown)
 
     def delete(self, request: rpc_pb2.DeleteRangeRequest) -> rpc_pb2.DeleteRangeResponse:
-        """One deletion, of one key or a range."""
+        """Delete one key or a range of keys."""
         keys = _keys(self.state, request.key, request.range_end)
         shown = [self.state[key].message(key) for key in keys] if request.prev_kv else []
         if keys:
@@ -236,12 +239,12 @@ class Writing:
         return rpc_pb2.DeleteRangeResponse(header=self.header(), deleted=len(keys), prev_kvs=shown)
 
     def end_lease(self, lease: int) -> None:
-        """What is attached to it goes, and nothing else."""
+        """Delete the keys that are attached to a lease."""
         for key in [key for key, version in self.state.items() if version.lease == lease]:
             del self._change()[key]
 
     def txn(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse | RefusalKind:
-        """A transaction, without one inside of it. One that reads a past which is gone does nothing."""
+        """Apply a transaction that has no nested ones. It has no effect if it reads an unavailable revision."""
         succeeded = all(_holds(self.state, compare) for compare in request.compare)
         operations = request.success if succeeded else request.failure
         states = [self._past(op.request_range.revision) for op in operations if op.request_range.revision]
@@ -268,12 +271,12 @@ class Writing:
         return rpc_pb2.TxnResponse(header=self.header(), succeeded=succeeded, responses=responses)
 
     def header(self) -> rpc_pb2.ResponseHeader:
-        """With the revision as of now."""
+        """Return a response header with the current revision."""
         return rpc_pb2.ResponseHeader(revision=self.revision)
 
 
 def _keys(state: State, start: bytes, end: bytes) -> list[bytes]:
-    """Those of a range, in their order."""
+    """Return the existing keys of a range in sorted order."""
     if not end:
         return [start] if start in state else []
     return sorted(key for key in state if key >= start and (end == b"\0" or key < end))
@@ -281,7 +284,7 @@ def _keys(state: State, start: bytes, end: bytes) -> list[bytes]:
 
 def _holds(state: State, compare: Compare) -> bool:
     keys = _keys(state, compare.key, compare.range_end)
-    if not keys:  # nothing has revisions and a version of 0, and no value at all
+    if not keys:  # a missing key has version and revisions 0, and no value
         return compare.target != Compare.VALUE and _compare(_NOTHING, compare)
     return all(_compare(state[key], compare) for key in keys)
 
@@ -314,7 +317,7 @@ _SORT: dict[int, Callable[[bytes, Version], int | bytes]] = {
 
 
 def read_range(state: State, request: RangeRequest) -> rpc_pb2.RangeResponse:
-    """What a range returns, with an empty header. Whoever sorts says in which order."""
+    """Return the expected range response, with an empty header. A request that sorts must specify the order."""
     keys = _keys(state, request.key, request.range_end)
     found = rpc_pb2.RangeResponse(count=len(keys))
     if request.count_only:
@@ -342,6 +345,6 @@ def _within(revision: int, bounds: tuple[int, int]) -> bool:
 
 
 def same_state(state: State, kvs: Iterable[kv_pb2.KeyValue]) -> bool:
-    """Whether these are the living keys."""
+    """Return whether ``kvs`` matches the live keys of ``state`` exactly."""
     found = {kv.key: Version(kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in kvs}
     return found == state

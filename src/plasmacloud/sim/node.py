@@ -1,4 +1,4 @@
-"""One machine of a simulated cluster: its disk, its clock, and the lives of the member on it, one after the other."""
+"""One machine of a simulated cluster: its disk, its clock and its successive member processes."""
 
 import asyncio
 import random
@@ -22,42 +22,42 @@ if TYPE_CHECKING:
     from plasmacloud.chainfire.running_member import RunningMember
 
 EPOCH_NS = 1_700_000_000_000_000_000
-"""The wall clock at the beginning of a run."""
+"""The wall-clock time at the start of a run."""
 
 
 class Machinery(msgspec.Struct, frozen=True):
-    """What the machines of a cluster share."""
+    """The components and callbacks that all machines of a cluster share."""
 
     world: World
     network: Network
     trace: Trace
     disk_options: DiskOptions
-    transport: Callable[..., Any]  # takes rng and clock_ns besides what a `TransportFactory` takes
+    transport: Callable[..., Any]  # a `TransportFactory` that also takes rng and clock_ns
     member_class: "type[RunningMember]"
-    observe: "Callable[[Node, SimLoop, RunningMember | None], None]"  # behind every turn of a process
-    ended: "Callable[[Node, BaseException | None], None]"  # a process ended by itself
-    died: "Callable[[Node], None]"  # a process came to its end while it opened its data
-    starts: "Callable[[Node], None]"  # a process is about to begin
+    observe: "Callable[[Node, SimLoop, RunningMember | None], None]"  # called after each loop iteration
+    ended: "Callable[[Node, BaseException | None], None]"  # a process exited without being killed
+    died: "Callable[[Node], None]"  # a process crashed while opening its data
+    starts: "Callable[[Node], None]"  # a process is about to start
 
 
 class ClientListener:
-    """The clients' doors of a member: there are none, the workload comes in through the wall."""
+    """A no-op client listener. The simulated workload calls the replica directly."""
 
     async def open(self) -> None:
-        """Let clients in."""
+        pass
 
     def set_serving(self, serving: bool) -> None:
-        """A leader is known, or not."""
+        pass
 
     async def drain(self) -> None:
-        """Let nobody new in."""
+        pass
 
     async def close(self) -> None:
-        """Nobody is in."""
+        pass
 
 
 class Life:
-    """One process."""
+    """One simulated member process, from its start to its exit."""
 
     def __init__(self, node: "Node", rate: float) -> None:
         from plasmacloud.chainfire.running_member import MemberSupervisor
@@ -92,12 +92,12 @@ class Life:
         self._reported = False
 
     def begin(self) -> None:
-        """The first thing the process does."""
+        """Start the member supervisor as the first task of the process."""
         self.stop = asyncio.Event()
         self.task = self.loop.create_task(self.lives.run(self.stop), name="lives")
 
     def opened(self) -> "RunningMember | None":
-        """The member, when it has opened its data, so that there is something to look at and to ask."""
+        """Return the member once it has opened its data, and None before that."""
         member = self.lives.member
         return member if member is not None and "snapshots" in member.__dict__ else None
 
@@ -114,7 +114,7 @@ class Life:
 
 
 class Node:
-    """``name`` is its host name. ``exit``: how its last process ended by itself, if it did."""
+    """A simulated machine. ``name`` is its host name, and ``exit`` is the error with which its last process exited."""
 
     def __init__(self, machinery: Machinery, name: str, config: ServerConfig, rng: random.Random) -> None:
         self.machinery = machinery
@@ -124,42 +124,42 @@ class Node:
         self.disk = SimDisk(rng)
         self.disk_factor = 1.0
         self.life: Life | None = None
-        self.reachable = True  # the machine has power and would answer a packet
+        self.reachable = True  # the machine has power and answers packets
         self.exit: BaseException | None = None
         self.starts = 0
-        self.program = 0  # of its last process: the newest version of clusters that it understands
+        self.program = 0  # the highest cluster version that its last process supports
         self.clock_rate = 1.0
         self.wall_offset_ns = 0
-        self.damaged = False  # the medium was altered: the member may refuse to start
-        self.had_trouble = False  # an operation of the disk failed: the process may end by itself
+        self.damaged = False  # the disk was corrupted, so the member may refuse to start
+        self.had_trouble = False  # a disk operation failed, so the process may exit
 
     @property
     def member_id(self) -> int:
-        """The id of the member on it."""
         return self.config.member.id
 
     @property
     def running(self) -> bool:
-        """Whether there is a process, be it paused."""
+        """Whether the machine has a process, even a paused one."""
         return self.life is not None
 
     @property
     def paused(self) -> bool:
-        """Whether its process exists and does not run."""
+        """Whether the process exists but is suspended."""
         return self.life is not None and not self.life.loop.awake
 
     @property
     def member(self) -> "RunningMember | None":
-        """The member that runs on it, if there is one that has opened its data."""
+        """The running member, or None if there is none or it has not opened its data yet."""
         return None if self.life is None else self.life.opened()
 
     def wall_ns(self) -> int:
-        """The wall clock of the machine."""
+        """Return the machine's wall-clock time."""
         return EPOCH_NS + self.machinery.world.now_ns + self.wall_offset_ns
 
     def start(self, *, false_start: int | None = None) -> None:
-        """Start a process. ``false_start``: it comes to its end after so many operations of the disk, unless it is done
-        with opening its data by then.
+        """Start a member process.
+
+        With ``false_start``, the process crashes after that many disk operations unless it has opened its data by then.
         """
         assert self.life is None
         self.machinery.starts(self)
@@ -174,7 +174,7 @@ class Node:
         life.loop.enter(life.begin)
 
     def end(self, *, power_lost: bool) -> None:
-        """Kill the process; with ``power_lost`` the whole machine."""
+        """Kill the process. With ``power_lost``, the whole machine goes down."""
         life = self.life
         if life is not None:
             life.workshop.die()
@@ -185,28 +185,28 @@ class Node:
         self.reachable = not power_lost
 
     def pause(self) -> None:
-        """Stop the process, for a while."""
+        """Suspend the process, like SIGSTOP."""
         if self.life is not None:
             self.life.loop.pause()
 
     def resume(self) -> None:
-        """Let it go on."""
+        """Resume a paused process."""
         if self.life is not None:
             self.life.loop.resume()
 
     def set_disk_factor(self, factor: float) -> None:
-        """So many times slower than usual is the disk from now on."""
+        """Make the disk ``factor`` times slower than normal."""
         self.disk_factor = factor
         if self.life is not None:
             self.life.workshop.set_factor(factor)
 
     def leave(self) -> None:
-        """Ask the process to end in good order."""
+        """Ask the process to shut down gracefully."""
         if self.life is not None and self.life.stop is not None:
             self.life.loop.enter(self.life.stop.set)
 
     def process_ended(self, life: Life, error: BaseException | None) -> None:
-        """It ended by itself, or in the middle of a start."""
+        """Handle a process that exited or crashed during startup."""
         if self.life is not life:
             return
         if self.disk.dead:

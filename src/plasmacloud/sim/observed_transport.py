@@ -1,4 +1,4 @@
-"""The transport of a simulated member: the real one, and somebody who listens to what the member says."""
+"""The real peer transport, instrumented to report a simulated member's messages to the invariant checkers."""
 
 import random
 import struct
@@ -17,7 +17,7 @@ from plasmacloud.sim.violation import Violation
 
 _HEADER = struct.Struct("<BBBQQQQQ")  # frame kind, message type, flags, to, sender, term, log_term, index
 _CONTEXT = struct.Struct("<Q")
-_CONTEXT_AT = _HEADER.size + 24  # behind commit, hint_index and hint_term
+_CONTEXT_AT = _HEADER.size + 24  # after commit, hint_index and hint_term
 _REJECT = 1
 _HEARD = frozenset(
     {
@@ -38,7 +38,7 @@ _PROMISES = frozenset({MessageType.VOTE_RESPONSE, MessageType.APPEND_RESPONSE})
 
 
 class WatchedTransport(PeerTransport):
-    """Reports votes, acknowledgements, terms and reads as they leave, and answers as they arrive."""
+    """A `PeerTransport` that reports outgoing votes, acknowledgements, terms and reads, and incoming responses."""
 
     observer: Observer
     authority: LeaderInvariants
@@ -75,8 +75,8 @@ class WatchedTransport(PeerTransport):
                 self.fail(
                     Violation(
                         "nobody speaks before all have judged",
-                        f"{self._identity.member_id:x} talks with {link.member_id:x}, and does not know yet what "
-                        f"{awaited} think of it",
+                        f"member {self._identity.member_id:x} opened a link to {link.member_id:x} before it had a "
+                        f"handshake result from {awaited}",
                     )
                 )
         super()._opened(link)
@@ -89,7 +89,7 @@ class WatchedTransport(PeerTransport):
             sent = super().send(member_id, frame)
             if sent and heard and frame[1] in _PROMISES and not frame[2] & _REJECT:
                 self.observer.took_part(_HEADER.unpack_from(frame)[4])
-        except Violation as violation:  # the member must not be told that it did wrong
+        except Violation as violation:  # must not propagate into the member's code
             self.fail(violation)
             return False
         return sent
@@ -109,7 +109,7 @@ class WatchedTransport(PeerTransport):
                 observer.acknowledged(sender, term, index, to, self)
         elif kind == MessageType.VOTE:
             observer.stood(sender, term, index, self)
-            return  # no promise: the term may not be durable yet
+            return  # not a promise, because the term may not be durable yet
         elif kind == MessageType.TIMEOUT_NOW:
             observer.told_to_stand(to, term, index)
             return
@@ -136,7 +136,7 @@ def _context(frame: bytes) -> int:
 def _listening(
     authority: LeaderInvariants, on_frame: Callable[[int, bytes], None], here: int, sender: int, frame: bytes
 ) -> None:
-    if not frame[0] and frame[1] in _ANSWERS:  # who refuses entries is there, too
+    if not frame[0] and frame[1] in _ANSWERS:  # a rejection also shows that the follower is alive
         term = _HEADER.unpack_from(frame)[5]
         authority.arrived(frame[1], here, sender, term, _context(frame))
     on_frame(sender, frame)
@@ -151,7 +151,7 @@ def watched_transport(
     clock_ns: Callable[[], int],
     **arguments: Any,
 ) -> WatchedTransport:
-    """For the environment of a member."""
+    """Create the instrumented transport for a member's environment."""
     arguments["on_frame"] = partial(_listening, authority, arguments["on_frame"], arguments["member_id"])
     transport = WatchedTransport(options=options, rng=rng, clock_ns=clock_ns, **arguments)
     transport.observer, transport.authority, transport.fail = observer, authority, fail

@@ -1,8 +1,8 @@
-"""What one run is like: drawn from its seed, so that every seed has its own kind of bad luck.
+"""The options of a run, generated from its seed so that each seed tests a different mix of faults.
 
-A rare fault needs runs in which it is frequent, and runs in which another one does not hide it (swarm testing). So each
-seed leaves most kinds of faults out and has some often; sizes are drawn from the smallest that work, so that segments
-fill, windows close and snapshots are needed within seconds.
+A rare fault needs runs in which it is frequent and not masked by other faults (swarm testing). Each seed therefore
+omits most fault kinds and injects a few of them often. Sizes are drawn from the smallest workable values, so that
+segments fill, windows close and snapshots are needed within seconds.
 """
 
 import random
@@ -22,51 +22,51 @@ from plasmacloud.storage.wal import DEFAULT_QUICK_S
 
 
 class FaultKind(Enum):
-    """Everything that goes wrong on schedule."""
+    """The kinds of fault that a schedule can inject."""
 
-    KILL = "kill"  # a process dies at once; its machine and its page cache live on
+    KILL = "kill"  # a process is killed; its machine and page cache survive
     POWER = "power"  # a machine loses power
-    POWER_ALL = "power-all"  # all of them do
-    RESTART = "restart"  # a process is asked to end, and started again
+    POWER_ALL = "power-all"  # all machines lose power
+    RESTART = "restart"  # a process shuts down gracefully and is restarted
     PAUSE = "pause"
-    PARTITION = "partition"  # two sides, nothing passes
-    ONE_WAY = "one-way"  # nothing passes in one direction
+    PARTITION = "partition"  # traffic between two sides is blocked
+    ONE_WAY = "one-way"  # traffic is blocked in one direction
     SLOW_LINK = "slow-link"
     CUT = "cut"  # connections are reset; both sides notice
-    SILENT_DROP = "silent-drop"  # connections are lost; nobody notices
+    SILENT_DROP = "silent-drop"  # connections are lost without a reset
     SLOW_DISK = "slow-disk"
     FULL_DISK = "full-disk"
-    FULL_DISKS = "full-disks"  # those of all members
+    FULL_DISKS = "full-disks"  # the disks of all members are full
     FAILED_SYNC = "failed-sync"
     FAILED_READ = "failed-read"
-    CORRUPT = "corrupt"  # a sector in the middle of the log, or a record, changes by itself
-    MISDIRECT = "misdirect"  # a sector of the log is found where another one was
-    CLOCK_JUMP = "clock-jump"  # the wall clock of a machine
-    TRANSFER = "transfer"  # leadership is handed to another member
-    JOIN = "join"  # a new member
+    CORRUPT = "corrupt"  # a sector in the middle of the log, or a record, is silently corrupted
+    MISDIRECT = "misdirect"  # a log sector overwrites another one
+    CLOCK_JUMP = "clock-jump"  # a machine's wall clock jumps
+    TRANSFER = "transfer"  # leadership is transferred to another member
+    JOIN = "join"  # a member is added
     LEAVE = "leave"  # a member is removed
     WIPE = "wipe"  # a machine's disk is replaced by an empty one; the member is removed, and a new one joins
-    AMNESIA = "amnesia"  # the same, but first somebody starts the member again, as if nothing had happened
-    FALSE_START = "false-start"  # a process ends, or its machine, while it opens its data or installs a snapshot
+    AMNESIA = "amnesia"  # like WIPE, but the member is first restarted on the empty disk
+    FALSE_START = "false-start"  # a crash or power loss during startup or a snapshot installation
     TORN_WRITE = "torn-write"  # power is lost in the middle of a write to the log
-    AMBUSH = "ambush"  # power is lost right behind a vote, or in the middle of a write
-    ISOLATE_EACH_LEADER = "isolate-each-leader"  # whoever leads is cut off and given writes, one leader after the other
+    AMBUSH = "ambush"  # power is lost right after a vote, or in the middle of a write
+    ISOLATE_EACH_LEADER = "isolate-each-leader"  # each successive leader is isolated and given writes
     REPLACE = "replace"  # a new member takes the place of another, in one joint change
-    PARTITION_AFTER_RECONFIG = "partition-after-reconfig"  # the network splits right behind a change of the membership
-    SET_BACK = "set-back"  # a disk is set back to a copy of an earlier life; the member is removed, and a new one joins
+    PARTITION_AFTER_RECONFIG = "partition-after-reconfig"  # the network splits right after a membership change
+    SET_BACK = "set-back"  # a disk is rolled back to an earlier copy; the member is removed, and a new one joins
     KILL_LEADER_AFTER_COMMIT = "kill-leader-after-commit"
-    ALTER = "alter"  # a member seems to hold other data than the rest
-    QUOTA = "quota"  # the state of all members has outgrown its quota, for a while
-    UPGRADE = "upgrade"  # members begin with an older program; one is started with the other one
+    ALTER = "alter"  # a member's state appears to diverge from the others
+    QUOTA = "quota"  # all members temporarily exceed their storage quota
+    UPGRADE = "upgrade"  # members start on an older release and are upgraded or downgraded one by one
 
     @property
     def seed_key(self) -> str:
-        """What its generator is seeded with. It never changes, so that a seed stays the same run."""
+        """The key that seeds this kind's random generator. It never changes, so that seeds stay reproducible."""
         return _SEED_KEYS.get(self, self.value)
 
     @classmethod
     def _missing_(cls, value: object) -> "FaultKind | None":
-        """Cases that were written down earlier have the earlier names."""
+        """Accept the former names of fault kinds, which older case files use."""
         return next((kind for kind, key in _SEED_KEYS.items() if key == value), None)
 
 
@@ -80,12 +80,13 @@ _SEED_KEYS = {
 
 
 class WorkloadOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """``clients`` at random members, on so many ``keys``, pausing ``think_s`` on average between two requests.
+    """The client workload of a run.
 
-    ``weights``: of each kind in `clients.workload.REQUESTS`, the rest does not happen. ``value_bytes``: of values, at
-    most.
-    ``together``: keys that are written and deleted in one request. Compactions forget what lies more than
-    ``compact_behind`` revisions behind. ``holders``: further clients, which hold leases.
+    ``clients`` clients send requests for ``keys`` keys to random members, pause ``think_s`` on average between
+    requests, and time out after ``patience_s``. ``weights`` holds the weight of each request type in
+    `clients.workload.REQUESTS`; types without a weight are not sent. ``value_bytes`` is the maximum value size, and
+    ``together`` is the number of keys written or deleted by one multi-key request. Compactions keep the last
+    ``compact_behind`` revisions. ``holders`` is the number of additional clients that hold leases.
     """
 
     clients: int = 4
@@ -102,11 +103,14 @@ class WorkloadOptions(msgspec.Struct, frozen=True, kw_only=True):
 _COMPARE_S = 1.0
 
 SMALL = Tuning(segment_bytes=64 << 10, window_bytes=64 << 10, keep_entries=200, max_entries=2000)
-"""Sizes for a run of a minute."""
+"""Small size limits that suit a one-minute run."""
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """Times in seconds. ``mean_gap_s``: between two faults of a kind; kinds without one do not happen."""
+    """The parameters of one run, with times in seconds.
+
+    ``mean_gap_s`` is the mean interval between faults of each kind. Kinds that are not listed do not occur.
+    """
 
     seed: int
     members: int = 3
@@ -116,22 +120,22 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_interval_s: float = 0.05
     request_timeout_s: float = 5.0
     checkpoint_interval_s: float = 1.0
-    clock_drift: float = 0.0  # at most so much faster or slower than true
+    clock_drift: float = 0.0  # maximum relative error of a machine's clock rate
     tuning: Tuning = SMALL
     network: NetworkOptions = NetworkOptions()
     disk: DiskOptions = DiskOptions()
     peers: PeerOptions = PeerOptions()
     workload: WorkloadOptions = WorkloadOptions()
     mean_gap_s: dict[FaultKind, float] = {}
-    compare_s: float = 0.0  # between two comparisons of the members' states; 0: there are none, unless some are altered
+    compare_s: float = 0.0  # interval between state hash comparisons; 0 disables them unless ALTER faults occur
 
     @property
     def check_s(self) -> float:
-        """`ServerConfig.corrupt_check_s`."""
+        """The value for `ServerConfig.corrupt_check_s`."""
         return self.compare_s or (_COMPARE_S if FaultKind.ALTER in self.mean_gap_s else 0.0)
 
     def describe(self) -> str:
-        """In one line, for people."""
+        """Return a one-line summary."""
         kinds = ", ".join(f"{kind.value} {gap:g}s" for kind, gap in self.mean_gap_s.items())
         return (
             f"{self.members} members, election {self.election_timeout_s:g} s, {self.workload.clients} clients, "
@@ -173,11 +177,11 @@ _USUAL_GAP_S: dict[FaultKind, float] = {
 }
 
 
-_FEW = 0.35  # of the seeds
+_FEW = 0.35  # fraction of seeds that use only a few fault kinds
 
 
 def draw_options(seed: int) -> Options:
-    """The options of a seed."""
+    """Generate the options for a seed."""
     rng = random.Random(f"options/{seed}")
     members = rng.choice((1, 3, 3, 3, 3, 5))
     election_s = rng.choice((0.15, 0.3, 0.3, 1.0))
@@ -203,9 +207,10 @@ def draw_options(seed: int) -> Options:
 
 
 def _with_room(options: Options) -> Options:
-    """As in any real cluster, several of the largest requests may wait for their commit at once.
+    """Raise the uncommitted-bytes limit, if necessary, so that several of the largest requests fit at once.
 
-    One that is larger than all that may wait has its turn only when nothing does, and small ones leave no such moment.
+    A request larger than the limit is accepted only when nothing else is uncommitted, so a stream of small requests
+    would starve it.
     """
     workload, raft = options.workload, options.tuning.raft
     if raft.max_uncommitted_bytes >= 4 * workload.value_bytes * workload.together:
@@ -216,7 +221,7 @@ def _with_room(options: Options) -> Options:
 
 def _draw_tuning(rng: random.Random, gather_s: float) -> Tuning:
     keep = rng.choice((4, 20, 100, 1000))
-    # Not both at their smallest: one entry per round trip is less than the clients ask for, and the queue never ends.
+    # Never minimize both: one entry per round trip is below the clients' request rate, so the queue would never drain.
     messages, append_bytes = rng.choice(((1, 1 << 20), (2, 512), (8, 1), (256, 1), (256, 1 << 20)))
     small = rng.random() < 0.5
     return Tuning(
@@ -240,7 +245,7 @@ def _draw_tuning(rng: random.Random, gather_s: float) -> Tuning:
         entry_bytes=rng.choice((512, 4 << 20)),
         unsaved_bytes=rng.choice((1024, 64 << 20)),
         keep_entries=keep,
-        max_entries=300 + keep * rng.choice((0, 10)),  # a snapshot has to arrive while so many are written
+        max_entries=300 + keep * rng.choice((0, 10)),  # a snapshot must arrive within this many entries
         max_log_bytes=(64 << 10) if small else 512 << 20,
         quick_sync_s=rng.choice((0.0, DEFAULT_QUICK_S)),
         slice_keys=rng.choice((1, 5, SLICE_KEYS, SLICE_KEYS)),
@@ -250,7 +255,7 @@ def _draw_tuning(rng: random.Random, gather_s: float) -> Tuning:
 
 def _draw_network(rng: random.Random, election_s: float) -> NetworkOptions:
     delay_s = rng.choice((0.0001, 0.0005, 0.002, election_s / 30))
-    tcp = rng.random() < 0.5  # nothing that TCP does not do either
+    tcp = rng.random() < 0.5  # only faults that TCP can produce
     return NetworkOptions(
         delay_s=delay_s,
         jitter_s=delay_s * rng.choice((0.2, 1.0, 3.0)),
@@ -267,7 +272,7 @@ def _draw_workload(rng: random.Random) -> WorkloadOptions:
         clients=rng.choice((1, 3, 4, 6)),
         keys=rng.choice((1, 3, 6)),
         think_s=rng.choice((0.1, 0.3, 0.5, 1.0)),
-        patience_s=rng.choice((2.0, 8.0)),  # shorter or longer than that of the member which was asked
+        patience_s=rng.choice((2.0, 8.0)),  # shorter or longer than the member's request timeout
         weights=rng.choice(
             (
                 (30, 30, 8, 25, 6, 1, 0, 0, 0, 0, 8, 4),
@@ -284,7 +289,7 @@ def _draw_workload(rng: random.Random) -> WorkloadOptions:
 
 
 def _draw_later_kinds(seed: int) -> dict[FaultKind, float]:
-    """Each from numbers of its own, so that a kind that is new changes nothing about the others."""
+    """Draw the fault kinds that were added later, each from its own generator so that other draws do not change."""
     gaps = {
         FaultKind.UPGRADE: random.Random(f"upgrades/{seed}").choice((0.0, 0.0, 0.0, 3.0, 6.0)),
         FaultKind.ALTER: random.Random(f"alterations/{seed}").choice((0.0, 0.0, 0.0, 0.0, 0.0, 10.0)),
@@ -295,7 +300,7 @@ def _draw_later_kinds(seed: int) -> dict[FaultKind, float]:
 
 
 def _draw_gaps(rng: random.Random) -> dict[FaultKind, float]:
-    """Many kinds now and then, or a few all the time: what one of them begins, another one mends before it shows."""
+    """Choose many infrequent fault kinds or a few frequent ones, since one fault can mask the effect of another."""
     gaps: dict[FaultKind, float] = {}
     few = rng.random() < _FEW
     chosen = {FaultKind.ISOLATE_EACH_LEADER, *rng.sample(list(_USUAL_GAP_S), rng.choice((1, 2, 3)))} if few else set()

@@ -1,7 +1,8 @@
-"""FlareDB's groups under virtual time: the real `MultiRaft`, with a list of commands in place of samples.
+"""Simulates FlareDB's Raft groups under virtual time: the real `MultiRaft`, with a command list in place of samples.
 
-Stores crash and lose what was not synced; messages are lost, repeated and overtaken; regions move while wishes arrive
-late; checkpoints are taken and fetched. Then all that stops, and the groups must finish their moves and fall asleep.
+Stores crash and lose unsynced data. Messages are lost, duplicated and reordered. Regions move while placement updates
+arrive late, and checkpoints are taken and fetched. Then the faults stop, and the groups must finish their moves and
+become quiescent.
 """
 
 import copy
@@ -24,7 +25,7 @@ Checkpoint = tuple[GroupState, list[bytes]]
 
 
 class RegionRuleBroken(Exception):
-    """Its text is the rule."""
+    """A violated rule of the region simulation. The message states the rule."""
 
 
 class _Region:
@@ -32,11 +33,11 @@ class _Region:
         self.founders = self.members = self.hosted = founders
         self.version = 1
         self.history: list[bytes] = []
-        self.acknowledged = 0  # so much of the history
+        self.acknowledged = 0  # length of the acknowledged prefix of the history
 
 
 class _Store:
-    """``log`` and ``saved`` are on its disk; of ``log`` only so much as is ``durable``."""
+    """A simulated store. ``saved`` and the first ``durable`` items of ``log`` survive a crash."""
 
     def __init__(self) -> None:
         self.log: list[list[GroupWrite]] = []
@@ -47,7 +48,7 @@ class _Store:
 
 
 class RegionSimulation:
-    """One seed. ``counts``: what has happened."""
+    """The region simulation for one seed. ``counts`` holds the number of events of each kind."""
 
     def __init__(self, seed: int) -> None:
         self.counts = Counter[str]()
@@ -59,7 +60,7 @@ class RegionSimulation:
         self._network: list[tuple[int, int, list[Message]]] = []
 
     def run(self) -> None:
-        """Raises `RegionRuleBroken`."""
+        """Run the simulation. Raises `RegionRuleBroken` if a rule is violated."""
         for self._now in range(_FAULTY_TICKS + _CALM_TICKS):
             faulty = self._now < _FAULTY_TICKS
             if faulty:

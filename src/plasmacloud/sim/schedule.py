@@ -1,8 +1,8 @@
-"""What goes wrong when: a list, drawn before the run begins.
+"""The fault schedule, which is generated before a run begins.
 
-Because it is a list, and each kind of fault is drawn from a generator of its own, a run can be repeated without some
-of them: that is how a failure is made smaller (`plasmacloud.sim.shrink`). Whom a fault hits is decided when it happens,
-from the number it carries, so that it finds somebody in any run.
+The schedule is a plain list and each fault kind has its own random generator, so a run can be repeated with some faults
+removed. `plasmacloud.sim.shrink` relies on this. A fault's target is derived from its ``pick`` value at injection time,
+so the fault finds a target in any run.
 """
 
 import random
@@ -13,7 +13,10 @@ from plasmacloud.sim.options import FaultKind, Options
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True):
-    """``at_s`` and ``for_s``: when and how long. ``pick`` and ``amount`` (0 to 1) say whom and how much."""
+    """A fault that starts at ``at_s`` and lasts ``for_s``.
+
+    ``pick`` selects the target, and ``amount`` (0 to 1) sets the severity.
+    """
 
     at_s: float
     kind: FaultKind
@@ -22,7 +25,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
     amount: float
 
     def describe(self) -> str:
-        """In one line."""
+        """Return a one-line description."""
         return f"{self.at_s:8.3f} s  {self.kind.value} for {self.for_s:.3f} s (pick {self.pick}, {self.amount:.3f})"
 
 
@@ -52,18 +55,20 @@ _LASTS_S: dict[FaultKind, float] = {
 
 
 _OFTEN_SHORT = frozenset({FaultKind.PAUSE, FaultKind.PARTITION, FaultKind.ONE_WAY})
-"""Half of these last about as long as an election: too short for connections to be given up, so that what was said in
-the old term arrives in the new one."""
+"""Fault kinds that, half of the time, last only about as long as an election.
+
+That is too short for connections to time out, so messages from the old term arrive in the new one.
+"""
 _SHORT_TIMEOUTS = 3.0
 
 
 def is_short(fault: Fault) -> bool:
-    """Whether it is one of those."""
+    """Return whether the fault lasts only about as long as an election."""
     return fault.kind in _OFTEN_SHORT and fault.amount < 0.5
 
 
 def draw_schedule(options: Options) -> list[Fault]:
-    """The faults of a run, in the order of their times."""
+    """Generate the faults of a run, sorted by start time."""
     faults: list[Fault] = []
     for kind, gap_s in options.mean_gap_s.items():
         rng = random.Random(f"faults/{options.seed}/{kind.seed_key}")

@@ -1,8 +1,8 @@
-"""Making a failure smaller: the fewest faults with which the same rule is still broken.
+"""Shrinks a failing case to fewer faults that still violate the same rule.
 
-Delta debugging over the list of faults. A run is a function of its case, so every answer is final. Faults are
-independent of each other's random numbers; what happens between two of them still changes when one before is left out,
-and so the result is small, not smallest.
+This is delta debugging over the fault list. Runs are deterministic, so each candidate is tried once. Faults do not
+share random numbers, but removing one still changes everything that follows, so the result is small but not necessarily
+minimal.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,7 +21,7 @@ _MARGIN_S = 1.0
 
 
 class Shrunk(msgspec.Struct, frozen=True):
-    """The smallest failing case that was found, and what it does. ``runs``: how many it took."""
+    """The smallest failing case found, its outcome, and the number of runs that the search took."""
 
     case: Case
     outcome: SimulationOutcome
@@ -29,7 +29,7 @@ class Shrunk(msgspec.Struct, frozen=True):
 
 
 def shrink(case: Case, outcome: SimulationOutcome, run: Run, *, max_runs: int = MAX_RUNS) -> Shrunk:
-    """Leave faults out of ``case``, which failed with ``outcome``, for as long as the same rule is broken."""
+    """Remove faults from ``case``, which failed with ``outcome``, while it still violates the same rule."""
     assert outcome.failed
     smaller = _Shrinker(case, outcome, run, max_runs)
     smaller.shorten()
@@ -46,7 +46,7 @@ class _Shrinker:
         self._max_runs = max_runs
 
     def _fails(self, case: Case) -> bool:
-        """Try it; take it over when the same rule is broken."""
+        """Run a candidate case, and keep it if it violates the same rule."""
         if self.runs >= self._max_runs:
             return False
         self.runs += 1
@@ -60,7 +60,7 @@ class _Shrinker:
         return msgspec.structs.replace(self.case, faults=tuple(faults))
 
     def shorten(self) -> None:
-        """Nothing behind the failure matters; and perhaps the faults may end early."""
+        """Drop the faults after the failure, and try to end the fault phase earlier."""
         end_s = self.outcome.simulated_s
         faults = [fault for fault in self.case.faults if fault.at_s <= end_s]
         last_s = max((fault.at_s for fault in faults), default=0.0) + _MARGIN_S
@@ -72,5 +72,5 @@ class _Shrinker:
         self._fails(self._with(faults))
 
     def thin_out(self) -> None:
-        """Leave out parts: halves, quarters, and so on down to single faults."""
+        """Try removing halves, then quarters, and so on down to single faults."""
         fewest(self.case.faults, lambda faults: self._fails(self._with(faults)))

@@ -1,10 +1,10 @@
-"""One run: a cluster, its clients, its bad luck, and the recovery.
+"""One simulation run: a cluster, its clients, the injected faults and the recovery.
 
-1. *Safety.* The faults of the schedule happen while clients work. Behind every turn of every member the observer looks.
-2. *Liveness.* Faults stop. A majority of intact members is healed while the rest stays broken: it must elect a leader,
-   commit and catch up within a bound.
-3. *Calm.* Everybody is healed: all members must arrive at the same state.
-4. The history of the clients must be linearizable.
+1. *Safety.* The scheduled faults are injected while clients work. The observer checks every event loop iteration.
+2. *Liveness.* Faults stop, and a majority of intact members is healed while the rest stay down. That majority must
+   elect a leader, commit and catch up before a deadline.
+3. *Convergence.* All members are healed and must reach the same state.
+4. *Linearizability.* The clients' history must be linearizable.
 """
 
 import traceback
@@ -35,9 +35,9 @@ _SHOWN_FRAMES = 4
 
 
 class SimulationOutcome(msgspec.Struct, frozen=True):
-    """What came of a run. ``rule`` and ``text`` are empty when nothing was violated.
+    """The result of a run. ``rule`` and ``text`` are empty if no rule was violated.
 
-    ``counterexample``, and the same as a page of HTML, ``timeline``: why the clients' history is not linearizable.
+    If the history is not linearizable, ``counterexample`` explains why as text and ``timeline`` as an HTML page.
     """
 
     seed: int
@@ -49,7 +49,7 @@ class SimulationOutcome(msgspec.Struct, frozen=True):
     commits: int
     answered: int
     counts: dict[str, int]
-    undecided: int = 0  # keys whose history was too much for the checker
+    undecided: int = 0  # keys on which the linearizability checker reached its step limit
     rule: str = ""
     text: str = ""
     last_words: tuple[str, ...] = ()
@@ -58,12 +58,12 @@ class SimulationOutcome(msgspec.Struct, frozen=True):
 
     @property
     def failed(self) -> bool:
-        """Whether a rule was broken."""
+        """Whether a rule was violated."""
         return bool(self.rule)
 
 
 class Simulation:
-    """A run that can be looked into."""
+    """One simulation run, with its components exposed for inspection."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Simulation:
         schedule: Sequence[Fault] | None = None,
         member_class: type[RunningMember] = RunningMember,
     ) -> None:
-        """``schedule``: other faults than those of the seed. ``member_class``: what runs, for mutants."""
+        """Set up a run. ``schedule`` overrides the seed's faults, and ``member_class`` lets tests run a mutant."""
         self.options = options
         self.cluster = cluster = Cluster(options, member_class)
         self.workload = Workload(
@@ -91,7 +91,7 @@ class Simulation:
         self._counterexample = self._timeline = ""
 
     def run(self) -> SimulationOutcome:
-        """All of it."""
+        """Run all phases and return the outcome."""
         with watchdog():
             return self._run()
 
@@ -99,9 +99,9 @@ class Simulation:
         cluster = self.cluster
         try:
             self._live()
-        except Exception as error:  # noqa: BLE001 - who looks at a member calls its code, too
+        except Exception as error:  # noqa: BLE001 - the checks call member code too
             where = "".join(traceback.format_exception(error)[-_SHOWN_FRAMES:])
-            cluster.fail(Violation("no defect", f"while members were looked at: {error!r}\n{where}"), error)
+            cluster.fail(Violation("no defect", f"exception while checking the members: {error!r}\n{where}"), error)
         finally:
             cluster.world.leave()
         outcome = self._outcome()

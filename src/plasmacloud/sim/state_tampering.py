@@ -1,10 +1,11 @@
-"""Members whose state is not what it should be, without any disk or checksum to blame, and who is called corrupt.
+"""Simulates state divergence that no disk checksum can detect, and checks which members are reported as corrupt.
 
-What is altered is what a member notes of its state (`chainfire.state.hash_command`), until it has other data: so it is
-as if it held other data, and neither clients nor the other rules are misled. The operator does what the product tells
-him to: he has whoever is named rebuilt.
+Only the state summary that a member records (`chainfire.state.hash_command`) is altered, until the member is rebuilt.
+It appears to hold different data, while clients and the other rules are unaffected. The simulated operator follows the
+product's advice and rebuilds each reported member.
 
-`a healthy member is never called corrupt`: not by itself, not by others, and nobody speaks of a dispute.
+The rule `a healthy member is never called corrupt` covers reports by the member itself, reports by its peers, and
+undecided disputes.
 """
 
 from typing import TYPE_CHECKING
@@ -20,24 +21,24 @@ if TYPE_CHECKING:
     from plasmacloud.sim.cluster import Cluster
 
 _LOOK_S = 0.5
-_FEWEST_VOTERS = 3  # of two that differ nobody knows which one is right
+_FEWEST_VOTERS = 3  # with two voters that disagree, neither can be identified as corrupt
 
 
 class Alterations:
-    """Those of a run."""
+    """Injects and tracks the state divergences of a run."""
 
     def __init__(self, cluster: "Cluster") -> None:
         self._cluster = cluster
-        self._altered: dict[str, RunningMember] = {}  # by machine: the life that notes something else
-        self._ever: set[int] = set()  # members that may be called corrupt: the word of it may come late
+        self._altered: dict[str, RunningMember] = {}  # machine name -> the incarnation whose summary is altered
+        self._ever: set[int] = set()  # members that were ever altered; a report about them may arrive late
 
     def start(self) -> None:
-        """Look at who is called corrupt from now on, if members compare their states at all."""
+        """Start checking corruption reports, if the run has state checks enabled."""
         if self._cluster.options.check_s:
             self._look()
 
     def alter(self, node: Node) -> bool:
-        """From now on the member seems to hold other data. False: not now."""
+        """Make the member appear to hold different data. Return False if that is not possible now."""
         cluster, member = self._cluster, node.member
         voters = cluster.observer.latest_conf.voters
         self._forget_rebuilt()
@@ -56,12 +57,14 @@ class Alterations:
         return True
 
     def pending(self) -> list[str]:
-        """Machines whose members still have what is wrong, and will be found out: not while two members are left."""
+        """Return the machines whose divergence has yet to be repaired, or none if too few voters remain to detect
+        it.
+        """
         self._forget_rebuilt()
         return list(self._altered) if len(self._cluster.observer.latest_conf.voters) >= _FEWEST_VOTERS else []
 
     def _forget_rebuilt(self) -> None:
-        """A new life has noted nothing wrong yet."""
+        """Stop tracking members that were rebuilt, lost or removed."""
         nodes = self._cluster.nodes
         for name, member in list(self._altered.items()):
             node = nodes[name]
@@ -89,5 +92,8 @@ class Alterations:
         healthy = [member for member in named if member not in self._ever | damaged]
         if healthy and not (healthy == [0] and self._ever):
             self._cluster.fail(
-                Violation("a healthy member is never called corrupt", f"{node.name} does so: {healthy[-1]:x}")
+                Violation(
+                    "a healthy member is never called corrupt",
+                    f"{node.name} reports the healthy member {healthy[-1]:x} as corrupt",
+                )
             )

@@ -1,8 +1,8 @@
-"""A cluster that begins with an older program, and is upgraded member by member while everything else goes wrong.
+"""Simulates a rolling upgrade: the cluster starts on an older release and is upgraded while faults are injected.
 
-The older program is today's that says and understands what the older one does: it stops at a command that it does not
-know. Some members go back to it, until the cluster's version has risen. Who is older then is refused by the others, so
-the operator gives it the newer program, as the manual says.
+The older release is emulated by the current code, which advertises the older version and stops at a command that the
+older release does not know. Members may be downgraded until the cluster version has been raised. After that, peers
+reject an older member, so the simulated operator upgrades it as the manual describes.
 """
 
 from typing import TYPE_CHECKING
@@ -29,15 +29,15 @@ _SINCE = {
     CommandKind.LEASE_EXPIRE: LEASES,
     CommandKind.RAISE_VERSION: LEASES,
 }
-"""The version of clusters whose programs know a command; the others are as old as the first."""
+"""The cluster version that introduced each command. Commands that are not listed exist in the first version."""
 
 
 class TooOld(ConfigError):
-    """The program has met a command that it does not know, and stops."""
+    """A member's release does not know a command in the log, so the member stops."""
 
 
 def check_known(entry: Entry, newest: int, member_id: int) -> None:
-    """What a program does that understands clusters up to version ``newest``. Raises `TooOld`."""
+    """Raise `TooOld` if the entry holds a command that is newer than cluster version ``newest``."""
     if newest >= NEWEST or entry.kind is EntryKind.EMPTY:
         return
     for batch in decode(entry.data):
@@ -47,20 +47,20 @@ def check_known(entry: Entry, newest: int, member_id: int) -> None:
 
 
 def with_program(config: ServerConfig, version: int) -> ServerConfig:
-    """The settings of a member whose program understands clusters up to that version."""
+    """Return ``config`` for a release that supports cluster versions up to ``version``."""
     return msgspec.structs.replace(config, tuning=msgspec.structs.replace(config.tuning, newest_version=version))
 
 
 class Upgrades:
-    """Belongs to one cluster. Programs are named by the newest version that they understand."""
+    """Tracks the releases of a cluster's members. A release is identified by the highest version that it supports."""
 
     def __init__(self, cluster: "Cluster") -> None:
         self._cluster = cluster
-        self._best: dict[int, int] = {}  # member -> the newest program that it ever ran
-        self.version = FIRST  # the highest that any member had
+        self._best: dict[int, int] = {}  # member -> the newest release that it has ever run
+        self.version = FIRST  # the highest cluster version seen on any member
 
     def begin(self) -> None:
-        """From now on who is left behind is given the newer program."""
+        """Start upgrading members whose release is older than the cluster version."""
         self._cluster.world.after(round(_LOOK_S * NS_PER_S), self._look)
 
     def _look(self) -> None:
@@ -74,22 +74,22 @@ class Upgrades:
                 cluster.restart_later(node, _LOOK_S)
 
     def has_version(self, version: int) -> None:
-        """Of the cluster, as some member has it."""
+        """Record the cluster version that a member reports."""
         self.version = max(self.version, version)
 
     def install(self, node: "Node", version: int) -> None:
-        """Its next start is with that program."""
+        """Select the release that the node runs at its next start."""
         node.config = with_program(node.config, version)
 
     def starts(self, node: "Node") -> None:
-        """A process is about to begin. Nobody starts an older program on data that may be newer."""
+        """Record the release of a starting process, upgrading it first if its data may be newer."""
         if node.config.tuning.newest_version < self.version:
             self.install(node, NEWEST)
         node.program = node.config.tuning.newest_version
         self._best[node.member_id] = max(node.program, self._best.get(node.member_id, 0))
 
     def proposed(self, data: bytes, members: frozenset[int], leader: int) -> None:
-        """A leader proposes a change of the membership. Raises `Violation` when it raises the version too early."""
+        """Check a membership proposal. Raises `Violation` if it raises the cluster version too early."""
         ((_, _, _, ((kind, body), *_)), *_) = decode(data)
         if kind != CommandKind.RAISE_VERSION:
             return
@@ -100,21 +100,27 @@ class Upgrades:
         if never:
             raise Violation(
                 "the version rises when every member is ready",
-                f"{leader:x} proposes version {command.version}, and {', '.join(never)} never ran "
-                "a program that understands it",
+                f"leader {leader:x} proposed version {command.version}, but {', '.join(never)} never ran "
+                "a release that supports it",
             )
 
     def met(self, node: "Node", error: TooOld) -> None:
-        """An older program has stopped. Raises `Violation` unless it had been taken back in the moment of the raise."""
+        """Handle a member that stopped at an unknown command.
+
+        Raises `Violation` unless the member was downgraded just as the cluster version was being raised.
+        """
         if CommandKind.RAISE_VERSION.name not in str(error) or self._best[node.member_id] < NEWEST:
             raise Violation("nobody executes what its program does not know", str(error))
         self._cluster.trace.count("members taken back too late")
         self.install(node, NEWEST)
 
     def check_risen(self) -> None:
-        """In a calm cluster. Raises `Violation` when all members are ready and the version is the old one."""
+        """Raise `Violation` if all members of a healthy cluster are upgraded but its version has not been raised."""
         cluster = self._cluster
         members = [node for node in cluster.intact() if cluster.observer.belongs(node.member_id)]
         versions = {node.member.machine.cluster.version for node in members if node.member is not None}
         if all(node.program == NEWEST for node in members) and versions != {NEWEST}:
-            raise Violation("the version rises when every member is ready", f"all are, and have {sorted(versions)}")
+            raise Violation(
+                "the version rises when every member is ready",
+                f"all members are upgraded, but their cluster versions are {sorted(versions)}",
+            )

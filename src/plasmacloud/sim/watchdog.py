@@ -1,7 +1,7 @@
-"""A run that does not end: code that goes round for ever inside one turn is a defect, and nothing in it would say so.
+"""Detects infinite loops within one event loop iteration, which no other check would report.
 
-Virtual time stands still while code runs, so only the processor's clock can tell. It decides about nothing but that: a
-run that ends by itself is the same with and without it.
+Virtual time does not advance while code runs, so the watchdog measures CPU time. It has no other effect: a run that
+terminates is identical with and without it.
 """
 
 import signal
@@ -11,16 +11,16 @@ from contextlib import contextmanager
 from types import FrameType
 
 LIMIT_S = 120.0
-"""Processor time that no run needs; most take less than a second."""
+"""The CPU time limit for one run. Most runs take less than a second."""
 
 
 class TurnsForEver(Exception):
-    """Raised inside the code that does not come to an end, so that its traceback says where that is."""
+    """Raised inside code that exceeds the CPU time limit, so that the traceback shows where it is stuck."""
 
 
 @contextmanager
 def watchdog(limit_s: float | None = None) -> Iterator[None]:
-    """Raise `TurnsForEver` in what runs so long. Without effect on any but the main thread, where no signal arrives."""
+    """Raise `CpuLimitExceeded` if the block exceeds its CPU time limit. Only the main thread receives the signal."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -36,4 +36,4 @@ def watchdog(limit_s: float | None = None) -> Iterator[None]:
 
 def _bark(_signal: int, frame: FrameType | None) -> None:
     where = "" if frame is None else f" in {frame.f_code.co_qualname}, line {frame.f_lineno}"
-    raise TurnsForEver(f"a run does not come to an end{where}")
+    raise TurnsForEver(f"the run exceeded its CPU time limit{where}")

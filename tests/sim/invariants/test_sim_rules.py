@@ -90,7 +90,7 @@ def test_code_that_does_not_end_is_a_defect_with_a_place(monkeypatch: pytest.Mon
     member_class = type("MutantMember", (RunningMember,), {"raft_class": GoesRoundForEver})
     outcome = Simulation(Options(seed=1, fault_phase_s=20.0), member_class=member_class).run()
     assert outcome.rule == "no defect"
-    assert "does not come to an end in" in outcome.text
+    assert "exceeded its CPU time limit in" in outcome.text
 
 
 def test_steps_of_the_membership_keep_a_majority_in_common() -> None:
@@ -121,7 +121,7 @@ def test_the_past_is_remembered() -> None:
     kv = kv_pb2.KeyValue(key=b"k", value=b"x", create_revision=3, mod_revision=5, version=2)
     past.saw(5, rpc_pb2.RangeResponse(kvs=[kv]))
     past.saw(5, rpc_pb2.RangeResponse(kvs=[kv]))
-    with pytest.raises(Violation, match="as of revision 5 these keys differ"):
+    with pytest.raises(Violation, match="two reads of revision 5 differ in these keys"):
         past.saw(5, rpc_pb2.RangeResponse())
     with pytest.raises(Violation, match="version 2"):
         past.saw(4, rpc_pb2.RangeResponse(kvs=[kv]))

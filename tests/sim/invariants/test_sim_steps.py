@@ -317,8 +317,8 @@ def test_the_model_refuses_what_was_compacted_and_reads_what_was() -> None:
     assert [kv.value for kv in found.kvs] == [b"b"]
     body = found.SerializeToString()
     check_read(commands.model, request, body, 3)
-    with pytest.raises(Violation, match="4 was compacted before"):
+    with pytest.raises(Violation, match="after the compaction at revision 4"):
         check_read(commands.model, request, body, 4)
     found.kvs[0].version = 9
-    with pytest.raises(Violation, match="should be by"):
+    with pytest.raises(Violation, match=r"returned .*; expected"):
         check_read(commands.model, request, found.SerializeToString(), 3)

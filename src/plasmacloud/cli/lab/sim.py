@@ -1,4 +1,4 @@
-"""`plasma sim`: run simulated clusters, report what broke, and make it smaller."""
+"""`plasma sim`: run simulated clusters, report invariant violations and shrink failing cases."""
 
 import itertools
 import os
@@ -26,11 +26,11 @@ _LAST_WORDS = 40
 
 @click.group(cls=LazyGroup, epilog=examples("plasma sim run --minutes 5", "plasma sim run --seed 4711 --shrink"))
 def sim() -> None:
-    """Run whole clusters in one process under virtual time, and look for broken promises."""
+    """Run whole clusters in one process under virtual time and check their invariants."""
 
 
 class SeedRange(ParamType[range]):
-    """``A..B``, both included."""
+    """An inclusive range of seeds, written ``A..B``."""
 
     name = "A..B"
 
@@ -39,28 +39,30 @@ class SeedRange(ParamType[range]):
             return value
         first, dots, last = str(value).partition("..")
         if not (dots and first.isdigit() and last.isdigit() and int(first) <= int(last)):
-            self.fail(f"{value!r} is no range of seeds; write for example 1..1000", param, ctx)
+            self.fail(f"{value!r} is not a range of seeds; use A..B, for example 1..1000", param, ctx)
         return range(int(first), int(last) + 1)
 
 
 @sim.command(
     epilog=examples(
-        "plasma sim run                              # fresh seeds for one minute on all processors",
+        "plasma sim run                              # random seeds for one minute on all CPUs",
         "plasma sim run --seeds 1..500 --jobs 8",
         "plasma sim run --seed 4711                  # one run; prints its trace hash",
-        "plasma sim run --seed 4711 --shrink         # and the fewest faults that break it",
+        "plasma sim run --seed 4711 --shrink         # also reduce a failure to the fewest faults",
         "plasma sim run --case failure.json",
         "plasma sim run --minutes 60 --dask tcp://scheduler:8786",
     )
 )
-@click.option("--seed", type=click.IntRange(0), help="This one run.")
-@click.option("--seeds", type=SeedRange(), help="These runs.")
-@click.option("--case", "case_file", type=click.Path(path_type=Path), help="The run in this file (see --shrink).")
-@click.option("--minutes", type=click.FloatRange(0, min_open=True), help="Stop after so long. [default: 1, or never]")
-@click.option("--jobs", type=click.IntRange(1, 1024), help="Processes. [default: processors of this machine]")
+@click.option("--seed", type=click.IntRange(0), help="Run this single seed.")
+@click.option("--seeds", type=SeedRange(), help="Run this inclusive range of seeds.")
+@click.option("--case", "case_file", type=click.Path(path_type=Path), help="Replay a case file written by --shrink.")
+@click.option(
+    "--minutes", type=click.FloatRange(0, min_open=True), help="Time limit in minutes. [default: 1; none with --seeds]"
+)
+@click.option("--jobs", type=click.IntRange(1, 1024), help="Number of worker processes. [default: number of CPUs]")
 @click.option("--dask", metavar="ADDRESS", default="", help="Run on the workers of this Dask scheduler.")
-@click.option("--keep-going", is_flag=True, help="Go on after a failure.")
-@click.option("--shrink", is_flag=True, help="Look for fewer faults that break the same rule; writes a case file.")
+@click.option("--keep-going", is_flag=True, help="Continue with the remaining seeds after a failure.")
+@click.option("--shrink", is_flag=True, help="Reduce a failure to fewer faults and write a case file.")
 @click.pass_context
 def run(
     ctx: click.Context,
@@ -73,16 +75,17 @@ def run(
     keep_going: bool,
     shrink: bool,
 ) -> None:
-    """Run seeds: each is a cluster with its own sizes, timings, clients and bad luck.
+    """Simulate a ChainFire cluster for each seed.
 
-    Exit status 0 if no rule was broken, 1 if one was, 130 after Ctrl-C.
+    The seed determines the cluster size, timings, clients and faults. The exit status is 0 if all rules held, 1 if a
+    rule was violated, and 130 after Ctrl-C.
     """
     from plasmacloud.base.logging import silence_logging
     from plasmacloud.sim.campaign import Totals, run_case
     from plasmacloud.sim.case import case_of_seed, read_case
 
     if sum(given is not None for given in (seed, seeds, case_file)) > 1:
-        raise click.UsageError("--seed, --seeds and --case exclude each other")
+        raise click.UsageError("--seed, --seeds and --case are mutually exclusive")
     silence_logging()
     totals = Totals()
     if seed is not None or case_file is not None:
@@ -151,7 +154,7 @@ def _report(totals: "Totals") -> None:
         found = [f"{name} {count:,}" for name, count in sorted(totals.counts.items()) if (name in kinds) is wanted]
         click.echo(f"{title}: {', '.join(found) or 'none'}")
     if totals.undecided:
-        click.echo(f"undecided: the history of {totals.undecided} keys was too much for the checker")
+        click.echo(f"undecided: the linearizability checker reached its step limit on {totals.undecided} keys")
     seeds = f"seed {min(totals.digests)}" if totals.runs == 1 else f"{totals.runs} seeds"
     if totals.runs:
         click.echo(f"trace hash {next(iter(totals.digests.values())) if totals.runs == 1 else totals.digest} ({seeds})")
@@ -168,27 +171,30 @@ def _report_failure(outcome: "SimulationOutcome", case_file: Path | None) -> Non
         path.write_text(outcome.timeline)
         click.echo(f"{outcome.counterexample}\ntimeline: {path}")
     what = f"--seed {outcome.seed}" if case_file is None else f"--case {shlex.quote(str(case_file))}"
-    click.echo(f"again:   plasma sim run {what}\nsmaller: plasma sim run {what} --shrink")
+    click.echo(f"replay: plasma sim run {what}\nshrink: plasma sim run {what} --shrink")
 
 
 def _shrink(case: "Case", outcome: "SimulationOutcome") -> None:
     from plasmacloud.sim.campaign import run_case
     from plasmacloud.sim.shrink import shrink
 
-    errors.say(f"{len(case.faults)} faults; looking for fewer")
+    errors.say(f"shrinking the failing schedule of {len(case.faults)} faults")
     shrunk = shrink(case, outcome, run_case)
     path = Path(f"sim-{outcome.seed}.json")
     path.write_bytes(shrunk.case.encode())
-    click.echo(f"\n{len(shrunk.case.faults)} of {len(case.faults)} faults are enough ({shrunk.runs} runs):")
+    click.echo(f"\n{len(shrunk.case.faults)} of {len(case.faults)} faults reproduce the failure ({shrunk.runs} runs):")
     for fault in shrunk.case.faults:
         click.echo(f"  {fault.describe()}")
-    click.echo(f"again:   plasma sim run --case {shlex.quote(str(path))}")
+    click.echo(f"replay: plasma sim run --case {shlex.quote(str(path))}")
 
 
 @sim.command(epilog=examples("plasma sim regions --seeds 1..1000"))
-@click.option("--seeds", type=SeedRange(), default="1..100", show_default=True, help="These runs.")
+@click.option("--seeds", type=SeedRange(), default="1..100", show_default=True, help="Range of seeds to run.")
 def regions(seeds: range) -> None:
-    """Run FlareDB's Raft groups through crashes, cuts and moves. Exit code 1: a rule is broken."""
+    """Simulate FlareDB's Raft groups under crashes, partitions and replica moves.
+
+    The exit status is 1 if a rule was violated.
+    """
     from collections import Counter
 
     from plasmacloud.sim.regions import RegionSimulation
@@ -198,24 +204,27 @@ def regions(seeds: range) -> None:
         simulation = RegionSimulation(seed)
         try:
             simulation.run()
-        except Exception as error:  # an assertion of the code is a rule, too
+        except Exception as error:  # a failed assertion in the code under test is a violation too
             raise PlasmaError(f"seed {seed}: {error!r}", hint=f"plasma sim regions --seeds {seed}..{seed}") from error
         counts += simulation.counts
     click.echo(f"all rules hold in {len(seeds)} runs: {', '.join(f'{n} {what}' for what, n in counts.most_common())}")
 
 
 @sim.command(epilog=examples("plasma sim vms --seeds 1..10000", "plasma sim vms --mutant uses-generation-again"))
-@click.option("--seeds", type=SeedRange(), default="1..1000", show_default=True, help="These runs.")
-@click.option("--mutant", default="", metavar="NAME", help="With a mistake on purpose; `list` names them.")
+@click.option("--seeds", type=SeedRange(), default="1..1000", show_default=True, help="Range of seeds to run.")
+@click.option("--mutant", default="", metavar="NAME", help="Inject this deliberate bug; `list` prints the names.")
 def vms(seeds: range, mutant: str) -> None:
-    """Run failovers, migrations and second copies through crashes and delays. Exit code 1: a rule is broken."""
+    """Simulate VM failover, migration and disk replication under crashes and delays.
+
+    The exit status is 1 if a rule was violated.
+    """
     from plasmacloud.sim.vms.walks import MUTANTS, walks
 
     if mutant == "list":
         click.echo("\n".join(MUTANTS))
         return
     if mutant and mutant not in MUTANTS:
-        raise click.BadParameter(f"there are {', '.join(MUTANTS)}", param_hint="--mutant")
+        raise click.BadParameter(f"unknown mutant; choose from {', '.join(MUTANTS)}", param_hint="--mutant")
     steps = 0
     for seed in seeds:
         for walk in walks(seed, mutant):
@@ -224,4 +233,4 @@ def vms(seeds: range, mutant: str) -> None:
                 click.echo("\n".join(walk.steps))
                 again = f"plasma sim vms --seeds {seed}..{seed}" + f" --mutant {mutant}" * bool(mutant)
                 raise PlasmaError(f"seed {seed}: {walk.problem}", hint=again)
-    click.echo(f"one generation, one writer, and no lost write in {len(seeds)} runs of {steps} steps")
+    click.echo(f"one writer per generation and no lost writes in {len(seeds)} runs ({steps} steps)")

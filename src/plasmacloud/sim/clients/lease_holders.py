@@ -1,11 +1,15 @@
-"""Clients that hold leases, and what they may rely on.
+"""Simulated clients that hold leases, and the guarantees that they check.
 
-A holder has one lease at a time. It renews it in time, most often; it puts keys under it, overwrites and deletes them,
-revokes the lease, or forgets it. It counts its time as holders have to: from when it *sent* what was answered last.
+A holder has one lease at a time and usually renews it in time. It attaches keys to the lease, overwrites and deletes
+them, and sometimes revokes or abandons the lease. Like a correct client, it measures the TTL from the time at which it
+*sent* the last acknowledged request.
 
-It judges two rules. `a lease never ends before its time`: when the first member executes the end of a lease whose time
-is up, the holder has to know that its time is up, also by answers that reach it later. `a renewal is confirmed by a
-leader`: it is not answered in a term that was over, because somebody led a later one, when it was sent.
+Two rules are checked:
+
+- `a lease never ends before its time`: when the first member applies a lease's expiry, the TTL must also have elapsed
+  for the holder, including responses that reach the holder later.
+- `a renewal is confirmed by a leader`: a renewal is never confirmed in a term that a later leader had already
+  superseded when the request was sent.
 """
 
 import random
@@ -24,14 +28,14 @@ from plasmacloud.sim.violation import Violation
 _KEYS = 3
 _SHORTEST_S, _LONGEST_S = 1, 3
 _PATIENCE_S = 2.0
-_DRIFT = 0.05  # a leader's clock may be as much too fast, and this much is more than any is
+_DRIFT = 0.05  # allowance for a leader's clock running fast; larger than any simulated drift
 _SLACK_NS = NS_PER_S // 100
 _DOINGS = ("renew", "put", "free", "delete", "revoke", "forget")
 _WEIGHTS = (60, 20, 5, 5, 3, 5)
 
 
 class Promises:
-    """Until when each lease has to live, and when it ended."""
+    """The guaranteed lifetime of each lease and the time at which it actually expired."""
 
     def __init__(self, world: World, model: Model, fail: Callable[[Violation], None]) -> None:
         self.model = model
@@ -42,17 +46,17 @@ class Promises:
         model.on_expired = self._expired
 
     def answered(self, lease: int, sent_ns: int, ttl_s: int) -> None:
-        """A grant or a renewal that was sent then."""
+        """Record an acknowledged grant or renewal that was sent at ``sent_ns``."""
         until_ns = sent_ns + round(ttl_s * NS_PER_S * (1 - _DRIFT)) - _SLACK_NS
         self._until_ns[lease] = max(self._until_ns.get(lease, 0), until_ns)
         self._check(lease)
 
     def given_up(self, lease: int) -> None:
-        """Its holder has asked for its end."""
+        """Drop the guarantee for a lease that its holder is revoking."""
         self._until_ns.pop(lease, None)
 
     def outdated(self, text: str) -> None:
-        """A renewal was answered by somebody who had no right to."""
+        """Report a renewal that was confirmed in a stale term."""
         self._fail(Violation("a renewal is confirmed by a leader", text))
 
     def _expired(self, lease: int) -> None:
@@ -65,13 +69,13 @@ class Promises:
             self._fail(
                 Violation(
                     "a lease never ends before its time",
-                    f"lease {lease:x} has ended {(until_ns - ended_ns) / NS_PER_S:.3f} s too early",
+                    f"lease {lease:x} expired {(until_ns - ended_ns) / NS_PER_S:.3f} s too early",
                 )
             )
 
 
 class _Waiter:
-    """Of a command, or of a question about a lease: hands on what it is answered."""
+    """Passes the response to a command or lease query to a callback."""
 
     done = False
 
@@ -89,7 +93,7 @@ class _Waiter:
 
 
 class Holder:
-    """One client with a lease."""
+    """A simulated client that holds one lease at a time."""
 
     def __init__(
         self, number: int, seed: int, world: World, trace: Trace, nodes: Callable[[], list[Node]], promises: Promises
@@ -105,13 +109,13 @@ class Holder:
         self._asked = 0
 
     def act(self) -> None:
-        """The next request, if there is somebody to ask."""
+        """Send the next request, or retry later if no member is available."""
         nodes = self._nodes()
         if not nodes:
             self._world.after(NS_PER_S, self.act)
             return
         node = nodes[self._rng.randrange(len(nodes))]
-        if node.member is None or node.member.machine.cluster.version < LEASES:  # the service refuses
+        if node.member is None or node.member.machine.cluster.version < LEASES:  # leases are not enabled yet
             self._world.after(NS_PER_S, self.act)
             return
         (what,) = self._rng.choices(_DOINGS, _WEIGHTS)
@@ -179,8 +183,8 @@ class Holder:
                 self._trace.count("leases renewed")
                 if member.raft.term < led_term:
                     self._promises.outdated(
-                        f"lease {lease:x} is renewed by {member.raft.id:x} in term {member.raft.term}; when that was "
-                        f"asked for, somebody had led term {led_term}"
+                        f"member {member.raft.id:x} renewed lease {lease:x} in term {member.raft.term}, but term "
+                        f"{led_term} already had a leader when the request was sent"
                     )
                 self._promises.answered(lease, sent_ns, ttl_s)
             elif ttl_s == 0 and lease == self._lease:
@@ -196,7 +200,7 @@ class Holder:
         self._pause(asked)
 
     def _pause(self, asked: int) -> None:
-        """Behind the request with that number, however it ended; only once."""
+        """Schedule the next action, once, after request number ``asked`` has finished or timed out."""
         if asked == self._asked:
             self._asked += 1
             self._world.after(round(self._rng.expovariate(4.0) * NS_PER_S), self.act)
@@ -205,5 +209,4 @@ class Holder:
 def make_holders(
     count: int, seed: int, world: World, trace: Trace, nodes: Callable[[], list[Node]], promises: Promises
 ) -> list[Holder]:
-    """The holders of a run."""
     return [Holder(number, seed, world, trace, nodes, promises) for number in range(count)]

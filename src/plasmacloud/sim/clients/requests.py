@@ -1,4 +1,4 @@
-"""Requests of every shape, about keys of their own: what they have to answer the `sim.model` knows."""
+"""Generates random requests on a dedicated key range. `sim.model` computes the expected responses."""
 
 import random
 
@@ -13,11 +13,11 @@ _TARGETS = (Compare.VERSION, Compare.CREATE, Compare.MOD, Compare.VALUE)
 _RESULTS = (Compare.EQUAL, Compare.NOT_EQUAL, Compare.GREATER, Compare.LESS)
 _SORT_TARGETS = (RangeRequest.VERSION, RangeRequest.CREATE, RangeRequest.MOD, RangeRequest.VALUE)
 _RECENT = 12  # revisions
-_PAST_LIMIT = 3  # a range in a transaction that has this limit is of the past
+_PAST_LIMIT = 3  # a range with this limit inside a transaction reads an older revision
 
 
 def draw_change(rng: random.Random, revision: int) -> tuple[CommandKind, bytes]:
-    """Most are transactions. ``revision``: a recent one."""
+    """Return a random write request, usually a transaction. ``revision`` is a recent store revision."""
     key, shape = rng.choice(_KEYS), rng.random()
     if shape < _PLAIN_PUTS:
         keeps = rng.random() < 0.4
@@ -52,7 +52,7 @@ def _draw_compare(rng: random.Random, revision: int) -> Compare:
 
 
 def _draw_operations(rng: random.Random, revision: int) -> list[RequestOp]:
-    """No key is changed twice. Some ranges are of the past."""
+    """Return random transaction operations that modify no key twice. Some ranges read older revisions."""
     operations = []
     keys = sorted(rng.sample(_KEYS, rng.randrange(1, 4)))
     for key in keys:
@@ -77,7 +77,7 @@ def _draw_value(rng: random.Random) -> bytes:
 
 
 def draw_look(rng: random.Random, revision: int) -> RangeRequest:
-    """A range with limits, filters and an order, of now or of a recent revision."""
+    """Return a range request with random limits, filters and sorting, at the current or a recent revision."""
     request = _draw_shape(rng, revision)
     if rng.random() < 0.4:
         request.revision = max(0, revision - rng.randrange(_RECENT))

@@ -1,11 +1,11 @@
-"""Clients that watch, and whether they hear what they have to: every event once, in order.
+"""Simulated watch clients, which check that every event is delivered exactly once and in order.
 
-A watcher reads from the hub of any member that runs, quickly or slowly, as `WatchService` would let it. When its member
-dies, starts anew with a snapshot, or is left for no reason, it goes on elsewhere from the last revision that it has
-seen. What it hears is compared with what was committed, as the `model` has executed it: whole revisions, none missing,
-none twice, none that a member made up. Told that it has everything up to a revision, it believes that.
+A watcher reads from the watch hub of any running member, quickly or slowly, as `WatchService` would allow. When its
+member dies or restarts from a snapshot, and sometimes at random, it resumes on another member from the last revision
+that it saw. Its events are compared with the committed history in the `model`: revisions must be complete, and none may
+be missing, duplicated or invented. A watcher trusts progress notifications.
 
-The members cannot tell that they are watched: nothing of this runs on their loops.
+None of this runs on the members' event loops, so watching does not affect them.
 """
 
 import random
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _WATCHERS = 4
 _LEARN_S = 0.05
-_MOVES = 0.01  # of the turns end with going elsewhere
+_MOVES = 0.01  # probability per turn that a watcher switches to another member
 _SELECTIONS = (
     Selection(b"\0", b""),
     Selection(b"\0", b"", prev_kv=True),
@@ -44,7 +44,7 @@ def _wrong(what: str) -> Violation:
 
 
 class Committed:
-    """The events of every revision, as the model has them. In the order of their keys."""
+    """The events of each committed revision according to the model, sorted by key."""
 
     def __init__(self, model: Model) -> None:
         self.revision = 1
@@ -53,11 +53,11 @@ class Committed:
 
     @property
     def newest(self) -> int:
-        """The newest revision that anybody has executed."""
+        """The highest revision that any member has applied."""
         return self._model.revision
 
     def learn(self) -> None:
-        """Often enough: the model forgets."""
+        """Copy new revisions from the model. Call this often, because the model discards old states."""
         states = self._model.states
         while self.revision < self._model.revision:
             before, after = states[self.revision], states[self.revision + 1]
@@ -73,7 +73,7 @@ class Committed:
             self._events[self.revision] = sorted(events, key=lambda event: event.kv.key)
 
     def between(self, first: int, last: int, selection: Selection) -> list[Event]:
-        """Those that a watch has to hear."""
+        """Return the events of revisions ``first`` to ``last`` that match ``selection``."""
         return [
             event
             for revision in range(max(first, 2), last + 1)
@@ -93,7 +93,7 @@ class SimWatch(Watch):
 
 
 class Watcher:
-    """One client. ``needs``: the next revision that it has not seen."""
+    """A simulated watch client. ``needs`` is the next revision that it expects."""
 
     def __init__(self, number: int, seed: int) -> None:
         self.number = number
@@ -104,11 +104,11 @@ class Watcher:
         self.watch: SimWatch | None = None
         self.node: Node | None = None
         self.member: RunningMember | None = None
-        self.is_held = False  # its watch was ready, and it did not read
-        self.heard: list[tuple[int, int, list[Event], str]] = []  # (needed, up to, what, who said it): to be judged
+        self.is_held = False  # the watch had events ready, but the client did not read them
+        self.heard: list[tuple[int, int, list[Event], str]] = []  # unchecked: (first, last, events, member name)
 
     def hub(self) -> WatchHub | None:
-        """Of the member that serves it, if that is still there."""
+        """Return the watch hub of the serving member, or None if that member is gone."""
         return (
             None
             if self.node is None or self.node.member is not self.member or self.member is None
@@ -116,7 +116,7 @@ class Watcher:
         )
 
     def leave(self) -> None:
-        """Go on elsewhere next time."""
+        """Close the watch, so that the next turn picks a member again."""
         hub = self.hub()
         if hub is not None and self.watch is not None:
             hub.close(self.watch)
@@ -124,7 +124,7 @@ class Watcher:
         self.is_held = False
 
     def begin(self, node: Node) -> None:
-        """Watch at a member, from where it was."""
+        """Open a watch on a member, resuming at the next expected revision."""
         member = node.member
         assert member is not None
         self.node, self.member, self.watch = node, member, SimWatch(self, self.needs)
@@ -136,13 +136,17 @@ class Watcher:
         hub.open(self.watch)
 
     def hear(self, batch: EventBatch, newest: int) -> bool:
-        """What its member tells it; whether it watches on there. ``newest``: revision that anybody has executed."""
+        """Record a batch of events and return whether the watch stays open.
+
+        ``newest`` is the highest revision that any member has applied.
+        """
         assert self.node is not None
         events = list(WatchResponse.FromString(b"".join(batch.parts)).events)
         if batch.compacted:
             if batch.compacted <= self.needs:
                 raise _wrong(
-                    f"{self._who()} needs revision {self.needs}, and ends for the compaction at {batch.compacted}"
+                    f"{self._who()} needs revision {self.needs}, "
+                    f"but was cancelled by the compaction at {batch.compacted}"
                 )
             self.needs = batch.compacted
             self.leave()
@@ -150,39 +154,39 @@ class Watcher:
         revisions = [event.kv.mod_revision for event in events]
         last = revisions[-1]
         if revisions != sorted(revisions):
-            raise _wrong(f"{self._who()} hears from {self.node.name} out of order: {_shown(events)}")
+            raise _wrong(f"{self._who()} received events out of order from {self.node.name}: {_shown(events)}")
         if last > max(newest, self._executed()):
-            raise _wrong(f"{self._who()} hears from {self.node.name} of revision {last}, and the newest is {newest}")
+            raise _wrong(f"{self._who()} received revision {last} from {self.node.name}, but the latest is {newest}")
         self.heard.append((self.needs, last, events, self.node.name))
         self.needs = max(self.needs, last + 1)
         return True
 
     def _executed(self) -> int:
-        """The revision of the member's last command: in a long entry it is ahead of the last whole one."""
+        """Return the revision of the member's last applied command, which can be partway through a long entry."""
         assert self.member is not None
         return self.member.machine.store.revision
 
     def believe(self, revision: int) -> None:
-        """Its member says that there is nothing more up to a revision."""
+        """Record a progress notification, which says that there are no further events up to ``revision``."""
         if revision >= self.needs:
             assert self.node is not None
             self.heard.append((self.needs, revision, [], self.node.name))
             self.needs = revision + 1
 
     def judge(self, committed: Committed) -> None:
-        """Compare what was heard with what is committed, as far as that is known."""
+        """Compare the received events with the committed history, as far as that is known."""
         while self.heard and self.heard[0][1] <= committed.revision:
             needed, last, events, name = self.heard.pop(0)
             expected = committed.between(needed, last, self.selection)
             events.sort(key=lambda event: (event.kv.mod_revision, event.kv.key))
             if len(events) != len(expected) or not all(map(self._same, events, expected)):
                 raise _wrong(
-                    f"{self._who()} hears from {name}, of revisions {needed} to {last}: {_shown(events)}, and should "
-                    f"hear {_shown(expected)}"
+                    f"{self._who()} received {_shown(events)} from {name} for revisions {needed} to {last}; "
+                    f"expected {_shown(expected)}"
                 )
 
     def _same(self, heard: Event, expected: Event) -> bool:
-        """What was there before is not told when it is compacted."""
+        """Compare two events. ``prev_kv`` may be missing, because it is omitted after a compaction."""
         told = heard.HasField("prev_kv")
         return (heard.type, heard.kv) == (expected.type, expected.kv) and (
             not told or (self.selection.prev_kv and heard.prev_kv == expected.prev_kv)
@@ -197,7 +201,7 @@ def _shown(events: list[Event]) -> str:
 
 
 class Watchers:
-    """Those of a run."""
+    """All watch clients of a run."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -206,7 +210,6 @@ class Watchers:
         self._stopped = False
 
     def start(self) -> None:
-        """They begin."""
         self._learn()
         for watcher in self._watchers:
             self._again(watcher)
@@ -230,7 +233,7 @@ class Watchers:
             self._cluster.fail(violation)
 
     def _watch(self, watcher: Watcher, rounds: int) -> None:
-        """Read some of what there is, wherever it watches, or begin anew at some member."""
+        """Read some pending events, first opening a watch on a random member if necessary."""
         if watcher.hub() is None or watcher.rng.random() < _MOVES:
             watcher.leave()
             running = [node for node in self._cluster.alive() if not node.paused]
@@ -256,7 +259,7 @@ class Watchers:
         if watcher.is_held:
             watcher.is_held = False
             hub.put_back(watcher.watch)
-        watcher.believe(hub.progress(watcher.watch))  # it may ask at any time
+        watcher.believe(hub.progress(watcher.watch))  # a client may request progress at any time
         for _ in range(rounds):
             is_all = hub.advance(watcher.rng.choice((1, 5, 256)))
             while (watch := hub.take()) is not None and watch is not watcher.watch:
@@ -274,7 +277,7 @@ class Watchers:
                 return
 
     def finish(self) -> None:
-        """Behind a run: whoever they ask has everything for them."""
+        """At the end of a run, check that every watcher can catch up to the latest revision."""
         self._stopped = True
         try:
             for watcher in self._watchers:
@@ -282,6 +285,6 @@ class Watchers:
                     before = watcher.needs
                     self._watch(watcher, 1_000_000)
                     if watcher.needs == before and watcher.node is not None and not watcher.node.damaged:
-                        raise _wrong(f"{watcher.number} waits for revision {before} at {watcher.node.name} in vain")
+                        raise _wrong(f"watcher {watcher.number} never got revision {before} from {watcher.node.name}")
         except Violation as violation:
             self._cluster.fail(violation)

@@ -1,11 +1,11 @@
-"""The clients of a simulated cluster, and the history of what they saw.
+"""The key-value clients of a simulated cluster and the history of their operations.
 
-A client asks any member that runs, so that forwarding is part of every run, and waits for its answer before it asks
-again. What it is told is what clients of the real API are told, by the same commands and reads. An outcome that it
-cannot know stays open: when the member dies, when its own timeout has passed, or when it is told that nobody knows.
+A client sends each request to a random running member, so every run exercises forwarding, and waits for the response
+before it sends the next. It uses the same commands and reads as the real API. An operation stays open in the history
+when its outcome is unknown: the member died, the client timed out, or the server reported an unknown outcome.
 
-Every value is written once. So a read names the write that it has seen, and one write executed twice shows. What is
-asked of many keys at once, and of the past, has rules of its own (`bulk_requests`).
+Every value is written only once, so a read identifies the write that it observed and a write applied twice is detected.
+Multi-key and historical reads have their own rules (`bulk_requests`).
 """
 
 import random
@@ -36,17 +36,17 @@ if TYPE_CHECKING:
 
     from plasmacloud.chainfire.mvcc.range_query import RangeQuery
 
-_QUERY_KEYS = 3  # of a query that is answered in slices: so many at a time
-_QUERY_PAUSES_S = (0.002, 0.002, 0.1)  # in between; who is slow reads a past that is compacted meanwhile
-_PREVIOUS = 0.1  # of the changes ask what was there before
+_QUERY_KEYS = 3  # keys per step of an incremental range query
+_QUERY_PAUSES_S = (0.002, 0.002, 0.1)  # between steps; a slow query can be overtaken by a compaction
+_PREVIOUS = 0.1  # fraction of writes that set prev_kv
 _ODD_COMPACTIONS = 0.3
 _FAR = 1000  # revisions
-_GLANCES = 4  # at the group of keys, while it is written or deleted
-_GLANCE_S = 0.006  # so long after the request, on average
+_GLANCES = 4  # concurrent reads of the key group while it is written or deleted
+_GLANCE_S = 0.006  # mean delay between the write and each of those reads
 
 
 class ClientRequest:
-    """One request on its way: what the replica calls a waiter. Tells its client exactly once."""
+    """A pending request, which implements the replica's waiter interface and notifies its client exactly once."""
 
     __slots__ = ("_told", "done", "life", "pause_s", "serve")
 
@@ -54,23 +54,21 @@ class ClientRequest:
         self.life = life
         self.done = False
         self.pause_s = _QUERY_PAUSES_S[0]
-        self.serve: Callable[[], bytes | RangeQuery] | None = None  # of a read, when the local state is new enough
+        self.serve: Callable[[], bytes | RangeQuery] | None = None  # runs a read once the local state is current
         self._told = told
 
     def reply(self, body: bytes) -> None:
-        """The answer."""
         if not self.done:
             self.done = True
             self._told(self, body, "")
 
     def fail(self, code: StatusCode, message: str) -> None:
-        """No answer."""
         if not self.done:
             self.done = True
             self._told(self, None, message or code.name)
 
     def run(self) -> None:
-        """A linearizable read may be answered now."""
+        """Serve the read. The replica calls this once the read is linearizable."""
         if self.done:
             return
         assert self.serve is not None
@@ -85,7 +83,7 @@ class ClientRequest:
             self._go_on(answer)
 
     def _go_on(self, query: "RangeQuery") -> None:
-        """A query in slices, with other work in between."""
+        """Run one step of an incremental query and schedule the next, so that other work interleaves."""
         if self.done:
             query.close()
         elif query.step(_QUERY_KEYS):
@@ -108,11 +106,11 @@ REQUESTS = (
     "change",
     "look",
 )
-"""What is drawn with `WorkloadOptions.weights`."""
+"""The request types, in the order of `WorkloadOptions.weights`."""
 
 
 class Client:
-    """One client."""
+    """A simulated key-value client with at most one pending request."""
 
     def __init__(self, workload: "Workload", number: int) -> None:
         self.number = number
@@ -123,16 +121,16 @@ class Client:
         self._seen: dict[str, Hashable] = {}  # the newest value seen of each key, for compare-and-set
         self._revision = 0
         self._invoke_ns = 0
-        self._inputs: dict[str, Hashable] = {}  # by key, of the request under way
+        self._inputs: dict[str, Hashable] = {}  # inputs of the pending request, by key
         self._settle: Callable[[bytes], dict[str, Hashable]] = _nothing
-        self._asked_past = 0  # the revision that was asked for
-        self._told_before = 0  # the newest revision that anybody had been told of when the request began
-        self._compacted_before = 0  # and the newest that was compacted
+        self._asked_past = 0  # the revision that a historical read requested
+        self._told_before = 0  # the highest revision that any client had seen when the request began
+        self._compacted_before = 0  # the highest acknowledged compaction at that time
 
-    # Asking
+    # Sending requests
 
     def ask(self) -> None:
-        """The next request, if there is somebody to ask."""
+        """Send the next request, or retry later if no member is available."""
         workload = self._workload
         nodes = workload.nodes()
         if not workload.open or self.request is not None:
@@ -210,7 +208,7 @@ class Client:
         def settle(body: bytes) -> "dict[str, Hashable]":
             reply = rpc_pb2.DeleteRangeResponse.FromString(body)
             self._note(key, ABSENT, reply.header.revision)
-            if not reply.deleted:  # nothing there, and no revision of its own
+            if not reply.deleted:  # the key did not exist, so no revision was created
                 self._inputs = {key: Read()}
                 return {key: ABSENT}
             return {key: reply.header.revision}
@@ -220,7 +218,7 @@ class Client:
         return CommandKind.DELETE_RANGE, request.SerializeToString()
 
     def _compact(self) -> tuple[CommandKind, bytes]:
-        """Most are about the past; some come twice, are about now, or about what is still to come."""
+        """Build a compaction request: usually for an old revision, sometimes a repeated, current or future one."""
         rng, past = self._rng, self._workload.past
         revision = self._revision - self._workload.options.compact_behind
         if rng.random() < _ODD_COMPACTIONS:
@@ -296,7 +294,7 @@ class Client:
         self._settle = settle
 
     def _send_glances(self) -> None:
-        """What takes several slices to be executed is looked at meanwhile, by nobody in particular."""
+        """Schedule anonymous reads of the key group, to observe a write that is applied in several steps."""
         for _ in range(_GLANCES):
             after_s = _GLANCE_S * self._rng.expovariate(1.0)
             self._workload.world.after(round(after_s * NS_PER_S), self._glance, self._rng.random())
@@ -353,7 +351,7 @@ class Client:
         self._settle = settle
 
     def _read_past(self, request: ClientRequest, node: Node) -> None:
-        """Everything, as of now or as of a revision that somebody has read already."""
+        """Read all keys, at the current revision or at one that a client has read before."""
         rng, past = self._rng, self._workload.past
         revisions = past.revisions
         self._asked_past = rng.choice(revisions) if revisions and rng.random() < 0.7 else 0
@@ -372,7 +370,7 @@ class Client:
         self._settle = settle
 
     def _look(self, request: ClientRequest, node: Node) -> None:
-        """A range of any shape: what it has to return is known."""
+        """Send a random range request and check the response against the model."""
         workload = self._workload
         body, compacted = draw_look(self._rng, self._revision), self._compacted_before
         self._inputs = {}
@@ -386,7 +384,7 @@ class Client:
         self._settle = settle
 
     def _query(self, body: rpc_pb2.RangeRequest, request: ClientRequest, node: Node) -> None:
-        """Answer in slices, as the services do with what takes long."""
+        """Serve the request incrementally, as the real services do for long queries."""
         member = node.member
         assert member is not None
         store = member.machine.store
@@ -396,7 +394,7 @@ class Client:
         self._seen[key] = value
         self._revision = max(self._revision, revision)
 
-    # Being told
+    # Handling responses
 
     def _told(self, request: ClientRequest, body: bytes | None, problem: str) -> None:
         if request is not self.request:
@@ -424,13 +422,13 @@ class Client:
         self._pause()
 
     def _check_revision(self, body: bytes) -> None:
-        """Whoever asks after an answer is told of a state no older than that one's, whatever the keys."""
-        revision = rpc_pb2.CompactionResponse.FromString(body).header.revision  # field 1 of every answer
+        """Check that a response is no older than any response delivered before its request began, for any key."""
+        revision = rpc_pb2.CompactionResponse.FromString(body).header.revision  # field 1 of every response
         if revision < self._told_before:
             raise Violation(
                 "nobody is answered from the past",
-                f"client {self.number} is told of revision {revision}; before it asked, somebody was told of "
-                f"{self._told_before}",
+                f"client {self.number} received revision {revision}, but a client had already seen revision "
+                f"{self._told_before} before the request was sent",
             )
         self._workload.told_revision = max(self._workload.told_revision, revision)
 
@@ -442,14 +440,14 @@ class Client:
             self._pause()
 
     def member_died(self, life: Life) -> None:
-        """Nobody will answer what was asked there."""
+        """Abandon the pending request if it was sent to the process that died."""
         if self.request is not None and self.request.life is life:
             self.request = None
             self._give_up()
             self._pause()
 
     def _give_up(self) -> None:
-        """The outcome stays unknown for ever. A read without an answer tells nothing and is left out."""
+        """Record an unknown outcome. Unanswered reads carry no information and are left out of the history."""
         self._workload.trace.count("unknown outcomes")
         for key, what in self._inputs.items():
             if not isinstance(what, Read):
@@ -462,7 +460,7 @@ class Client:
 
 
 class Workload:
-    """All clients. ``history`` is what the linearizability checker judges."""
+    """All clients of a run. ``history`` is the input to the linearizability checker."""
 
     def __init__(
         self,
@@ -474,8 +472,10 @@ class Workload:
         fail: Callable[[Violation], None],
         model: Model,
     ) -> None:
-        """``nodes``: those that a client may ask now. ``fail`` is told what no client may see. ``model``: what the
-        store has to answer.
+        """Create the clients.
+
+        ``nodes`` returns the nodes that currently accept requests, ``fail`` receives violations, and ``model`` supplies
+        the expected responses.
         """
         self.world = world
         self.trace = trace
@@ -494,28 +494,28 @@ class Workload:
         self.holders = make_holders(options.holders, seed, world, trace, self.asked_nodes, self.promises)
 
     def start(self) -> None:
-        """Clients begin one after the other."""
+        """Start the clients at staggered times."""
         for client in self.clients:
             self.world.after(client.number * NS_PER_S // 10, client.ask)
         for holder in self.holders:
             self.world.after(holder.number * NS_PER_S // 10, holder.act)
 
     def asked_nodes(self) -> list[Node]:
-        """Whom a client may ask now; nobody, when there are no new requests."""
+        """Return the nodes that accept requests, or none once the workload has stopped."""
         return self.nodes() if self.open else []
 
     def stop(self) -> None:
-        """No new requests."""
+        """Stop sending new requests."""
         self.open = False
 
     def finish(self) -> None:
-        """What is still under way stays open."""
+        """Record all pending requests as having an unknown outcome."""
         for client in self.clients:
             if client.request is not None:
                 client.member_died(client.request.life)
 
     def member_died(self, life: Life) -> None:
-        """A process ended."""
+        """Notify all clients that a member process has ended."""
         for client in self.clients:
             client.member_died(life)
 

@@ -1,4 +1,4 @@
-"""Requests that no client makes: they fill the log of a member at a moment of our choice, and nobody waits for them."""
+"""Fire-and-forget requests that fault injection uses to add log entries at a chosen moment."""
 
 from plasmacloud.chainfire.state.member_commands import CommandKind, UpdateMember, encode_member_command
 from plasmacloud.rpc.proto import rpc_pb2
@@ -7,19 +7,19 @@ from plasmacloud.sim.node import Node
 
 
 class _Nobody:
-    """Waits for nothing."""
+    """A waiter that ignores the response."""
 
     done = False
 
     def reply(self, _body: bytes) -> None:
-        """It was executed."""
+        """Ignore the response."""
 
     def fail(self, _code: StatusCode, _message: str) -> None:
-        """It was not, or nobody knows."""
+        """Ignore the error."""
 
 
 def write_in_background(node: Node, number: int) -> None:
-    """Let a member write something that no client asks for."""
+    """Submit a write on a member, outside the client workload."""
     member, life = node.member, node.life
     if member is not None and life is not None:
         body = rpc_pb2.PutRequest(key=b"flood", value=b"%d" % number).SerializeToString()
@@ -27,7 +27,7 @@ def write_in_background(node: Node, number: int) -> None:
 
 
 def change_in_background(node: Node) -> None:
-    """Let a member ask for a change of the membership that changes nothing: the same addresses once more."""
+    """Submit a no-op membership change that sets the member's peer addresses to their current values."""
     member, life = node.member, node.life
     mine = None if member is None else member.machine.cluster.get(node.member_id)
     if member is not None and life is not None and mine is not None and mine.peers:

@@ -1,9 +1,8 @@
-"""Media that change by themselves: what a disk returns is not what was written.
+"""Silent media corruption: the disk returns data other than what was written.
 
-Only what the log can tell is altered: the middle of it, before the last group that is surely whole. Its very end is
-another matter. A record that was acknowledged and is altered there looks exactly like one whose write was cut short by
-a power loss, and is cut off as such; no log can tell the two apart by itself, and a run in which that happens would
-prove nothing.
+In the log, only detectable corruption is injected, before the last group that is known to be complete. An acknowledged
+record that is corrupted at the very end looks exactly like a write torn by a power loss, and is truncated as one. No
+log can distinguish the two on its own, so such a run would prove nothing.
 """
 
 from pathlib import Path
@@ -20,9 +19,10 @@ _LAST = 4
 
 
 def _sectors(node: Node) -> list[tuple[Inode, int]]:
-    """Segment and offset of sectors in the log that are followed by a whole group or by another segment.
+    """Return the segment and offset of each log sector that is followed by a complete group or another segment.
 
-    Half of the time those near the end only: what lies before them is in the applied state too, which would tell.
+    Half of the time only the last few are returned, because earlier entries are also in the applied state, which would
+    reveal the damage.
     """
     segments = [inode for path, inode in node.disk.inodes(_LOG) if path.suffix == ".wal"]
     sectors = [
@@ -35,20 +35,20 @@ def _sectors(node: Node) -> list[tuple[Inode, int]]:
 
 
 def _groups(inode: Inode) -> list[int]:
-    """Where the groups of a segment begin."""
+    """Return the offset of each record group in a segment."""
     return [
         offset for offset in range(0, len(inode.durable), BLOCK_BYTES) if inode.durable.startswith(GROUP_MAGIC, offset)
     ]
 
 
 def _middle(inode: Inode) -> int:
-    """Where the last group but one of a segment begins: a power loss can have cut only the last one."""
+    """Return the offset of the segment's second-to-last group. A power loss can have torn only the last one."""
     groups = _groups(inode)
     return groups[-2] if len(groups) > 1 else 0
 
 
 def corrupt_log(node: Node) -> bool:
-    """Some bits of a sector of the log flip."""
+    """Flip a random bit in the log. Return False if no sector is eligible."""
     sectors = _sectors(node)
     if not sectors:
         return False
@@ -59,9 +59,9 @@ def corrupt_log(node: Node) -> bool:
 
 
 def misdirect_log(node: Node) -> bool:
-    """A write went to another sector: that holds it, and its own place what was there before.
+    """Simulate a misdirected write by copying one log sector over another.
 
-    Half of the time it is the beginning of a group, and it went to that of another one in the same segment.
+    Half of the time both sectors are the start of a group in the same segment.
     """
     sectors = _sectors(node)
     if sectors and node.rng.randrange(2):
@@ -79,7 +79,7 @@ def misdirect_log(node: Node) -> bool:
 
 
 def lose_part(node: Node) -> bool:
-    """A file of the log is gone, or what was written to it last; and not of the newest one."""
+    """Delete a log segment other than the newest, or zero its last group."""
     folder = node.disk.folder(_LOG)
     segments = sorted(name for name in folder.durable if name.endswith(".wal"))[:-1]
     if not segments:
@@ -97,7 +97,7 @@ def lose_part(node: Node) -> bool:
 
 
 def corrupt_memory(node: Node) -> bool:
-    """What the member remembers of the others' lives is altered: it will know that, and remember nothing."""
+    """Corrupt the file of known peer incarnations. The member detects this and starts without them."""
     remembered = node.disk.find(_MEMORY)
     if not isinstance(remembered, Inode) or not remembered.durable:
         return False
@@ -106,6 +106,6 @@ def corrupt_memory(node: Node) -> bool:
 
 
 def corrupt_record(node: Node) -> bool:
-    """A record of the applied state is altered."""
+    """Corrupt a record of the applied state."""
     tables = node.disk.find(_STATE)
     return isinstance(tables, Tables) and damage(tables, node.rng)

@@ -1,4 +1,4 @@
-"""Faults that take from a member what it has on its disk: some of it, all of it, or what was written since a copy."""
+"""Faults that corrupt, wipe or roll back a member's disk."""
 
 from collections.abc import Callable
 from functools import partial
@@ -11,7 +11,7 @@ from plasmacloud.sim.schedule import Fault
 
 
 class Losses:
-    """For the `Injector`. Never more is lost than a cluster can bear (`Cluster.can_spare`)."""
+    """Data loss faults for the `Injector`. They never exceed what the cluster tolerates (`Cluster.can_spare`)."""
 
     def __init__(
         self,
@@ -20,14 +20,18 @@ class Losses:
         happened: Callable[[Fault, str], None],
         is_open: Callable[[], bool],
     ) -> None:
-        """``victim``: whom a fault hits. ``happened`` is told that it did. ``is_open``: faults are not over yet."""
+        """Bind the faults to a cluster.
+
+        ``victim`` selects the node for a fault, ``happened`` records an injected fault, and ``is_open`` returns whether
+        the fault phase is still running.
+        """
         self._cluster = cluster
         self._victim = victim
         self._happened = happened
         self._is_open = is_open
 
     def _decay(self, fault: Fault, harm: Callable[[Node], bool]) -> Callable[[], None] | None:
-        """A machine loses power, and comes back with a disk that is not what it was."""
+        """Cut a machine's power and damage its disk with ``harm`` before it restarts."""
         node = self._victim(fault)
         if node.name in self._cluster.ruined or not self._cluster.can_spare(node) or node.damaged:
             return None
@@ -38,13 +42,13 @@ class Losses:
         return partial(self._cluster.start, node)
 
     def corrupt(self, fault: Fault) -> Callable[[], None] | None:
-        """Bits change: of the log, of a record, or of what is remembered of the others."""
+        """Corrupt the log, a state record or the file of known peer incarnations."""
         if fault.pick % 4 == 2:
             return self._forget_others(fault)
         return self._decay(fault, corrupt_log if fault.pick & 1 else corrupt_record)
 
     def _forget_others(self, fault: Fault) -> Callable[[], None] | None:
-        """A machine loses power, and comes back without what its member remembers of the others: it bears that."""
+        """Cut a machine's power and corrupt its file of known peer incarnations, which a member must tolerate."""
         node = self._victim(fault)
         if node.name in self._cluster.ruined:
             return None
@@ -54,11 +58,11 @@ class Losses:
         return partial(self._cluster.start, node)
 
     def misdirect(self, fault: Fault) -> Callable[[], None] | None:
-        """A sector of the log is found in another's place, or a part of the log is gone."""
+        """Inject a misdirected log write, or delete part of the log."""
         return self._decay(fault, misdirect_log if fault.pick & 1 else lose_part)
 
     def wipe(self, fault: Fault) -> None:
-        """The disk is replaced by an empty one."""
+        """Replace a node's disk with an empty one."""
         node = self._victim(fault)
         if node.name not in self._cluster.ruined and self._cluster.can_spare(node):
             self._happened(fault, node.name)
@@ -66,10 +70,11 @@ class Losses:
             node.disk.wipe()
 
     def amnesia(self, fault: Fault) -> Callable[[], None] | None:
-        """Only where everybody else has met the victim's present life: then all of them know better than it.
+        """Restart a member with an empty disk, provided that all other members know its current incarnation.
 
-        Somebody who has not met it cannot know, and is lost to the cluster together with it (`peer_identities`). And a
-        member that founded a cluster alone founds it anew on an empty disk, before anybody can tell it otherwise.
+        A member that has not seen that incarnation cannot detect the loss, and would be lost to the cluster along with
+        the victim (`chainfire.membership.peer_identity`). Single-member clusters are excluded too: the member would
+        bootstrap a new cluster on the empty disk before any peer could reject it.
         """
         node, cluster = self._victim(fault), self._cluster
         if not self._is_missed(node):
@@ -81,7 +86,7 @@ class Losses:
         return partial(self._start_against_advice, node)
 
     def _is_missed(self, node: Node) -> bool:
-        """Whether its data may be lost, and all others would know, by what they remember and by their state."""
+        """Return whether the node's data may be lost and every peer would detect it, by its peer file and its state."""
         cluster, member = self._cluster, node.member
         alone = cluster.options.members == 1
         if member is None or alone or node.name in cluster.ruined or node.damaged or not cluster.can_spare(node):
@@ -101,8 +106,10 @@ class Losses:
             node.start()
 
     def set_back(self, fault: Fault) -> Callable[[], None] | None:
-        """A copy is made while the member does not run. It runs again, and later the copy takes the place of its disk:
-        what it promised meanwhile is forgotten. Like `amnesia`, only where all others have met the life that is lost.
+        """Copy a stopped member's disk, restart the member, and later roll the disk back to the copy.
+
+        The member forgets the votes and acknowledgements that it gave in between. As with `amnesia`, the rollback
+        happens only if all other members know the lost incarnation.
         """
         node, cluster = self._victim(fault), self._cluster
         if node.member is None or node.name in cluster.ruined:

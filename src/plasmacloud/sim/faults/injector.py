@@ -1,4 +1,4 @@
-"""Carries out a schedule of faults, and takes them back when their time is over."""
+"""Injects the faults of a schedule and reverts each one when its duration has elapsed."""
 
 import errno
 import os
@@ -19,19 +19,19 @@ from plasmacloud.sim.schedule import Fault, is_short
 
 Way = tuple[str, str]
 _LOOK_NS = NS_PER_S // 1000
-_START_STEPS = 30  # operations of the disk that a start takes
-_INSTALL_STEPS = 60  # and one that installs a snapshot before
-_DECIDED_STEPS = 6  # times that a name is named behind the decision
+_START_STEPS = 30  # disk operations in a normal start
+_INSTALL_STEPS = 60  # disk operations in a start that first installs a snapshot
+_DECIDED_STEPS = 6  # directory changes after the decision to install
 
 
 class Injector:
-    """``stop`` ends all faults that last, and those that have not begun."""
+    """Runs a fault schedule against a cluster."""
 
     def __init__(self, cluster: Cluster, schedule: Sequence[Fault]) -> None:
         self._cluster = cluster
         self._schedule = schedule
         self._open = True
-        self._undo: dict[int, Callable[[], None]] = {}  # how each fault that lasts is taken back
+        self._undo: dict[int, Callable[[], None]] = {}  # the function that reverts each active fault
         shortages = Shortages(cluster, self._victim, self._happened)
         losses = Losses(cluster, self._victim, self._happened, lambda: self._open)
         self._acts: dict[FaultKind, Callable[[Fault], Callable[[], None] | None]] = {
@@ -72,13 +72,13 @@ class Injector:
         }
 
     def start(self) -> None:
-        """Put the schedule on the agenda."""
+        """Schedule all faults."""
         world = self._cluster.world
         for number, fault in enumerate(self._schedule):
             world.at(round(fault.at_s * NS_PER_S), None, self._happen, number, fault)
 
     def stop(self) -> None:
-        """It is over."""
+        """Revert all active faults and cancel those that have not begun."""
         self._open = False
         for number in list(self._undo):
             self._take_back(number)
@@ -96,10 +96,10 @@ class Injector:
         if undo is not None:
             undo()
 
-    # Whom it hits
+    # Target selection
 
     def _victim(self, fault: Fault) -> Node:
-        """The leader, one time in three; otherwise anybody who has not left."""
+        """Select the leader one time in three, and otherwise any intact node."""
         leader = self._cluster.leader()
         if leader is not None and fault.pick % 3 == 0:
             return leader
@@ -107,8 +107,10 @@ class Injector:
         return nodes[fault.pick // 3 % len(nodes)]
 
     def _ways(self, fault: Fault) -> list[Way]:
-        """From one side to the other; who is on which side is in the bits of ``pick``. Or away from the leader, if the
-        fault is as short as an election: that is when its words arrive in the term of the next one.
+        """Return the directed links from one side of a partition to the other.
+
+        The bits of ``pick`` assign nodes to sides. A fault about as short as an election instead selects the leader's
+        outgoing links, so that its messages arrive during the next leader's term.
         """
         names = list(self._cluster.nodes)
         leader = self._cluster.leader()
@@ -134,7 +136,7 @@ class Injector:
         return partial(self._cluster.start, node)
 
     def _ambush(self, fault: Fault) -> Callable[[], None] | None:
-        """The worst moment is waited for: a promise has just been made, or is just being made durable."""
+        """Crash a node at the worst moment: just after it has voted, or in the middle of a disk operation."""
         node, cluster = self._victim(fault), self._cluster
         life = node.life
         if life is None:
@@ -153,7 +155,7 @@ class Injector:
             nonlocal waits
             waits = False
 
-        # Of a process that dies alone, the next one reads what it wrote and did not sync.
+        # If only the process dies, the next one reads the data that was written but not synced.
         power_lost = not fault.pick & 1 or bool(fault.pick & 2)
         if fault.pick & 1:
             share = fault.amount
@@ -163,7 +165,7 @@ class Injector:
         return undo
 
     def _tear(self, fault: Fault) -> Callable[[], None] | None:
-        """The next write to the log is the last thing that happens: some of its sectors are on the disk."""
+        """Cut the power during the next log write, so that only some of its sectors reach the disk."""
         node, cluster = self._victim(fault), self._cluster
         if node.life is None:
             return None
@@ -186,7 +188,7 @@ class Injector:
         return undo
 
     def _false_start(self, fault: Fault) -> None:
-        """A member is killed, and again while it starts; or while it installs the next snapshot that it receives."""
+        """Kill a member and crash it again during startup, or crash it while it installs its next snapshot."""
         node = self._victim(fault)
         if node.life is None:
             return
@@ -199,7 +201,7 @@ class Injector:
             node.start(false_start=round(_START_STEPS * fault.amount))
 
     def _upgrade(self, fault: Fault) -> None:
-        """A member comes back with the newer program, or one time in four with the older one, as long as it may."""
+        """Restart a member with the newer release or, one time in four while still allowed, with the older one."""
         cluster = self._cluster
         upgrades, intact = cluster.upgrades, cluster.intact()
         back = not fault.pick % 4 and upgrades.version < NEWEST
@@ -240,10 +242,10 @@ class Injector:
             return None
         self._happened(fault, node.name)
         node.pause()
-        if fault.pick & 2:  # what two leaders have told it meanwhile, it hears in one breath
+        if fault.pick & 2:  # on resuming, the node receives messages from two leaders at once
             away_s = fault.for_s * fault.amount
             self._cluster.world.after(round(away_s * NS_PER_S), self._hand_over)
-            if fault.pick & 4:  # or what one leader has told it in two terms
+            if fault.pick & 4:  # or from one leader in two terms
                 back_s = away_s + (fault.for_s - away_s) / 2
                 self._cluster.world.after(round(back_s * NS_PER_S), self._hand_over)
         return life.loop.resume
@@ -272,7 +274,7 @@ class Injector:
     def _slow_link(self, fault: Fault) -> Callable[[], None]:
         network, ways, options = self._cluster.network, self._ways(fault), self._cluster.options
         self._happened(fault, str(len(ways)))
-        # Up to three election timeouts: what a leader says then arrives when there is another one.
+        # Delay by up to three election timeouts, so that a leader's messages arrive after it has been replaced.
         factor = 1.0 + 3.0 * fault.amount**2 * options.election_timeout_s / options.network.delay_s
         for here, there in ways:
             network.slow_down(here, there, factor)
@@ -294,14 +296,14 @@ class Injector:
             self._cluster.network.darken(here, there)
 
     def _isolate_each_leader(self, fault: Fault) -> Callable[[], None] | None:
-        """What a leader could not spread any more is the end of its log when it comes back, and the next one is away.
+        """Isolate each successive leader, so that it returns with unreplicated entries while its successor is cut off.
 
-        Every other time it still reaches one of the others. And every other time it is made the leader again as soon as
-        it is back: what it could not spread it has lost by then, and has to know that.
+        Half of the time the isolated leader can still reach one peer. Half of the time it is made leader again as soon
+        as it returns; by then its unreplicated entries are truncated, and it must account for that.
         """
         cluster = self._cluster
         step_ns = round((2.0 + 2.0 * fault.amount) * cluster.options.election_timeout_s * NS_PER_S)
-        cut: dict[str, Callable[[], None]] = {}  # by the name of the leader that is cut off
+        cut: dict[str, Callable[[], None]] = {}  # by name of the isolated leader
         over = len(cluster.nodes) < 2
 
         def step() -> None:
@@ -337,13 +339,14 @@ class Injector:
         return end
 
     def _flood(self, node: Node, writes: int, for_ns: int) -> None:
-        """Give a member writes of which nobody wants to know more: one entry of the log each."""
+        """Submit ``writes`` background writes over ``for_ns``, each as its own log entry."""
         for number in range(writes):
             self._cluster.world.after((number + 1) * for_ns // writes, write_in_background, node, number)
 
     def _kill_leader_after_commit(self, fault: Fault) -> Callable[[], None] | None:
-        """Whoever leads is kept from one of the others for a few entries, and dies when they are committed: that one
-        lacks them, and may well be the first that wants to lead.
+        """Cut the leader off from one follower for a few entries, and kill the leader once they are committed.
+
+        That follower lacks the entries and may well be the first to start an election.
         """
         cluster, leader = self._cluster, self._cluster.leader()
         voters = cluster.observer.latest_conf.voters
@@ -373,8 +376,9 @@ class Injector:
         return end
 
     def _rift(self, fault: Fault) -> Callable[[], None]:
-        """While members disagree about who has a say: the leader is left with a majority of the newest members, or the
-        sides are random. Asks for the change that it waits for.
+        """Request a membership change and partition the network while members disagree about the voter set.
+
+        Either the leader keeps a majority made up of the newest members, or the sides are random.
         """
         cluster, key = self._cluster, object()
         timeout_ns = round(cluster.options.election_timeout_s * NS_PER_S)
@@ -459,7 +463,7 @@ class Injector:
     # Members
 
     def _transfer(self, fault: Fault) -> Callable[[], None] | None:
-        """Every other time nothing passes between the two from then on; else a third one may stand still meanwhile."""
+        """Transfer leadership. Half of the time the leader and target are partitioned; otherwise a third may pause."""
         leader, target = self._heir()
         if leader is None or target is None:
             return None
@@ -474,7 +478,7 @@ class Injector:
         return undo
 
     def _pause_witness(self, fault: Fault, leader: Node, target: Node) -> None:
-        """Somebody hears two leaders in one breath; or, every other time, one of them in two terms."""
+        """Pause a third member so that it later hears from two leaders at once, or from one leader in two terms."""
         cluster = self._cluster
         others = [node for node in cluster.alive() if node not in (leader, target) and not node.paused]
         if not others:
@@ -489,7 +493,7 @@ class Injector:
         cluster.world.after(2 * timeout_ns, node.life.loop.resume)
 
     def _heir(self) -> tuple[Node | None, Node | None]:
-        """The leader, and to whom it would hand over."""
+        """Return the leader and the node to which it would transfer leadership."""
         leader = self._cluster.leader()
         if leader is None or leader.paused or leader.member is None:
             return None, None
@@ -507,7 +511,7 @@ class Injector:
         replica = member.replica
 
         async def hand_over() -> None:
-            if replica.is_leader and target.member_id in replica.raft.conf.voters:  # it may have stood still meanwhile
+            if replica.is_leader and target.member_id in replica.raft.conf.voters:  # it may have been paused since
                 await replica.hand_over(target.member_id, for_s)
 
         life.loop.enter(lambda: life.loop.create_task(hand_over()))

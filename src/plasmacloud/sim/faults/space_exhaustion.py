@@ -1,6 +1,7 @@
-"""Faults that leave members without room for more data: full disks, and quotas that are exceeded.
+"""Faults that exhaust storage: full disks and exceeded quotas.
 
-`writes go on when there is space`: without an operator, as soon as nobody has a shortage any more.
+The rule `writes go on when there is space` requires writes to resume without operator action once every member has
+space again.
 """
 
 import errno
@@ -14,11 +15,11 @@ from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.schedule import Fault
 from plasmacloud.sim.violation import Violation
 
-_SPACE_S = 15.0  # so long behind a full disk its member has noticed that it is none any more, and all others
+_SPACE_S = 15.0  # time for all members to notice that a disk is no longer full
 
 
 class Shortages:
-    """For the `Injector`; ``victim`` and ``happened`` as for `Losses`."""
+    """Space exhaustion faults for the `Injector`. The arguments are the same as for `DataLossFaults`."""
 
     def __init__(
         self, cluster: Cluster, victim: Callable[[Fault], Node], happened: Callable[[Fault, str], None]
@@ -26,7 +27,7 @@ class Shortages:
         self._cluster = cluster
         self._victim = victim
         self._happened = happened
-        self._full = self._fillings = 0  # disks that are full now, and how often one became so
+        self._full = self._fillings = 0  # active shortages, and the total number so far
 
     def full_disk(self, fault: Fault) -> Callable[[], None]:
         node = self._victim(fault)
@@ -35,7 +36,7 @@ class Shortages:
         return self._until_there_is_space(self._refuse_state(node) if fault.pick & 8 else self._fill(node, fault))
 
     def full_disks(self, fault: Fault) -> Callable[[], None]:
-        """Those of all members at once: nobody can write, but everybody can read, and vote."""
+        """Fill the disks of all members at once. Writes fail, but reads and votes must still work."""
         self._happened(fault, "all")
         undos = []
         for node in self._cluster.nodes.values():
@@ -49,7 +50,7 @@ class Shortages:
         return self._until_there_is_space(undo)
 
     def quota(self, fault: Fault) -> Callable[[], None]:
-        """As if an operator had forgotten to compact, and had then done so."""
+        """Exceed the storage quota on all members, as if the operator had neglected to compact for a while."""
         self._happened(fault, "all")
         members = [node.member for node in self._cluster.alive() if node.member is not None]
         for member in members:
@@ -70,7 +71,7 @@ class Shortages:
         return undo
 
     def _until_there_is_space(self, make_space: Callable[[], None]) -> Callable[[], None]:
-        """Writes go on by themselves then."""
+        """Return an undo function that frees the space and later checks that writes have resumed."""
         self._full += 1
         self._fillings += 1
 
@@ -88,12 +89,13 @@ class Shortages:
             if node.member is not None and not node.paused and node.member.replica.space.blocked:
                 self._cluster.fail(
                     Violation(
-                        "writes go on when there is space", f"{node.name} still refuses them {_SPACE_S:g} s later"
+                        "writes go on when there is space",
+                        f"{node.name} still rejects writes {_SPACE_S:g} s after space was freed",
                     )
                 )
 
     def _refuse_state(self, node: Node) -> Callable[[], None]:
-        """The log has its space reserved, and goes on; the applied state has none."""
+        """Fail writes to the applied state with ENOSPC. The log keeps working, because its space is reserved."""
 
         def fail(what: str, path: Path) -> None:
             if what == "write" and path.name.startswith("state"):

@@ -1,8 +1,8 @@
-"""Who is let in, and when the first word is said (`chainfire.membership.peer_identity`, `rpc.peer.admission`).
+"""Invariants of peer admission (`chainfire.membership.peer_identity`, `rpc.peer.admission`).
 
-That a member which has lost its memory is kept out shows only where such a member meets somebody who alone knows
-better, in the right moment. So the door itself is looked at: whom it lets in is remembered on the disk by then, and
-nobody is told anything before everybody within reach has given its verdict.
+The exclusion of a member that lost its data only matters when it meets, at the right moment, the one peer that can
+detect the loss. Random runs rarely get there, so admission is checked directly: an admitted peer must already be
+recorded on disk, and a member sends nothing until every reachable peer has accepted or rejected it.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ _MOMENT_S = 1e-6
 
 
 class WatchedRegister(PeerRegister):
-    """Tells whom it lets in, when it does."""
+    """A `PeerRegister` that reports each peer that it admits."""
 
     on_admitted: Callable[[PeerClaim], None] | None = None
 
@@ -31,7 +31,7 @@ class WatchedRegister(PeerRegister):
         if verdict is None:
             self._admitted(claim)
         elif not isinstance(verdict, PeerRefusal):
-            verdict.add_done_callback(partial(self._remembered, claim))  # before those of the door
+            verdict.add_done_callback(partial(self._remembered, claim))  # runs before the transport's callbacks
         return verdict
 
     def _remembered(self, claim: PeerClaim, done: "asyncio.Future[None]") -> None:
@@ -44,7 +44,7 @@ class WatchedRegister(PeerRegister):
 
 
 def check_remembered(member: "RunningMember", claim: PeerClaim) -> None:
-    """A life of another member is let in: this one's disk knows of it."""
+    """Check that an admitted peer incarnation is already recorded on the member's disk."""
     disk = member.environment.disk
     assert isinstance(disk, SimDisk)
     known = UNKNOWN
@@ -56,24 +56,24 @@ def check_remembered(member: "RunningMember", claim: PeerClaim) -> None:
     if known.store_id != claim.store_id or known.incarnation < claim.incarnation:
         raise Violation(
             "who is let in is remembered",
-            f"{member.raft.id:x} lets in life {claim.incarnation} of {claim.member_id:x}, and its disk knows of "
-            f"{known.incarnation}",
+            f"member {member.raft.id:x} admitted incarnation {claim.incarnation} of {claim.member_id:x}, but its disk "
+            f"records incarnation {known.incarnation}",
         )
 
 
 class Verdicts:
-    """Of one life: which of the members that were known at its start have given their verdict, or are out of reach."""
+    """Tracks which of the peers known at startup have answered the handshake or proved unreachable."""
 
     def __init__(self, peers: dict[int, object], now_s: float, settle_s: float) -> None:
         self._awaited = dict(peers)
         self._until_s = now_s + settle_s - _MOMENT_S
 
     def heard(self, member_id: int) -> None:
-        """A member has answered, or cannot be reached."""
+        """Record that a peer has answered or is unreachable."""
         self._awaited.pop(member_id, None)
 
     def missing(self, peers: dict[int, object], now_s: float) -> list[int]:
-        """Who has still to be waited for. ``peers``: who is known now; who was replaced there is waited for no more."""
+        """Return the peers that are still awaited. A peer that was replaced in the current ``peers`` is not awaited."""
         if now_s >= self._until_s:
             return []
         return sorted(member_id for member_id, peer in self._awaited.items() if peers.get(member_id) is peer)

@@ -1,4 +1,4 @@
-"""Whether members execute what is committed as the `model` does: each answer and revision, now and then everything."""
+"""Compares the members' state machines with the `model`: every response and revision, and periodically all keys."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -30,17 +30,17 @@ def _wrong(what: str) -> Violation:
 
 
 class WatchedMachine(StateMachine):
-    """Tells what it has executed."""
+    """A `StateMachine` that reports each entry that it applies."""
 
     on_executed: Told
-    program = NEWEST  # the newest version of clusters that the member's program understands
-    checksum_before = (0, 0)  # revision and checksum of all changes behind the entry before
+    program = NEWEST  # the highest cluster version that the member's release supports
+    checksum_before = (0, 0)  # the revision and running checksum after the previous entry
     _begun: tuple[Entry, tuple[int, int] | None] | None = None
 
     def begin(self, entry: Entry, *, local_origin: tuple[int, int] | None = None) -> Results | None:
         check_known(entry, self.program, self.member_id)
         self._begun = (entry, local_origin) if entry.index > self.applied_index else None
-        return super().begin(entry, local_origin=local_origin)  # which goes on
+        return super().begin(entry, local_origin=local_origin)  # calls go_on()
 
     def go_on(self) -> Results | None:
         results = super().go_on()
@@ -54,40 +54,42 @@ class WatchedMachine(StateMachine):
 def check_executed(
     model: Model, machine: StateMachine, entry: Entry, local_origin: tuple[int, int] | None, results: Results
 ) -> None:
-    """A member has executed an entry, with these results for its own clients. Raises `Violation`."""
+    """Check an applied entry and its results for local clients against the model. Raises `Violation` on a mismatch."""
     executed = model.executed(entry, machine.cluster.departed)
     if executed is None:
         return
-    who = f"entry {entry.index} at {machine.member_id:x}"
+    who = f"entry {entry.index} on member {machine.member_id:x}"
     if executed.leases is not None:
         _check_lease_ended(model, machine, executed, who)
     if machine.store.revision != executed.revision:
-        raise _wrong(f"{who}: revision {machine.store.revision}, and it should be {executed.revision}")
+        raise _wrong(f"{who}: the store is at revision {machine.store.revision}; expected {executed.revision}")
     if isinstance(machine, WatchedMachine):
         revision, checksum = machine.checksum_before
         if revision and revision != machine.store.revision and checksum == machine.store.change_crc:
-            raise Violation("every change is in the checksum", f"{who}: the checksum stays {checksum:x}")
+            raise Violation(
+                "every change is in the checksum",
+                f"{who}: the revision changed, but the checksum is still {checksum:x}",
+            )
     expected = executed.answers.get(local_origin, []) if local_origin is not None else []
     if not expected and entry.kind.name != "COMMANDS":
         return
     if [seq for seq, _ in results] != [seq for seq, _ in expected]:
         raise _wrong(
-            f"{who} executes commands {[seq for seq, _ in results]} of its own, and should execute "
-            f"{[seq for seq, _ in expected]}"
+            f"{who} executed the local commands {[seq for seq, _ in results]}; expected {[seq for seq, _ in expected]}"
         )
     for (seq, applied), (_, answer) in zip(results, expected, strict=True):
         _check_answer(f"{who}, command {seq}", machine, applied, answer)
 
 
 def _check_lease_ended(model: Model, machine: StateMachine, executed: Executed, who: str) -> None:
-    """An entry has ended a lease: look at everything that there is behind it."""
+    """Compare all keys and leases with the model after an entry has ended a lease."""
     store, state = machine.store, model.states.get(executed.revision)
     living = [store.newest_record(key) for key in store.index.order]
     kvs = [kv_pb2.KeyValue.FromString(record) for record in living if record is not None]
     if store.leases.saved() != executed.leases or (state is not None and not same_state(state, kvs)):
         raise Violation(
             "what a lease held goes with it, and nothing else",
-            f"{who}: leases {sorted(store.leases.saved())}, keys {[kv.key for kv in kvs]}; it should be "
+            f"{who}: leases {sorted(store.leases.saved())}, keys {[kv.key for kv in kvs]}; expected "
             f"{sorted(executed.leases or ())}, {sorted(state or ())}",
         )
 
@@ -97,23 +99,23 @@ def _check_answer(what: str, machine: StateMachine, applied: Applied, answer: An
         return
     if isinstance(answer, RefusalKind) or applied.error is not None:
         if applied.error != answer:
-            raise _wrong(f"{what}: {applied.error or 'done'}, and it should be {answer}")
+            raise _wrong(f"{what}: the result is {applied.error or 'success'}; expected {answer}")
         return
     try:
         found = type(answer).FromString(applied.body)
     except DecodeError:
-        raise _wrong(f"{what} is answered by what is no {type(answer).__name__}") from None
+        raise _wrong(f"{what}: the response is not a valid {type(answer).__name__}") from None
     header = found.header  # type: ignore[attr-defined]
     told = header.cluster_id, header.member_id, header.raft_term
     if told != (machine.cluster.cluster_id, machine.member_id, machine.applied_term):
-        raise _wrong(f"{what}: the header says {told}")
+        raise _wrong(f"{what}: the response header has the wrong (cluster ID, member ID, term): {told}")
     header.cluster_id = header.member_id = header.raft_term = 0
     _compare(what, found, answer)
 
 
 def _compare(what: str, found: Message, expected: Message) -> None:
     if found != expected:
-        raise _wrong(f"{what} is answered by {_short(found)}, and should be by {_short(expected)}")
+        raise _wrong(f"{what} returned {_short(found)}; expected {_short(expected)}")
 
 
 def _short(message: Message) -> str:
@@ -121,20 +123,23 @@ def _short(message: Message) -> str:
 
 
 def check_read(model: Model, request: RangeRequest, body: bytes, compacted: int) -> None:
-    """A range was answered. ``compacted``: what everybody had compacted when it was asked. Raises `Violation`."""
+    """Check a range response against the model, and raise `Violation` on a mismatch.
+
+    ``compacted`` is the highest compaction that had been acknowledged when the request was sent.
+    """
     found = rpc_pb2.RangeResponse.FromString(body)
     revision = max(request.revision, 0) or found.header.revision
     if revision < compacted:
-        raise _wrong(f"a read as of {revision} is answered, and {compacted} was compacted before")
+        raise _wrong(f"a read at revision {revision} succeeded after the compaction at revision {compacted}")
     expected = model.read(request, revision)
     if expected is None:
         return
     expected.header.CopyFrom(found.header)
-    _compare(f"{_short(request)}, as of {revision},", found, expected)
+    _compare(f"{_short(request)} at revision {revision}", found, expected)
 
 
 def check_store(model: Model, member: "RunningMember") -> None:
-    """All living keys of a member whose state is whole. Raises `Violation`."""
+    """Compare all live keys with the model. The member must not be partway through an entry."""
     store = member.machine.store
     _check_forgotten(member)
     state = model.states.get(store.revision)
@@ -143,13 +148,13 @@ def check_store(model: Model, member: "RunningMember") -> None:
     try:
         records = [store.newest_record(key) for key in store.index.order]
     except StorageError:
-        return  # the disk altered one: the member will find out, or nobody asks for it
+        return  # an injected corruption, which the member detects if it ever reads the record
     if not same_state(state, [kv_pb2.KeyValue.FromString(record) for record in records if record is not None]):
-        raise _wrong(f"{member.raft.id:x} holds other keys or versions as of revision {store.revision}")
+        raise _wrong(f"the keys of member {member.raft.id:x} differ from the model at revision {store.revision}")
 
 
 def _check_forgotten(member: "RunningMember") -> None:
-    """What is compacted is removed: of what lies behind, each living key keeps its newest version, a dead one none."""
+    """Check that compaction left at most one old version of each live key and none of a deleted key."""
     store = member.machine.store
     if store.compaction is not None or store.compact_revision < 0:
         return
@@ -159,6 +164,6 @@ def _check_forgotten(member: "RunningMember") -> None:
         if len(past) > 1 or (past and is_tombstone(past[0])):
             raise Violation(
                 "what is compacted is removed",
-                f"{member.raft.id:x} keeps {len(past)} versions of {key!r} from before revision "
-                f"{store.compact_revision}, and takes that for done",
+                f"member {member.raft.id:x} still has {len(past)} older versions of {key!r} after finishing the "
+                f"compaction at revision {store.compact_revision}",
             )

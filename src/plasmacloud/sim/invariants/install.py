@@ -1,8 +1,8 @@
-"""Whether a member takes the steps of an installation one by one, and to the end (`storage.install`).
+"""Invariants of snapshot installation (`storage.install`): each step is durable, and the installation completes.
 
-A crash in the middle needs luck to be where a slip shows, and a second stroke of it to show soon. So the steps are
-looked at themselves: what a decision rests on is on the disk before it, each change of a name before the next one, and
-no start leaves half of an installation behind.
+A random crash rarely hits the point at which a mistake matters, and the damage rarely shows soon afterwards. The steps
+are therefore checked directly. The new data must be durable before the decision to install it, each directory change
+must be durable before the next, and startup must never leave an installation half finished.
 """
 
 from collections.abc import Callable
@@ -20,19 +20,20 @@ _DRAFT = Path(PENDING_NAME).with_suffix(".tmp").name
 
 
 class Steps:
-    """Of one life: is told of every name that is about to change. ``fail`` is told what is wrong."""
+    """Checks each directory change that one member process makes. ``fail`` receives violations."""
 
     def __init__(self, disk: SimDisk, directory: Path, fail: Callable[[Violation], None]) -> None:
         self._disk = disk
         self._directory = directory
         self._fail = fail
-        self.ends_at = 0  # everything ends before so manieth change behind the decision; 0: nothing does
-        # Of an end that an earlier life has not made durable this one cannot know; a decision it can.
+        self.ends_at = 0  # crash before the nth change after the decision to install; 0 disables this
+        # This process cannot know that an earlier one finished an installation without syncing, but it can see a
+        # pending decision.
         folder = disk.find(directory)
         self._inherited = list(folder.unsynced) if isinstance(folder, Folder) else []
 
     def changes(self, path: Path) -> None:
-        """The name ``path`` is about to be given or taken."""
+        """Check the directory just before ``path`` is created, renamed or removed."""
         folder = self._disk.find(self._directory)
         if path.parent != self._directory or not isinstance(folder, Folder):
             return
@@ -55,16 +56,17 @@ class Steps:
             self._fail(
                 Violation(
                     "an installation takes durable steps",
-                    f"{path} is changed, and a loss of power could undo the step before it, of {names}",
+                    f"{path} was changed before the previous step was durable; not synced: {names}",
                 )
             )
 
 
 def check_installed(member: "RunningMember") -> None:
-    """A life has begun: no installation is half done."""
+    """Check that no partial snapshot installation remains after startup."""
     disk, directory = member.environment.disk, member.config.data_dir
     left = {PENDING_NAME, STATE + FRESH_SUFFIX, STATE + ".old"} & set(disk.list_directory(directory))
     if left:
         raise Violation(
-            "an installation comes to its end", f"{member.raft.id:x} has started with {', '.join(sorted(left))}"
+            "an installation comes to its end",
+            f"member {member.raft.id:x} started with leftover files: {', '.join(sorted(left))}",
         )

@@ -1,8 +1,8 @@
-"""Whether who leads still may: it hears from a majority, its reads are confirmed, its majority changes step by step.
+"""Leadership invariants: a leader hears from a quorum, confirms its reads, and changes its quorum in safe steps.
 
-The linearizability of what clients saw says the same in the end, but only where a client was in the right place at the
-right moment. These rules look at the steps themselves. They count what arrived and what left; what the members make of
-it is not asked, but for their configuration.
+The linearizability check detects the same bugs, but only if a client is in the right place at the right time. These
+rules check the steps directly. They count the messages sent and received, and rely on a member's own view only for its
+configuration.
 """
 
 from collections.abc import Callable
@@ -33,19 +33,19 @@ _VOTES = {
     MessageType.PRE_VOTE: MessageType.PRE_VOTE_RESPONSE,
 }
 _SLACK_TICKS = 3
-_IDLE_LOOKS = 8  # at the members that lack something, once per heartbeat
+_IDLE_LOOKS = 8  # checks, one per heartbeat, for which a lagging follower may be sent nothing
 _KEPT_QUESTIONS = 2000
 
 
 class WatchedRaft(Raft):
-    """Tells of its ticks and its configurations: the part that every simulated member has in place of its own."""
+    """The `Raft` subclass of every simulated member, which reports ticks and configuration changes."""
 
     on_tick: Callable[[], None] | None = None
     on_membership: Callable[[ConfState], None] | None = None
     on_changed: Callable[[], None] | None = None
     on_append: Callable[[Message], None] | None = None
     on_problem: Callable[[Violation], None] | None = None
-    on_proposal: Callable[[bytes], None] | None = None  # of a change of the membership
+    on_proposal: Callable[[bytes], None] | None = None  # called for membership proposals
 
     def step(self, message: Message) -> None:
         kind = message.type
@@ -60,7 +60,7 @@ class WatchedRaft(Raft):
             self._check_vouched(message, before, self.on_problem)
 
     def _check_vouched(self, message: Message, before: int, on_problem: Callable[[Violation], None]) -> None:
-        """The commit index of a leader says nothing about entries of which it is not known that they are its own."""
+        """Check that a follower commits only entries that are known to match the leader's log."""
         kind = message.type
         if kind is MessageType.APPEND or kind is MessageType.COMMIT:
             known = message.index + len(message.entries) if self.log.matches(message.index, message.log_term) else 0
@@ -72,8 +72,8 @@ class WatchedRaft(Raft):
             on_problem(
                 Violation(
                     "a member commits what it is known to share",
-                    f"{self.id:x} goes from {before} to {self.log.commit}, and {message.sender:x} says that "
-                    f"{message.commit} is committed, and knows of {known} entries in its log",
+                    f"member {self.id:x} advanced its commit index from {before} to {self.log.commit}, but "
+                    f"{message.sender:x} sent commit index {message.commit} and the logs match only up to {known}",
                 )
             )
 
@@ -87,13 +87,13 @@ class WatchedRaft(Raft):
             self.on_problem(
                 Violation(
                     "a change of the membership builds on a term's own beginning",
-                    f"{self.id:x} proposes one in term {self.term}, and has applied nothing of that term",
+                    f"leader {self.id:x} proposed a membership change before applying an entry of its term {self.term}",
                 )
             )
         return proposed
 
     def _step_watched(self, message: Message, on_problem: Callable[[Violation], None]) -> None:
-        """Somebody asks for a vote, or whether it would get it."""
+        """Process a vote or pre-vote request and check the response."""
         term, log_end = self.term, (self.log.last_term, self.log.last_index)
         hears_leader = self.leader_id != 0 and self._election_elapsed < self.config.election_ticks
         said = len(self._messages), len(self._after_sync)
@@ -104,8 +104,8 @@ class WatchedRaft(Raft):
             on_problem(
                 Violation(
                     "a vote is for a log as good as the own",
-                    f"{self.id:x} is for {message.sender:x}, whose log ends with entry {message.index} of term "
-                    f"{message.log_term}, and has entry {log_end[1]} of term {log_end[0]}",
+                    f"member {self.id:x} voted for {message.sender:x}, whose log ends at entry {message.index} of term "
+                    f"{message.log_term}, although its own log ends at entry {log_end[1]} of term {log_end[0]}",
                 )
             )
         leaves = hears_leader and self.config.check_quorum and not message.force
@@ -113,7 +113,8 @@ class WatchedRaft(Raft):
             on_problem(
                 Violation(
                     "who hears from a leader keeps it",
-                    f"{self.id:x} has a leader in term {term}, and is for {message.sender:x} in term {message.term}",
+                    f"member {self.id:x} had an active leader in term {term}, but accepted a vote request from "
+                    f"{message.sender:x} for term {message.term}",
                 )
             )
 
@@ -133,9 +134,9 @@ class WatchedRaft(Raft):
 def watched_members(
     member_class: "type[RunningMember]", fail: Callable[[Violation], None], on_executed: Told
 ) -> "type[RunningMember]":
-    """The same, with parts that tell, and an opening of the data in the middle of which the machine may stop.
+    """Return an instrumented subclass of ``member_class`` that can also crash while it opens its data.
 
-    ``fail`` is told what is wrong with its steps, ``on_executed`` what a state machine has executed.
+    ``fail`` receives violations, and ``on_executed`` receives each entry that the state machine applies.
     """
     raft_class = type("WatchedRaft", (WatchedRaft, member_class.raft_class), {})
     register_class = type("WatchedRegister", (WatchedRegister, member_class.register_class), {})
@@ -170,40 +171,43 @@ def watched_members(
 
 
 class Question(msgspec.Struct):
-    """A read that a member asked its leader about. ``commit``: what was known to be committed then, by anybody."""
+    """A read index request. ``commit`` is the highest commit index that any member knew when it was sent."""
 
     at: int
     commit: int
 
 
 class Reign(msgspec.Struct):
-    """What one member has heard as the leader of a term. Times are counted: in its ticks, or in events."""
+    """The messages that a leader has exchanged in one term. Times are tick counts or event numbers."""
 
     term: int
-    since: int  # tick of its beginning, or of the last change of the membership
-    election_ticks: int  # the longest timeout it had
+    since: int  # tick of the election or of the last membership change
+    election_ticks: int  # the longest election timeout used in this term
     check_at: int = 0
     heard: dict[int, int] = {}  # member -> tick of its last answer
     sent: dict[int, int] = {}  # member -> tick of the last append to it
-    waits: dict[int, tuple[int, int]] = {}  # member -> its match, and for how many looks nothing was done about it
+    waits: dict[int, tuple[int, int]] = {}  # member -> (match index, consecutive checks with nothing sent)
     rounds: dict[int, int] = {}  # read round -> event of its first heartbeat
     confirmed: dict[int, int] = {}  # member -> the newest such event that it has answered
 
 
 class Watched(msgspec.Struct):
-    """One life of a member."""
+    """The tracked state of one member incarnation."""
 
     raft: object
     ticks: int = 0
     conf: ConfState = ConfState()
-    before: ConfState = ConfState()  # the configuration before that
+    before: ConfState = ConfState()  # the previous configuration
     reign: Reign | None = None
     on_look: list[Callable[[Raft], None]] = []  # called every `LOOK_TICKS` of its ticks
     impatience: Impatience | None = None
 
 
 class LeaderInvariants:
-    """``fail`` is told what is wrong: a member that were told would take it for a defect of its own."""
+    """Checks the leadership invariants of all members.
+
+    Violations go to ``fail`` instead of being raised, because a member would treat an exception as its own bug.
+    """
 
     def __init__(self, observer: Observer, fail: Callable[[Violation], None]) -> None:
         self._observer = observer
@@ -212,10 +216,10 @@ class LeaderInvariants:
         self._questions: dict[tuple[int, int], Question] = {}  # (member, context)
         self._events = 0
         self.on_proposal: Callable[[bytes, Raft], None] = lambda _, __: None
-        self.on_conf: dict[object, Callable[[Raft], None]] = {}  # called when a configuration comes into force
+        self.on_conf: dict[object, Callable[[Raft], None]] = {}  # called when a configuration takes effect
 
     def begins(self, member: "RunningMember") -> None:
-        """A life: from now on its ticks and its configurations are seen."""
+        """Attach the checks to a member that has just started."""
         raft = member.raft
         impatience, claims = Impatience(member.replica), Claims(member.replica)
         watched = self._members[raft.id] = Watched(
@@ -232,7 +236,7 @@ class LeaderInvariants:
             raft.on_problem = self._fail
             raft.on_append = lambda message: self._appended(raft, message)
             raft.on_proposal = lambda data: self._try(partial(self.on_proposal, data, raft))
-        # What an earlier life has asked is nobody's question any more, whatever number it had.
+        # Drop the read requests of the previous incarnation, whose context numbers may be reused.
         for question in [question for question in self._questions if question[0] == raft.id]:
             del self._questions[question]
         if isinstance(member.peers, WatchedRegister):
@@ -246,7 +250,7 @@ class LeaderInvariants:
             self._fail(violation)
 
     def _appended(self, raft: Raft, message: Message) -> None:
-        """Whoever follows the leader of its term answers it, in that term: it promises, or refuses."""
+        """Check that a follower accepts or rejects each append from its leader, in the same term."""
         if (raft.term, raft.leader_id) != (message.term, message.sender):
             return
         answers = [
@@ -258,11 +262,12 @@ class LeaderInvariants:
             self._fail(
                 Violation(
                     "an append is answered",
-                    f"{raft.id:x} has entries of {message.sender:x}, leader of term {message.term}, and no answer",
+                    f"member {raft.id:x} did not answer an append from leader {message.sender:x} of term "
+                    f"{message.term}",
                 )
             )
 
-    # A majority is heard
+    # Quorum contact
 
     def _ticked(self, raft: Raft, watched: Watched) -> None:
         watched.ticks += 1
@@ -283,27 +288,27 @@ class LeaderInvariants:
         reign.check_at = watched.ticks + raft.config.heartbeat_ticks
         self._check_sent(raft, reign, looked_at)
         oldest = watched.ticks - 2 * reign.election_ticks - _SLACK_TICKS
-        # A change of the membership begins the count anew: who was not needed before may have been silent.
+        # A membership change restarts the count, because a member that was not needed before may have been silent.
         heard = {member for member in raft.conf.all_voters() if max(reign.heard.get(member, 0), reign.since) >= oldest}
         heard.add(raft.id)
         if not _is_majority(heard, raft.conf):
             self._fail(
                 Violation(
                     "who leads hears from a majority",
-                    f"{raft.id:x} leads term {raft.term} and has heard only {len(heard) - 1} others for two election "
-                    f"timeouts, in configuration {describe_conf(raft.conf)}",
+                    f"leader {raft.id:x} of term {raft.term} has heard from only {len(heard) - 1} peers for two "
+                    f"election timeouts, in configuration {describe_conf(raft.conf)}",
                 )
             )
 
     def _check_sent(self, raft: Raft, reign: Reign, since: int) -> None:
-        """Who answers and lacks something is sent it, or asked what it has. ``since``: tick of the last look."""
+        """Check that the leader sends appends to responsive followers that lag. ``since`` is the last check's tick."""
         last = raft.log.last_index
         for member_id, progress in raft.tracker.peers(raft.id):
             match, looks = reign.waits.get(member_id, (0, 0))
             idle = (
                 progress.match == match < last
                 and progress.state is not ProgressState.SNAPSHOT
-                and progress.next >= raft.log.first_index  # else it waits for a snapshot, which may take long to make
+                and progress.next >= raft.log.first_index  # otherwise it waits for a snapshot, which can be slow
                 and reign.heard.get(member_id, 0) >= since > reign.sent.get(member_id, 0)
             )
             reign.waits[member_id] = (progress.match, looks + 1 if idle else 0)
@@ -311,13 +316,13 @@ class LeaderInvariants:
                 self._fail(
                     Violation(
                         "what a member lacks is sent",
-                        f"{raft.id:x}, leader of term {raft.term}, hears from {member_id:x}, which has {match} of "
-                        f"{last} entries, and sends it nothing",
+                        f"leader {raft.id:x} of term {raft.term} sends nothing to follower {member_id:x}, which is "
+                        f"responsive and has only {match} of {last} entries",
                     )
                 )
 
     def sent(self, member_id: int, to: int, term: int) -> None:
-        """A leader sends an append."""
+        """Record that a leader sent an append."""
         leading = self._leading(member_id, term)
         if leading is not None:
             leading[2].sent[to] = leading[1].ticks
@@ -340,7 +345,7 @@ class LeaderInvariants:
         return raft, watched, self._reign(raft, watched)
 
     def arrived(self, kind: int, here: int, sender: int, term: int, context: int) -> None:
-        """A member has an answer to an append or to a heartbeat."""
+        """Record that a leader received an append or heartbeat response."""
         leading = self._leading(here, term)
         if leading is None:
             return
@@ -352,7 +357,7 @@ class LeaderInvariants:
     # Reads
 
     def asked(self, member_id: int, context: int) -> None:
-        """A member asks its leader how new its state has to be."""
+        """Record that a member sent a read index request."""
         self._events += 1
         asking = self._members.get(member_id)
         if asking is not None and asking.impatience is not None:
@@ -363,7 +368,7 @@ class LeaderInvariants:
             del questions[next(iter(questions))]
 
     def beat(self, member_id: int, term: int, read_round: int) -> None:
-        """A leader sends a heartbeat."""
+        """Record that a leader sent a heartbeat."""
         self._events += 1
         leading = self._leading(member_id, term)
         if leading is not None:
@@ -373,14 +378,15 @@ class LeaderInvariants:
                 del rounds[next(iter(rounds))]
 
     def answered(self, leader: int, term: int, asker: int, context: int, index: int) -> None:
-        """A leader tells a member how new its state has to be. Raises `Violation`."""
+        """Check a leader's read index response. Raises `Violation` if it is stale or no quorum confirmed it."""
         question, leading = self._questions.get((asker, context)), self._leading(leader, term)
         if question is None or leading is None:
             return
         if index < question.commit:
             raise Violation(
                 "a read sees what was committed before its question",
-                f"{leader:x} answers a read by {index}, and {question.commit} was committed when it was asked",
+                f"leader {leader:x} returned read index {index}, "
+                f"but {question.commit} was committed before the request",
             )
         raft, watched, reign = leading
         heard = {member for member, sent in reign.confirmed.items() if sent > question.at}
@@ -388,11 +394,11 @@ class LeaderInvariants:
         if not any(_is_majority(heard, conf) for conf in (raft.conf, watched.before)):
             raise Violation(
                 "a read is confirmed by a majority behind its question",
-                f"{leader:x}, leader of term {term}, answers a read that {len(heard) - 1} others have confirmed, in "
+                f"leader {leader:x} of term {term} answered a read that only {len(heard) - 1} peers had confirmed, in "
                 f"configuration {describe_conf(raft.conf)}",
             )
 
-    # Steps
+    # Membership changes
 
     def _changes(self, raft: Raft, watched: Watched, conf: ConfState) -> None:
         self._try(partial(check_in_force, raft))
@@ -402,7 +408,7 @@ class LeaderInvariants:
             self._fail(
                 Violation(
                     "a change of the membership keeps a majority in common",
-                    f"{raft.id:x} goes from {describe_conf(before)} to {describe_conf(conf)}: {problem}",
+                    f"member {raft.id:x} changed from {describe_conf(before)} to {describe_conf(conf)}: {problem}",
                 )
             )
         if conf.joint:
@@ -421,11 +427,13 @@ def _is_majority(members: set[int], conf: ConfState) -> bool:
 
 
 def bad_step(before: ConfState, after: ConfState) -> str:
-    """Why nobody may go from one configuration to the other; empty: it may."""
+    """Return the reason why a configuration change is unsafe, or an empty string if it is safe."""
     if not before.voters:
-        return ""  # of somebody who has just joined
+        return ""  # a member that has just joined
     if before.joint:
-        return "" if after.voters == before.voters and not after.joint else "the joint phase ends otherwise"
+        return (
+            "" if after.voters == before.voters and not after.joint else "the joint phase must end with its new voters"
+        )
     if after.joint:
-        return "" if after.outgoing == before.voters else "the old voters have no say"
+        return "" if after.outgoing == before.voters else "the outgoing voters are not the previous voters"
     return "" if len(before.voters ^ after.voters) <= 1 else "several voters change at once"

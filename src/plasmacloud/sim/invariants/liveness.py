@@ -1,6 +1,7 @@
-"""Behind the faults: a healed majority must work, and then everybody must agree.
+"""Liveness checks after the fault phase: a healed majority must make progress, and then all members must converge.
 
-All bounds are of virtual time, generous, and multiples of what is drawn: a cluster that needs longer hangs.
+The deadlines are in virtual time, generous, and scale with the run's election timeout. A cluster that misses one is
+considered stuck.
 """
 
 from plasmacloud.chainfire.state.member_commands import CommandKind
@@ -16,38 +17,35 @@ _SLICE_S = 0.25
 _PATIENCE_S = 40.0
 _CALM_S = 1.0
 _CALM_TIMEOUTS = 8.0
-_PATIENCE_TIMEOUTS = 60.0  # election timeouts on top
+_PATIENCE_TIMEOUTS = 60.0  # election timeouts added to the deadline
 
 
 class Probe:
-    """A write and a read that one member has to answer."""
+    """The waiter for one probe write or read."""
 
     def __init__(self) -> None:
         self.done = False
         self.failed = False
 
     def reply(self, _body: bytes) -> None:
-        """The write was executed."""
         self.done = True
 
     def run(self) -> None:
-        """The read may be answered."""
         self.done = True
 
     def fail(self, _code: StatusCode, _message: str) -> None:
-        """It was not, or nobody knows."""
         self.failed = True
 
 
 class Probes:
-    """Everybody who is asked answers: those who do not lead, too."""
+    """Checks that every given member, leader or not, can serve a write and a read."""
 
     def __init__(self) -> None:
         self._asked: dict[str, tuple[Life, Probe, Probe]] = {}
 
     def answered(self, nodes: list[Node]) -> bool:
-        """Whether all of them have. Asks those who were not asked, or failed to answer, or died since."""
-        return all([self._answered(node) for node in nodes])  # noqa: C419 - all are asked
+        """Return whether all nodes have answered. Nodes that are unprobed, failed or restarted get a new probe."""
+        return all([self._answered(node) for node in nodes])  # noqa: C419 - must not short-circuit
 
     def _answered(self, node: Node) -> bool:
         member, life = node.member, node.life
@@ -65,7 +63,7 @@ class Probes:
 
 
 class Recovery:
-    """The second half of a run."""
+    """The recovery phase of a run, which follows the fault phase."""
 
     def __init__(self, cluster: Cluster, workload: Workload) -> None:
         self._cluster = cluster
@@ -74,7 +72,7 @@ class Recovery:
         self._patience_s = _PATIENCE_S + _PATIENCE_TIMEOUTS * cluster.options.election_timeout_s
 
     def run(self) -> None:
-        """Demand progress of a majority, then of all."""
+        """Require progress from a healed majority, and then from all members."""
         cluster = self._cluster
         cluster.operator.active = False
         cluster.operator.forget_wishes()
@@ -98,9 +96,9 @@ class Recovery:
             self._settle()
 
     def _extend(self, core: list[Node]) -> list[Node]:
-        """Take in intact voters, as few as make the core a majority of every electorate. Returns the new ones.
+        """Add the fewest intact voters that make ``core`` a majority of every voter set, and return the added nodes.
 
-        A change of the membership that was under way may come into force behind the choice: then it takes others.
+        A pending membership change may take effect after this choice, in which case more nodes are needed.
         """
         cluster = self._cluster
         added: list[Node] = []
@@ -135,7 +133,7 @@ class Recovery:
             cluster.start(node)
 
     def _demand(self, core: list[Node] | None, rule: str) -> None:
-        """Let time pass until everybody who is meant has what was committed now, and answers."""
+        """Run until the ``core`` nodes (None means all members) have caught up and serve requests, or fail ``rule``."""
         cluster = self._cluster
         world = cluster.world
         end_ns = world.now_ns + round(self._patience_s * NS_PER_S)
@@ -158,15 +156,15 @@ class Recovery:
             cluster.fail(
                 Violation(
                     rule,
-                    f"not within {self._patience_s:.0f} s: goal {goal}, "
-                    f"{self._workload.answered - answered} answers, operator: {cluster.operator.describe()}, "
-                    f"removed and still there: {' '.join(node.name for node in self._lingering()) or 'nobody'}; "
+                    f"the cluster did not recover within {self._patience_s:.0f} s: target index {goal}, "
+                    f"{self._workload.answered - answered} requests answered, operator: {cluster.operator.describe()}, "
+                    f"removed but not stopped: {' '.join(node.name for node in self._lingering()) or 'none'}; "
                     + "; ".join(_describe(node) for node in core or self._members()),
                 )
             )
 
     def _members(self) -> list[Node]:
-        """Everybody who belongs to the cluster and whose data was not lost."""
+        """Return the intact nodes that belong to the latest configuration."""
         return self._members_of(self._cluster.intact())
 
     def _members_of(self, nodes: list[Node]) -> list[Node]:
@@ -174,12 +172,12 @@ class Recovery:
         return [node for node in nodes if observer.belongs(node.member_id)]
 
     def _lingering(self) -> list[Node]:
-        """Who was removed from the cluster and does not know it: it is told so, and ends."""
+        """Return the removed members that have not yet learned of their removal and exited."""
         cluster = self._cluster
         return [node for node in cluster.intact() if cluster.observer.has_left(node.member_id)]
 
     def _settle(self) -> None:
-        """Without clients everybody must end with the same state."""
+        """Check that all members converge to the same state after the clients have stopped."""
         cluster = self._cluster
         world = cluster.world
         end_ns = world.now_ns + round(self._patience_s * NS_PER_S)
@@ -203,18 +201,18 @@ class Recovery:
                 return
         if cluster.violation is None:
             described = "; ".join(_describe(node) for node in self._members())
-            cluster.fail(Violation("everybody catches up", f"without clients: {described}"))
+            cluster.fail(Violation("everybody catches up", f"the idle members did not converge: {described}"))
 
     def _keep_calm(self) -> None:
-        """Nobody wants to lead while somebody does, and nothing is wrong."""
+        """Check that no member starts an election while the cluster is healthy and has a leader."""
         cluster = self._cluster
         observer, world = cluster.observer, cluster.world
-        world.run(world.now_ns + round(_CALM_S * NS_PER_S))  # who was removed a moment ago is about to learn it
+        world.run(world.now_ns + round(_CALM_S * NS_PER_S))  # let a just-removed member learn of its removal
         before, conf = observer.candidacies, observer.latest_conf
         world.run(world.now_ns + round((_CALM_S + _CALM_TIMEOUTS * cluster.options.election_timeout_s) * NS_PER_S))
         if observer.candidacies != before and observer.latest_conf == conf and cluster.violation is None:
             described = "; ".join(_describe(node) for node in self._members())
-            cluster.fail(Violation("a calm cluster keeps its leader", f"somebody wanted to lead: {described}"))
+            cluster.fail(Violation("a calm cluster keeps its leader", f"a member started an election: {described}"))
 
 
 def _has_applied(node: Node, index: int) -> bool:
@@ -223,7 +221,7 @@ def _has_applied(node: Node, index: int) -> bool:
 
 def _describe(node: Node) -> str:
     if node.member is None:
-        return f"{node.name} does not run ({node.exit})"
+        return f"{node.name} is not running ({node.exit})"
     raft = node.member.raft
     return (
         f"{node.name} is {raft.role.value} of term {raft.term}, applied {node.member.machine.applied_index}, "

@@ -1,12 +1,11 @@
-"""The safety of the cluster, looked at behind every turn of every member.
+"""Safety invariants, checked after every event loop iteration of every member.
 
-What is looked at is what the members are (public attributes of the replica, its log and its state machine) and what
-they say (the messages of consensus that leave them). What is remembered is the truth: which entry was committed at
-which index, who led a term, who was promised a vote, how far an acknowledgement went. A run is over with the first
-contradiction, `Violation`.
+The observer inspects each member's state (the replica, its log and its state machine) and its outgoing Raft messages.
+It keeps the authoritative record of which entry was committed at each index, who led each term, which votes were
+granted and how far each member has acknowledged. The first contradiction raises `Violation` and ends the run.
 
-The rules are those of figure 3 of the Raft paper, the promises of its members, and the invariants of this house. Only
-what changed is looked at, so that a turn in which nothing happens costs next to nothing.
+The rules are those of figure 3 of the Raft paper, the durability of votes and acknowledgements, and ChainFire's own
+invariants. Only changed state is checked, so an idle iteration costs almost nothing.
 """
 
 from collections.abc import Callable, Iterable
@@ -40,12 +39,12 @@ if TYPE_CHECKING:
     from plasmacloud.chainfire.running_member import RunningMember
     from plasmacloud.raft.raft import Raft
 
-_HASH_EVERY = 64  # the whole state is compared at every so manieth index; its running checksum at all
-_KEPT = 5000  # what is remembered of old entries, in indexes behind the newest
+_HASH_EVERY = 64  # compare full state hashes at every nth index; the running checksum is always compared
+_KEPT = 5000  # number of recent indexes for which records are kept
 
 
 class Promise(msgspec.Struct):
-    """What a member has said and must never forget, over all its lives."""
+    """The highest term and acknowledgement that a member has sent, which must survive its restarts."""
 
     term: int = 0
     acknowledged: int = 0  # up to this index, in `acknowledged_term`
@@ -53,7 +52,7 @@ class Promise(msgspec.Struct):
 
 
 class Seen(msgspec.Struct):
-    """What a member was when it was looked at last. Of one life."""
+    """The state of a member incarnation at its last check."""
 
     member: object = None
     state: tuple[object, ...] = ()
@@ -63,48 +62,48 @@ class Seen(msgspec.Struct):
     applied: int = 0
     durable: int = 0
     mark: object = None
-    segment: object = None  # the oldest
+    segment: object = None  # the oldest log segment
     saved: object = None
     floor: int = 0
     hard_state: object = None
     conf: ConfState | None = None
-    matches: dict[int, int] = {}  # of a leader
+    matches: dict[int, int] = {}  # a leader's match index for each member
 
 
 class Observer:
-    """Remembers and compares. ``names`` of the members are for messages."""
+    """Records the global history of a cluster and checks each member against it."""
 
     def __init__(self, trace: Trace) -> None:
         self.elections = 0
-        self.candidacies = 0  # how often somebody wanted to lead
-        self.commit = 0  # the highest commit index that anybody knew
+        self.candidacies = 0  # number of elections started
+        self.commit = 0  # the highest commit index known to any member
         self.leaders: dict[int, int] = {}  # term -> member
         self.model = Model()
-        self.on_vote: dict[int, Callable[[], None]] = {}  # called once when that member asks for votes, or gives one
+        self.on_vote: dict[int, Callable[[], None]] = {}  # called once when the member requests or grants a vote
         self._trace = trace
-        self._votes: dict[tuple[int, int], int] = {}  # (term, voter) -> candidate that was promised the vote
-        self._pre_votes: set[tuple[int, int, int]] = set()  # (term that is asked for, voter, candidate)
-        self._heirs: dict[tuple[int, int], int] = {}  # (term, member) told to stand -> the entry that it needs for it
-        self._terms = {0}  # that somebody has stood in
+        self._votes: dict[tuple[int, int], int] = {}  # (term, voter) -> candidate that received the vote
+        self._pre_votes: set[tuple[int, int, int]] = set()  # (proposed term, voter, candidate)
+        self._heirs: dict[tuple[int, int], int] = {}  # (term, leadership transfer target) -> log index that it needs
+        self._terms = {0}  # terms that have had a candidate
         self._entries: dict[int, int] = {}  # committed: index -> term
-        self._committed_in: dict[int, int] = {}  # and the term of who knew it first
+        self._committed_in: dict[int, int] = {}  # index -> term of the first member to see it committed
         self._states: dict[int, tuple[object, ...]] = {}  # applied index -> checksums
         self._hashes: dict[int, bytes] = {}
-        self._confs: dict[int, ConfState] = {}  # in force after the membership entry of that index
+        self._confs: dict[int, ConfState] = {}  # index of a membership entry -> resulting configuration
         self.latest_conf = ConfState()
-        self._latest_at = -1  # the index at which it came into force
+        self._latest_at = -1  # the index at which `latest_conf` took effect
         self._left: set[int] = set()
         self._promises: dict[int, Promise] = {}
-        self.on_begin: Callable[[RunningMember], None] = lambda _: None  # a life has begun
-        self.on_version: Callable[[int], None] = lambda _: None  # told which version a member's cluster has
+        self.on_begin: Callable[[RunningMember], None] = lambda _: None  # called when a member starts
+        self.on_version: Callable[[int], None] = lambda _: None  # called with a member's cluster version
         self._joints: set[ConfState] = set()
-        self._lost: dict[int, Promise] = {}  # of members whose disks are gone: what they said was true then
+        self._lost: dict[int, Promise] = {}  # promises that members made before they lost their disks
         self._seen: dict[int, Seen] = {}
 
-    # What members say
+    # Outgoing messages
 
     def promised(self, member_id: int, term: int, transport: object = None) -> None:
-        """A member has spoken in a term. ``transport``: by which."""
+        """Record that a member sent a message in ``term``. ``transport`` identifies the sending incarnation."""
         member = self._speaking(member_id, transport)
         if member is not None:
             check_spoken(member, term)
@@ -114,39 +113,43 @@ class Observer:
         promise.term = max(promise.term, term)
 
     def voted(self, voter: int, term: int, candidate: int) -> None:
-        """A member has told a candidate that it has its vote."""
+        """Record a granted vote. Raises `Violation` if the voter already voted for another candidate in the term."""
         self._notice_vote(voter)
         given = self._votes.setdefault((term, voter), candidate)
         if given != candidate:
             raise Violation(
                 "a vote is never forgotten",
-                f"{voter:x} gave its vote of term {term} to {given:x} and then to {candidate:x}",
+                f"member {voter:x} voted twice in term {term}: for {given:x} and then for {candidate:x}",
             )
 
     def took_part(self, member_id: int) -> None:
-        """A vote or an acknowledgement of a member has left."""
+        """Check that the sender of a vote or acknowledgement has not lost its disk."""
         if member_id in self._lost:
-            raise Violation("who has lost its memory keeps silent", f"{member_id:x} lost its disk and takes part")
+            raise Violation(
+                "who has lost its memory keeps silent",
+                f"member {member_id:x} voted or acknowledged entries after losing its disk",
+            )
 
     def pre_voted(self, voter: int, term: int, candidate: int) -> None:
-        """A member has told another that it would vote for it in a term that nobody has entered yet."""
+        """Record a granted pre-vote for a future term."""
         self._pre_votes.add((term, voter, candidate))
 
     def stood(self, candidate: int, term: int, index: int, transport: object = None) -> None:
-        """A candidate has asked for votes, for a log that ends at an index. ``transport``: by which."""
+        """Record a vote request for a log that ends at ``index``. ``transport`` identifies the sending incarnation."""
         self._terms.add(term)
         self._notice_vote(candidate)
         raft = self._speaker(candidate, transport)
         if raft is None or raft.term != term or raft.role is StateRole.FOLLOWER:
-            return  # it stands no more, whatever the vote
+            return  # no longer a candidate, so the vote is irrelevant
         if raft.log.durable < index:
             raise Violation(
                 "votes are asked for a log that is durable",
-                f"{candidate:x} asks in term {term} with a log up to {index}, of which {raft.log.durable} is on disk",
+                f"candidate {candidate:x} requested votes in term {term} for a log up to {index}, but the log is "
+                f"durable only up to {raft.log.durable}",
             )
 
     def _speaker(self, member_id: int, transport: object) -> "Raft | None":
-        """The life of a member that has this transport, unless it was not looked at yet."""
+        """Return the Raft state of the incarnation that owns ``transport``, or None if it is not yet observed."""
         member = self._speaking(member_id, transport)
         return None if member is None else member.raft
 
@@ -162,15 +165,15 @@ class Observer:
             on_vote()
 
     def told_to_stand(self, member_id: int, term: int, index: int) -> None:
-        """The leader of a term hands over to a member, if that has an entry."""
+        """Record a leadership transfer to ``member_id``, which requires the target's log to reach ``index``."""
         self._heirs[term, member_id] = min(index, self._heirs.get((term, member_id), index))
 
     def acknowledged(self, member_id: int, term: int, index: int, leader: int, transport: object = None) -> None:
-        """A member has told the leader of a term that it has everything up to an index. ``transport``: by which."""
+        """Record and check a follower's acknowledgement up to ``index``. ``transport`` identifies its incarnation."""
         if self.leaders.get(term) != leader:
             raise Violation(
                 "only the leader of the term is followed",
-                f"{member_id:x} acknowledges entries to {leader:x}, which does not lead term {term}",
+                f"member {member_id:x} acknowledged entries to {leader:x}, which is not the leader of term {term}",
             )
         raft = self._speaker(member_id, transport)
         if raft is not None:
@@ -178,7 +181,7 @@ class Observer:
         self._counts(member_id, term, index)
 
     def _counts(self, member_id: int, term: int, index: int) -> None:
-        """The leader of a term, which may be the member itself, counts on its having everything up to an index."""
+        """Record that the leader of ``term``, possibly the member itself, relies on it having ``index``."""
         promise = self._promises.setdefault(member_id, Promise())
         if (term, index) > (promise.acknowledged_term, promise.acknowledged):
             promise.acknowledged_term, promise.acknowledged = term, index
@@ -186,11 +189,11 @@ class Observer:
     def _check_acknowledged(self, raft: "Raft", term: int, index: int, leader: int) -> None:
         own, leads = raft.log, self._seen.get(leader)
         if raft.term != term:
-            return  # said to a leader of the past about what was in the log then, and no matter since
+            return  # sent to a former leader about the log at that time, so no longer relevant
         if own.durable < index:
             raise Violation(
                 "what was acknowledged is durable",
-                f"{raft.id:x} acknowledges entry {index}, and {own.durable} is on its disk",
+                f"member {raft.id:x} acknowledged entry {index}, but its log is durable only up to {own.durable}",
             )
         if leads is None:
             return
@@ -199,33 +202,33 @@ class Observer:
         if other.term == term and other.role is StateRole.LEADER and known and other.log.term(index) != own.term(index):
             raise Violation(
                 "what is acknowledged is what the leader has",
-                f"{raft.id:x} acknowledges entry {index} with term {own.term(index)}, and the leader "
+                f"member {raft.id:x} acknowledged entry {index} with term {own.term(index)}, but the leader "
                 f"{leader:x} has it with term {other.log.term(index)}",
             )
 
     def forgets(self, member_id: int) -> None:
-        """The member's disk is gone, by a fault that the cluster has to bear."""
+        """Record that a member lost its disk to a fault that the cluster must tolerate."""
         promise = self._promises.pop(member_id, None)
         if promise is not None:
             self._lost[member_id] = promise
         self._seen.pop(member_id, None)
 
     def joint_seen(self, conf: ConfState) -> None:
-        """A joint configuration has come into force somewhere."""
+        """Count a joint configuration the first time that it takes effect on any member."""
         if conf not in self._joints:
             self._joints.add(conf)
             self._trace.count("joint configurations")
 
     def has_left(self, member_id: int) -> bool:
-        """Whether a configuration without the member was in force after one with it."""
+        """Return whether the member was removed from the configuration."""
         return member_id in self._left
 
     def belongs(self, member_id: int) -> bool:
-        """Whether the latest configuration has the member."""
+        """Return whether the member is in the latest configuration."""
         return member_id in self.latest_conf.all_members()
 
     def electorates(self) -> list[frozenset[int]]:
-        """The sets of voters of which some member, as far as it knows, needs a majority."""
+        """Return every voter set in which some member currently believes that it needs a majority."""
         members = self.latest_conf.all_members()
         confs = [
             self.latest_conf,
@@ -238,10 +241,10 @@ class Observer:
         found = {voters for conf in confs for voters in (conf.voters, conf.outgoing) if voters}
         return sorted(found, key=sorted)
 
-    # What members are
+    # Member state
 
     def look(self, member: "RunningMember") -> None:
-        """Behind a turn of a member. Raises `Violation`."""
+        """Check a member after an event loop iteration. Raises `Violation` if an invariant does not hold."""
         raft = member.raft
         seen = self._seen.get(raft.id)
         if seen is None or seen.member is not member:
@@ -262,7 +265,7 @@ class Observer:
             check_mark(member, self._states, seen.floor)
 
     def _begin(self, member: "RunningMember") -> Seen:
-        """A new life: it must know what the lives before it said."""
+        """Start tracking a new incarnation, and check that it remembers what earlier ones promised."""
         raft = member.raft
         promise = self._promises.get(raft.id)
         if promise is not None:
@@ -287,17 +290,18 @@ class Observer:
     def _check_memory(self, raft: "Raft", promise: Promise) -> None:
         if raft.term < promise.term:
             raise Violation(
-                "a term never falls", f"{raft.id:x} spoke in term {promise.term} and came back in term {raft.term}"
+                "a term never falls",
+                f"member {raft.id:x} sent messages in term {promise.term} but restarted in term {raft.term}",
             )
         granted = self._votes.get((raft.term, raft.id), 0)
         if granted and raft.vote != granted:
             raise Violation(
                 "a vote is never forgotten",
-                f"{raft.id:x} gave its vote of term {raft.term} to {granted:x} and came back with {raft.vote:x}",
+                f"member {raft.id:x} voted for {granted:x} in term {raft.term} but restarted with vote {raft.vote:x}",
             )
         term, index = promise.acknowledged_term, promise.acknowledged
         if raft.term > term:
-            # A later leader may have taken the end of the log away, but nothing that is committed as it was then.
+            # A later leader may have truncated the log, but not entries that were committed as acknowledged.
             index = min(index, self.commit)
             while self._entries.get(index, 0) > term:
                 index -= 1
@@ -306,7 +310,8 @@ class Observer:
         if raft.last_index < index or (raft.term > term and not raft.log.matches(index, term)):
             raise Violation(
                 "what was acknowledged is durable",
-                f"{raft.id:x} acknowledged entry {index} in term {term} and came back with {raft.last_index}",
+                f"member {raft.id:x} acknowledged entry {index} in term {term} but restarted without it (last index "
+                f"{raft.last_index})",
             )
 
     def _changed(self, member: "RunningMember", raft: "Raft", seen: Seen) -> None:
@@ -314,20 +319,25 @@ class Observer:
         if not (log.applied <= log.commit <= log.last_index and log.durable <= log.last_index):
             raise Violation(
                 "applied <= commit <= last",
-                f"{raft.id:x} has applied {log.applied}, commit {log.commit}, durable {log.durable}, "
+                f"member {raft.id:x} has inconsistent indexes: applied {log.applied}, commit {log.commit}, "
+                f"durable {log.durable}, "
                 f"last {log.last_index}",
             )
         if raft.term < seen.term:
-            raise Violation("a term never falls", f"{raft.id:x} went from term {seen.term} to {raft.term}")
+            raise Violation("a term never falls", f"member {raft.id:x} went back from term {seen.term} to {raft.term}")
         if log.commit < seen.commit:
-            raise Violation("what is committed is never lost", f"{raft.id:x} went from {seen.commit} to {log.commit}")
+            raise Violation(
+                "what is committed is never lost",
+                f"the commit index of member {raft.id:x} fell from {seen.commit} to {log.commit}",
+            )
         if raft.term != seen.term:
             self._check_term(raft, seen)
         promise = self._promises.get(raft.id)
         if promise is not None and raft.term == promise.acknowledged_term and log.durable < promise.acknowledged:
             raise Violation(
                 "what was acknowledged is durable",
-                f"{raft.id:x} acknowledged entry {promise.acknowledged} in term {raft.term} and now has {log.durable}",
+                f"member {raft.id:x} acknowledged entry {promise.acknowledged} in term {raft.term}, but its log is now "
+                f"durable only up to {log.durable}",
             )
         if log.durable != seen.durable:
             check_durable(member)
@@ -356,13 +366,16 @@ class Observer:
                 check_saved(member, self._states)
 
     def _check_term(self, raft: "Raft", seen: Seen) -> None:
-        """A term begins with a candidate, who stands because a majority would vote for it, or because it was told to.
+        """Check that a new term was started by a candidate with a pre-vote majority or by a leadership transfer.
 
-        That is what pre-votes are for: a member that was cut off raises nobody's term when it comes back.
+        Pre-voting exists so that a member returning from a partition does not raise the other members' terms.
         """
         if raft.vote != raft.id:
             if seen.term and raft.term not in self._terms:
-                raise Violation("a term begins with a candidate", f"{raft.id:x} is in term {raft.term}, nobody stood")
+                raise Violation(
+                    "a term begins with a candidate",
+                    f"member {raft.id:x} is in term {raft.term}, which had no candidate",
+                )
             return
         self._terms.add(raft.term)
         needed = self._heirs.get((raft.term - 1, raft.id))
@@ -371,19 +384,23 @@ class Observer:
             return
         if not any(self._would_vote(conf, raft) for conf in (raft.conf, seen.conf or raft.conf)):
             raise Violation(
-                "who stands has the pre-votes of a majority", f"{raft.id:x} stands in term {raft.term} without"
+                "who stands has the pre-votes of a majority",
+                f"member {raft.id:x} started an election for term {raft.term} without a pre-vote majority",
             )
 
     def _check_followed(self, raft: "Raft") -> None:
         leader = raft.leader_id
         if (leader == raft.id) != (raft.role is StateRole.LEADER):
-            raise Violation("only the leader of the term is followed", f"{raft.id:x} takes itself for the leader")
+            raise Violation(
+                "only the leader of the term is followed",
+                f"the role and leader ID of member {raft.id:x} disagree on whether it leads",
+            )
         if leader in (0, raft.id):
             return
         if raft.role is not StateRole.FOLLOWER or self.leaders.get(raft.term) != leader:
             raise Violation(
                 "only the leader of the term is followed",
-                f"{raft.id:x}, {raft.role.value}, takes {leader:x} for the leader of term {raft.term}",
+                f"member {raft.id:x} ({raft.role.value}) wrongly follows {leader:x} as the leader of term {raft.term}",
             )
 
     def _would_vote(self, conf: ConfState, raft: "Raft") -> bool:
@@ -400,41 +417,48 @@ class Observer:
             if not before <= match < progress.next <= last + 1:
                 raise Violation(
                     "0 <= match < next",
-                    f"{raft.id:x} has {match}, {progress.next} for {member_id:x}, and had {before}; its log ends at "
-                    f"{last}",
+                    f"leader {raft.id:x} has invalid progress for {member_id:x}: match {match} (previously {before}), "
+                    f"next {progress.next}, last log index {last}",
                 )
             seen.matches[member_id] = match
         if leads_on:
             return
         holder = self.leaders.setdefault(raft.term, raft.id)
         if holder != raft.id:
-            raise Violation("one leader in a term", f"{holder:x} and {raft.id:x} lead term {raft.term}")
+            raise Violation("one leader in a term", f"members {holder:x} and {raft.id:x} both lead term {raft.term}")
         self.elections += 1
         self.model.led_term = max(self.model.led_term, raft.term)
         self._trace.note(f"{raft.id:x}", f"leads term {raft.term}")
         self.voted(raft.id, raft.term, raft.id)
         if not raft._term_is_durable:
-            raise Violation("a leader's own vote is durable", f"{raft.id:x} leads term {raft.term} without")
+            raise Violation(
+                "a leader's own vote is durable",
+                f"member {raft.id:x} became leader of term {raft.term} before persisting its vote",
+            )
         if not raft.conf.is_voter(raft.id):
-            raise Violation("only voters lead", f"{raft.id:x} leads and does not vote")
+            raise Violation("only voters lead", f"member {raft.id:x} became leader but is not a voter")
         self._check_votes(raft, seen.conf or raft.conf)
         for index in range(self.commit, max(raft.log.first_index - 1, self.commit - 20), -1):
             entry = self._entries.get(index)
             if self._committed_in.get(index, raft.term) >= raft.term:
-                continue  # by a later leader: this one took its time to find out that it was elected
+                continue  # committed by a later leader while this one was slow to learn of its election
             if entry is not None and not raft.log.matches(index, entry):
                 raise Violation(
                     "leader completeness",
-                    f"{raft.id:x} leads term {raft.term} without entry {index} of term {entry}, which is committed",
+                    f"member {raft.id:x} leads term {raft.term} but lacks the committed entry {index} of term {entry}",
                 )
 
     def _check_votes(self, raft: "Raft", before: ConfState) -> None:
-        """In the turn in which it was elected, a leader may have put a configuration into force that follows."""
+        """Check that a new leader has a majority of votes.
+
+        The previous configuration also counts, because the leader may apply a new one in the iteration in which it
+        wins.
+        """
         given = {voter for (term, voter), candidate in self._votes.items() if (term, candidate) == (raft.term, raft.id)}
         if not any(_is_majority(given, conf) for conf in (before, raft.conf)):
             raise Violation(
                 "a leader has the votes of a majority",
-                f"{raft.id:x} leads term {raft.term} with {len(given)} votes; the voters are {raft.conf}",
+                f"member {raft.id:x} leads term {raft.term} with only {len(given)} votes; the voters are {raft.conf}",
             )
 
     def _check_committed(self, raft: "Raft", seen: Seen, commit: int) -> None:
@@ -451,7 +475,7 @@ class Observer:
             elif known != term:
                 raise Violation(
                     "log matching",
-                    f"entry {index} is committed with term {known}, and {raft.id:x} has it with term {term}",
+                    f"entry {index} is committed with term {known}, but member {raft.id:x} has it with term {term}",
                 )
         if commit > self.commit:
             self.commit = commit
@@ -459,18 +483,19 @@ class Observer:
             self._check_quorum(raft, commit, seen.conf or raft.conf)
 
     def _check_counted(self, raft: "Raft", term: int) -> None:
-        """The first who calls an entry committed leads its term; what lies before is committed by that (§5.4.2)."""
+        """Check that the first member to commit an entry leads that entry's term (Raft paper, §5.4.2)."""
         leader = raft.id if raft.role is StateRole.LEADER and raft.term == term else self.leaders.get(term)
         if leader != raft.id or (raft.role is StateRole.LEADER and raft.term != term):
             raise Violation(
                 "a leader counts only entries of its own term",
-                f"{raft.id:x}, {raft.role.value} of term {raft.term}, commits an entry of term {term} first",
+                f"member {raft.id:x} ({raft.role.value}, term {raft.term}) was first to commit an entry of term {term}",
             )
 
     def _check_quorum(self, raft: "Raft", index: int, before: ConfState) -> None:
-        """The first who calls an entry committed: majorities of disks hold it.
+        """Check that a newly committed entry is on a majority of disks.
 
-        ``before``: the configuration as of the turn before; the present one may have come into force behind the commit.
+        ``before`` is the configuration of the previous iteration, since the current one may have taken effect after the
+        commit.
         """
         term = raft.log.term(index)
         missing = []
@@ -480,10 +505,10 @@ class Observer:
             ]
             if not short:
                 return
-            missing.append(f"of {_ids(short[0])} too few")
+            missing.append(_ids(short[0]))
         raise Violation(
             "what is committed is on a majority of disks",
-            f"{raft.id:x} commits entry {index} of term {term}, which {missing[0]} have",
+            f"member {raft.id:x} committed entry {index} of term {term}, but no majority of {missing[0]} has it",
         )
 
     def _hold(self, voters: frozenset[int], index: int, term: int) -> bool:
@@ -503,9 +528,9 @@ class Observer:
     def _check_applied(self, member: "RunningMember", applied: int) -> None:
         machine = member.machine
         if not machine.is_whole:
-            return  # the checksum has a part of the next entry in it already
+            return  # the checksum already includes part of the next entry
         if member.raft.id in self._lost:
-            return  # on an empty disk it may have founded anew, with another program: it takes no part
+            return  # it may have bootstrapped again on an empty disk with another release, and takes no part
         store = machine.store
         cluster = machine.cluster
         checksums = (machine.applied_term, store.change_crc, store.revision, cluster.version, cluster.conf)
@@ -514,8 +539,8 @@ class Observer:
         if known != checksums:
             raise Violation(
                 "state machine safety",
-                f"at index {applied} {member.raft.id:x} has (term, checksum, revision, version, configuration) "
-                f"{checksums}, another {known}",
+                f"at index {applied}, member {member.raft.id:x} has (term, checksum, revision, version, configuration) "
+                f"{checksums}, but another member had {known}",
             )
         self._states.pop(applied - _KEPT, None)
         check_departed(member)
@@ -523,14 +548,16 @@ class Observer:
             self.compare_states(member)
 
     def compare_states(self, member: "RunningMember") -> None:
-        """The whole state, with that of whoever was looked at with the same applied index."""
+        """Compare the member's full state hash with that of other members at the same applied index."""
         machine = member.machine
         try:
             digest = machine.state_hash()
         except RecordMissing as missing:
             raise Violation("state machine safety", f"{member.raft.id:x}: {missing}") from missing
         if self._hashes.setdefault(machine.applied_index, digest) != digest:
-            raise Violation("state machine safety", f"states differ at index {machine.applied_index}")
+            raise Violation(
+                "state machine safety", f"the members' state hashes differ at index {machine.applied_index}"
+            )
         self._hashes.pop(machine.applied_index - _KEPT, None)
         check_store(self.model, member)
 
@@ -549,14 +576,15 @@ class Observer:
         known = self._confs.setdefault(raft.log.applied, conf)
         if known != conf:
             raise Violation(
-                "everybody sees the same configurations", f"at index {raft.log.applied}: {known} and {conf}"
+                "everybody sees the same configurations",
+                f"members have different configurations at index {raft.log.applied}: {known} and {conf}",
             )
         self._note_conf(raft.log.applied, conf)
         self._trace.note(f"{raft.id:x}", f"is in configuration {describe_conf(conf)}")
 
 
 def describe_conf(conf: ConfState) -> str:
-    """In short."""
+    """Return a one-line description of a configuration."""
     parts = [f"voters {_ids(conf.voters)}"]
     if conf.outgoing:
         parts.append(f"outgoing {_ids(conf.outgoing)}")
@@ -570,5 +598,5 @@ def _ids(members: Iterable[int]) -> str:
 
 
 def _is_majority(members: AbstractSet[int], conf: ConfState) -> bool:
-    """Of the voters, and of those of the configuration that is being left."""
+    """Return whether ``members`` is a majority of the voters and, in a joint configuration, of the outgoing voters."""
     return all(2 * len(members & voters) > len(voters) for voters in (conf.voters, conf.outgoing) if voters)

@@ -1,9 +1,8 @@
-"""Virtual time: one heap of everything that will happen, and one thread that makes it happen in order.
+"""Virtual time: a heap of scheduled events that a single thread runs in order.
 
-Time is a whole number of nanoseconds since the beginning of the run and stands still while code runs. Events of the
-same time happen in the order in which they were scheduled, so a run is a function of its seed. An event belongs to the
-world (a fault, a client) or to a process of the cluster, whose `plasmacloud.sim.runtime.loop.SimLoop` then carries it
-out.
+Time is an integer number of nanoseconds since the start of the run and does not advance while code runs. Simultaneous
+events run in the order in which they were scheduled, so a run is a function of its seed. An event belongs either to the
+simulation itself (a fault, a client) or to a member process, whose `plasmacloud.sim.runtime.loop.SimLoop` runs it.
 """
 
 from asyncio import events
@@ -15,44 +14,43 @@ if TYPE_CHECKING:
     from plasmacloud.sim.runtime.loop import SimLoop
 
 NS_PER_S = 1_000_000_000
-"""Nanoseconds in a second."""
 
 Event = tuple[int, int, "SimLoop | None", Callable[..., object], tuple[Any, ...]]
 
 
 class World:
-    """The clock and the agenda. ``steps`` counts events, ``turns`` how often a process ran."""
+    """The virtual clock and its event queue. ``steps`` counts events, and ``turns`` counts event loop iterations."""
 
     def __init__(self) -> None:
         self.now_ns = 0
         self.steps = 0
         self.turns = 0
         self.stopped = False
-        self.running: SimLoop | None = None  # whose turn it was last: Python's running loop
+        self.running: SimLoop | None = None  # the loop that ran last, which asyncio treats as the running loop
         self._heap: list[Event] = []
         self._sequence = 0
 
     @property
     def now_s(self) -> float:
-        """Seconds since the beginning."""
+        """The virtual time in seconds since the start of the run."""
         return self.now_ns / NS_PER_S
 
     def at(self, time_ns: int, loop: "SimLoop | None", call: Callable[..., object], *args: Any) -> None:
-        """Schedule ``call(*args)``: of a process when ``loop`` is given, else of the world. The past is now."""
+        """Schedule ``call(*args)`` on ``loop``, or outside any process if that is None. A past time means now."""
         self._sequence += 1
         now = self.now_ns
         heappush(self._heap, (time_ns if time_ns > now else now, self._sequence, loop, call, args))
 
     def after(self, delay_ns: int, call: Callable[..., object], *args: Any) -> None:
-        """Schedule something that belongs to no process."""
+        """Schedule a call outside any process after a delay."""
         self.at(self.now_ns + delay_ns, None, call, *args)
 
     def stop(self) -> None:
-        """End `run` behind the present event."""
+        """Make `run` return after the current event."""
         self.stopped = True
 
     def run(self, until_ns: int) -> None:
-        """Let everything happen that is due up to then, unless somebody calls `stop`; then it is ``until_ns``."""
+        """Run all events due by ``until_ns`` and advance the clock to that time, unless `stop` is called first."""
         self.stopped = False
         try:
             self._run(until_ns)
@@ -62,7 +60,7 @@ class World:
             self.now_ns = max(self.now_ns, until_ns)
 
     def leave(self) -> None:
-        """No process runs: who goes on has a loop of his own, or none."""
+        """Clear asyncio's running loop, so that code outside the simulation can use its own."""
         self.running = None
         events._set_running_loop(None)
 
@@ -71,13 +69,13 @@ class World:
         steps = turns = 0
         while heap and heap[0][0] <= until_ns:
             time_ns, _, loop, call, args = heappop(heap)
-            assert time_ns >= self.now_ns, "time runs forward"
+            assert time_ns >= self.now_ns, "virtual time went backwards"
             self.now_ns = time_ns
             steps += 1
             if loop is None:
                 call(*args)
             elif loop.awake:
-                # What reaches a process at one moment is one turn of its loop, as with a real one.
+                # As on a real loop, all events that reach a process at the same time run in one iteration.
                 ready = loop.ready
                 ready.append((call, args))
                 while heap and heap[0][0] == time_ns and heap[0][2] is loop:

@@ -1,12 +1,12 @@
-"""A file system in memory that does what real ones do at the worst moment: power loss, full, failing, lying.
+"""An in-memory file system that simulates power loss, full disks, I/O errors and corruption.
 
-It keeps the promises of `plasmacloud.storage.disk.Disk` and no others. Of every file there are two images: what reads
-return, and what is surely on the medium; the writes in between are a list, of which a power loss keeps any subset of
-512-byte sectors. Of every directory likewise: names that were not synced survive in any combination, a rename whole or
-not at all. A process that is killed loses nothing.
+It provides the guarantees of `plasmacloud.storage.disk.Disk` and no others. Each file has two images: the data that
+reads return, and the durable data. A power loss keeps an arbitrary subset of the 512-byte sectors of the unsynced
+writes. Directories work the same way: unsynced changes survive in any combination, and a rename is atomic. Killing a
+process loses nothing.
 
-While a process dies in the middle of an operation, `cut_after` lets the disk die under it: of a write that comes then
-some sectors are done, and everything behind it has no effect; all raise `PowerLoss`.
+`cut_after` simulates a process that dies in the middle of an operation. The write at that point is applied in part,
+later operations have no effect, and all of them raise `PowerLoss`.
 """
 
 import errno
@@ -19,46 +19,46 @@ from plasmacloud.storage.disk import DirectoryLock, DiskFile
 from plasmacloud.storage.wal_errors import DirectoryInUse
 
 SECTOR_BYTES = 512
-_LOG = "wal"  # the directory of it; a segment that was made in advance is open under another name
+_LOG = "wal"  # the log directory; a preallocated segment is open under a different file name
 
 Keep = Callable[[], bool]
-"""Decides for one unsynced sector or name whether a power loss spares it."""
+"""A callback that decides whether an unsynced sector or directory change survives a power loss."""
 
 
 class PowerLoss(BaseException):
-    """The machine, or the process, ended in the middle of an operation."""
+    """The machine or process died in the middle of an operation."""
 
 
 class Inode:
-    """One file."""
+    """The contents of a simulated file."""
 
     def __init__(self, data: bytes = b"") -> None:
         self.data = bytearray(data)  # what reads return
-        self.durable = bytearray(data)  # what surely survives
+        self.durable = bytearray(data)  # what is guaranteed to survive a power loss
         self.unsynced: list[tuple[int, bytes]] = []
 
     def write(self, offset: int, data: bytes) -> None:
-        """Change what reads return."""
+        """Write data without making it durable."""
         _overwrite(self.data, offset, data)
         self.unsynced.append((offset, data))
 
     def sync(self) -> None:
-        """Everything written is on the medium."""
+        """Make all writes durable."""
         for offset, data in self.unsynced:
             _overwrite(self.durable, offset, data)
         self.unsynced.clear()
 
     def sync_last(self) -> None:
-        """The last write is on the medium, whatever became of those before it."""
+        """Make only the last write durable."""
         offset, data = self.unsynced.pop()
         _overwrite(self.durable, offset, data)
 
     def fail_to_sync(self, keep: Keep) -> None:
-        """Some of it reached the medium. Reads return all of it, and no later sync will try again."""
+        """Simulate a failed sync: some sectors become durable, reads return all data, and later syncs do not retry."""
         self._write_out(keep)
 
     def lose_power(self, keep: Keep) -> None:
-        """Only what is on the medium is left, and those unsynced sectors that ``keep`` accepts."""
+        """Discard the unsynced sectors, except those that ``keep`` accepts."""
         self._write_out(keep)
         self.data = bytearray(self.durable)
 
@@ -73,44 +73,43 @@ class Inode:
         self.unsynced.clear()
 
     def is_durable(self, offset: int) -> bool:
-        """Whether what is written at that place is on the medium."""
+        """Return whether the data at ``offset`` is durable."""
         return not any(start <= offset < start + len(data) for start, data in self.unsynced)
 
     def alter(self, offset: int, data: bytes) -> None:
-        """The medium itself changes, and nobody did it."""
+        """Silently corrupt the data at ``offset``, in both images."""
         for image in (self.data, self.durable):
             part = data[: max(0, len(image) - offset)]
             image[offset : offset + len(part)] = part
 
     def copy(self) -> "Inode":
-        """What a copy of the medium would hold."""
+        """Return a copy of the durable contents."""
         return Inode(bytes(self.durable))
 
     def size_bytes(self) -> int:
-        """What it occupies."""
         return len(self.data)
 
 
 class Folder:
-    """One directory: names to files and directories."""
+    """A simulated directory."""
 
     def __init__(self) -> None:
         self.names: dict[str, Node] = {}
         self.durable: dict[str, Node] = {}
-        self.unsynced: list[dict[str, Node | None]] = []  # changes; each is kept or lost as a whole
+        self.unsynced: list[dict[str, Node | None]] = []  # each change survives or is lost as a whole
 
     def change(self, change: "dict[str, Node | None]") -> None:
-        """Give, replace and take names."""
+        """Add, replace or remove entries without making the change durable. None removes an entry."""
         _apply(self.names, change)
         self.unsynced.append(change)
 
     def sync(self) -> None:
-        """The names are on the medium."""
+        """Make the directory entries durable."""
         self.durable = dict(self.names)
         self.unsynced.clear()
 
     def lose_power(self, keep: Keep) -> None:
-        """Only the names on the medium are left, and those changes that ``keep`` accepts."""
+        """Recursively discard the unsynced changes, except those that ``keep`` accepts."""
         for change in self.unsynced:
             if keep():
                 _apply(self.durable, change)
@@ -120,14 +119,14 @@ class Folder:
             self.names[name].lose_power(keep)
 
     def copy(self) -> "Folder":
-        """What a copy of the medium would hold."""
+        """Return a recursive copy of the durable contents."""
         copied = Folder()
         copied.names = {name: node.copy() for name, node in self.durable.items()}
         copied.durable = dict(copied.names)
         return copied
 
     def size_bytes(self) -> int:
-        """What is in it occupies."""
+        """Return the total size of all files below the directory."""
         return sum(node.size_bytes() for node in self.names.values())
 
 
@@ -135,7 +134,7 @@ Node = Inode | Folder
 
 
 class SimFile:
-    """An open file."""
+    """An open file on a `SimDisk`."""
 
     def __init__(self, disk: "SimDisk", path: Path, inode: Inode) -> None:
         self._disk, self._path, self._inode = disk, path, inode
@@ -148,7 +147,7 @@ class SimFile:
         data = buffers[0] if len(buffers) == 1 else b"".join(buffers)
         disk, inode = self._disk, self._inode
         if disk.tears(self._path, len(data)):
-            inode.write(offset, bytes(data))  # of which the loss of power keeps some sectors
+            inode.write(offset, bytes(data))  # the power loss keeps some of these sectors
             raise PowerLoss
         try:
             disk.step("write", self._path)
@@ -209,8 +208,8 @@ class SimLock:
 class SimDisk:
     """Implements `Disk` for one machine. Paths are absolute.
 
-    ``on_step(operation, path)`` is called before each operation of kind read, write, sync, name or open, and may raise
-    ``OSError``. ``capacity_bytes``: None is as much as one likes.
+    ``on_step(operation, path)`` is called before each read, write, sync, name or open operation, and may raise
+    ``OSError``. ``capacity_bytes`` is None for an unlimited disk.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -220,20 +219,19 @@ class SimDisk:
         self.on_step: Callable[[str, Path], None] | None = None
         self.steps = 0
         self._held: set[Path] = set()
-        self.false_start: int | None = None  # the next opening of the member's data ends after so many operations
-        self.false_install: int | None = (
-            None  # the next one that installs a snapshot; below 0: before that change of a name
-        )
-        self.on_log_write: Callable[[], None] | None = None  # called once, in a write to the log that ends everything
-        self.on_name: Callable[[Path], None] | None = None  # called before a name is given or taken
+        self.false_start: int | None = None  # crash the next startup after this many operations
+        # The same for the next startup that installs a snapshot. A value of -n crashes before the nth directory change.
+        self.false_install: int | None = None
+        self.on_log_write: Callable[[], None] | None = None  # if set, the next log write is torn and calls this
+        self.on_name: Callable[[Path], None] | None = None  # called before a directory entry changes
         self.least_torn_bytes = 0
         self._cut_after: int | None = None
         self._dead = False
 
-    # What happens to it
+    # Fault injection
 
     def step(self, operation: str, path: Path) -> None:
-        """Something is about to be done."""
+        """Count an operation that is about to run, and inject any fault that is due."""
         self.steps += 1
         if self._cut_after is not None:
             self._cut_after -= 1
@@ -247,7 +245,7 @@ class SimDisk:
             self.on_step(operation, path)
 
     def tears(self, path: Path, size_bytes: int) -> bool:
-        """Whether everything ends in the middle of this write."""
+        """Return whether the power fails during this write, and mark the disk as dead if so."""
         told = self.on_log_write
         if told is None or path.parent.name != _LOG or size_bytes < self.least_torn_bytes:
             return False
@@ -257,47 +255,47 @@ class SimDisk:
 
     @property
     def dead(self) -> bool:
-        """Whether nothing that is still tried has any effect."""
+        """Whether the disk rejects all further operations because its process has died."""
         return self._dead
 
     @property
     def dies_now(self) -> bool:
-        """Whether it is the present operation in the middle of which everything ends."""
+        """Whether the process dies during the current operation."""
         return self._cut_after == -1
 
     def coin(self) -> bool:
-        """Chance."""
+        """Return True with probability 0.5."""
         return self.rng.random() < 0.5
 
     def cut_after(self, steps: int | None) -> None:
-        """Everything behind that many more operations comes too late; None: all that is still done is in time."""
+        """Let the disk die after ``steps`` more operations. None cancels this."""
         self._cut_after, self._dead = steps, False
 
     def end(self) -> None:
-        """Nothing that the process still tries has any effect: it is dead, and only the simulation runs it on."""
+        """Reject all further operations: the process is dead, although the simulation may still run its code."""
         self._cut_after, self._dead = None, True
 
     def restart(self, *, power_lost: bool) -> None:
-        """The process that used it is gone; after a power loss so is what was not synced."""
+        """Prepare the disk for a new process. After a power loss, unsynced data may be lost."""
         self._cut_after, self._dead = None, False
         self.false_start = self.on_log_write = self.on_name = None
-        self._held = set()  # a lock that is released late, by a process that is gone, is another one's
+        self._held = set()  # a new set, so that a dead process cannot release its successor's lock
         if power_lost:
             share = self.rng.choice((0.0, 0.5, 0.9, 1.0))
             self.root.lose_power(lambda: self.rng.random() < share)
 
     def wipe(self) -> None:
-        """Another, empty disk is put in its place."""
+        """Replace the disk with an empty one."""
         self.root = Folder()
 
     def room(self, wanted_bytes: int) -> int:
-        """How much of what is wanted there is."""
+        """Return how many of ``wanted_bytes`` fit on the disk."""
         if self.capacity_bytes is None:
             return wanted_bytes
         return max(0, min(wanted_bytes, self.capacity_bytes - self.root.size_bytes()))
 
     def would_survive(self, path: Path, offset: int) -> bool:
-        """Whether a loss of power now would leave that file under its name, with what is written at that place."""
+        """Return whether the file's name and its data at ``offset`` would survive a power loss now."""
         node: Node | None = self.root
         for part in path.parts[1:]:
             if not isinstance(node, Folder) or any(part in change for change in node.unsynced):
@@ -306,14 +304,14 @@ class SimDisk:
         return isinstance(node, Inode) and node.is_durable(offset)
 
     def surely(self, path: Path) -> bytes | None:
-        """What is on the medium under that name and in that file; None: nothing."""
+        """Return the durable contents of a file, or None if its name is not durable."""
         node: Node | None = self.root
         for part in path.parts[1:]:
             node = node.durable.get(part) if isinstance(node, Folder) else None
         return bytes(node.durable) if isinstance(node, Inode) else None
 
     def inodes(self, path: Path) -> Iterator[tuple[Path, Inode]]:
-        """Every file below a directory, in the order of their names."""
+        """Yield every file below a directory, sorted by name."""
         node = self.find(path)
         if isinstance(node, Folder):
             for name in sorted(node.names):
@@ -321,10 +319,10 @@ class SimDisk:
         elif node is not None:
             yield path, node
 
-    # Names
+    # Path lookup
 
     def find(self, path: Path) -> Node | None:
-        """What has that name; None: nothing."""
+        """Return the file or directory at ``path``, or None if there is none."""
         node: Node | None = self.root
         for part in path.parts[1:]:
             if not isinstance(node, Folder):
@@ -333,7 +331,7 @@ class SimDisk:
         return node
 
     def folder(self, path: Path) -> Folder:
-        """The directory of that name. Raises ``FileNotFoundError`` or ``NotADirectoryError``."""
+        """Return the directory at ``path``. Raises ``FileNotFoundError`` or ``NotADirectoryError`` otherwise."""
         node = self.find(path)
         if node is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
@@ -342,10 +340,10 @@ class SimDisk:
         return node
 
     def add(self, path: Path, node: Node) -> None:
-        """Give something a name; not durable."""
+        """Add a directory entry without making it durable."""
         self.folder(path.parent).change({path.name: node})
 
-    # Disk
+    # The Disk interface
 
     def make_directory(self, path: Path) -> None:
         self.step("name", path)

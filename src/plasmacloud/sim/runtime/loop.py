@@ -1,12 +1,12 @@
-"""The event loop of one simulated process: asyncio's interface on top of the world's agenda.
+"""The event loop of a simulated process: the asyncio interface on top of the virtual-time event queue.
 
-Tasks, futures, events, timeouts and executors of real code run on it unchanged. A turn of the loop takes no virtual
-time: what `call_soon` adds in it runs in it, but for work that calls itself again and again, to let others come in
-between: they come. Time passes between turns, as long as the network, the disk and the timers say. Calls to an executor
-happen at the end of a drawn delay, all at once.
+The tasks, futures, events, timeouts and executor calls of production code run on it unchanged. One loop iteration (a
+*turn*) takes no virtual time and includes the callbacks that `call_soon` adds during it. Work that keeps rescheduling
+itself in order to yield is deferred to a later turn, so other events do run in between. Time advances between turns, as
+the network, disk and timers dictate. An executor call runs atomically at the end of a random delay.
 
-A process is *paused* (what happens to it waits, as for a stopped process), or *dead*: what was on its way to it is
-forgotten, and its coroutines are closed without a word. Its clock may run a little fast or slow.
+A process can be *paused*, in which case its events are queued as for a stopped process. It can also be *dead*, in which
+case its events are dropped and its coroutines are ended silently. Its clock may run slightly fast or slow.
 """
 
 import asyncio
@@ -22,12 +22,12 @@ from plasmacloud.sim.runtime.disk import PowerLoss
 
 _BURIAL_ATTEMPTS = 100
 _PRUNE_TASKS = 64
-_ROUNDS = 6  # of calls that make calls, in one turn
-_BETWEEN_NS = 1_000_000  # so long takes what such a turn leaves undone to have its next
+_ROUNDS = 6  # rounds of callbacks that schedule further callbacks, per turn
+_BETWEEN_NS = 1_000_000  # delay before the callbacks left over from such a turn run
 
 
 class SimHandle:
-    """What `SimLoop.call_soon` and its kin return."""
+    """The handle for a callback scheduled on a `SimLoop`, equivalent to `asyncio.TimerHandle`."""
 
     __slots__ = ("_args", "_call", "_cancelled", "_when")
 
@@ -38,25 +38,23 @@ class SimHandle:
         self._cancelled = False
 
     def cancel(self) -> None:
-        """It will not run."""
         self._cancelled = True
 
     def cancelled(self) -> bool:
-        """Whether it will not run."""
         return self._cancelled
 
     def when(self) -> float:
-        """When it is due, in the time of its loop."""
+        """Return the scheduled time on the loop's clock."""
         return self._when
 
     def run(self) -> None:
-        """Its time has come."""
+        """Run the callback unless it was cancelled."""
         if not self._cancelled:
             self._call(*self._args)
 
 
 class Net(Protocol):
-    """Where connections come from."""
+    """The network interface that a `SimLoop` uses to listen and connect."""
 
     def listen(self, loop: "SimLoop", factory: Callable[[], asyncio.Protocol], host: str, port: int) -> Any: ...
 
@@ -64,18 +62,18 @@ class Net(Protocol):
 
 
 class Executor(Protocol):
-    """How long blocking calls take, and what becomes of them when the process dies meanwhile."""
+    """Runs blocking calls, and decides how long they take and what happens to them if the process dies."""
 
     def submit(self, call: Callable[[], Any], finished: Callable[[Any, BaseException | None], None]) -> None: ...
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """The loop of one life of one process. ``rate``: seconds of its clock per second of the world's."""
+    """The event loop of one simulated process. ``rate`` is the speed of its clock relative to virtual time."""
 
     def __init__(
         self, world: World, *, net: Net, executor: Executor, on_turn: Callable[[], None], rate: float = 1.0
     ) -> None:
-        """``on_turn`` is called behind every turn, when the process is at rest."""
+        """Create the loop. ``on_turn`` is called after every iteration, while the process is idle."""
         self.world = world
         self.awake = True
         self.dead = False
@@ -92,7 +90,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     # Turns
 
     def turn(self) -> None:
-        """Run what is ready, and what that makes ready, until nothing is, or it seems not to end."""
+        """Run the ready callbacks and those that they schedule, for a limited number of rounds."""
         ready = self.ready
         if self.world.running is not self:
             self.world.running = self
@@ -106,16 +104,16 @@ class SimLoop(asyncio.AbstractEventLoop):
                     break
             else:
                 self.world.at(self.world.now_ns + _BETWEEN_NS, self, _nothing)
-        except PowerLoss:  # not another word; what was said in this turn is looked at all the same
+        except PowerLoss:  # stop at once; the messages sent in this turn are still checked
             self.awake = False
             ready.clear()
-        except Exception as error:  # noqa: BLE001 - as asyncio does: one callback fails, the others go on
+        except Exception as error:  # noqa: BLE001 - as in asyncio, a failing callback does not stop the others
             self.errors.append({"message": "exception in a callback", "exception": error})
             self.world.at(self.world.now_ns, self, _nothing)
         self._on_turn()
 
     def enter(self, call: Callable[..., object], *args: Any) -> None:
-        """Run something as the next turn of this process, now. Called by the world."""
+        """Run a call from outside the process as its next turn, or queue it if the process is paused."""
         if self.awake:
             self.ready.append((call, args))
             self.turn()
@@ -123,16 +121,16 @@ class SimLoop(asyncio.AbstractEventLoop):
             self.miss(call, args)
 
     def miss(self, call: Callable[..., object], args: tuple[Any, ...]) -> None:
-        """Something happens to a process that does not run."""
+        """Queue an event for a paused process. Events for a dead process are dropped."""
         if not self.dead:
             self._missed.append((call, args))
 
     def pause(self) -> None:
-        """Stop running."""
+        """Suspend the process."""
         self.awake = False
 
     def resume(self) -> None:
-        """Run again, beginning with everything that was missed."""
+        """Resume the process, starting with the events that were queued while it was paused."""
         if not self.dead:
             self.awake = True
             self.ready.extend(self._missed)
@@ -140,7 +138,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             self.turn()
 
     def kill(self) -> None:
-        """The process is gone."""
+        """Kill the process: drop its pending events and end its tasks."""
         self.awake, self.dead = False, True
         self.ready.clear()
         self._missed.clear()
@@ -233,7 +231,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> Any:
         return await self._net.connect(self, protocol_factory, host, port)
 
-    # The rest of what asyncio asks a loop
+    # Other methods that asyncio requires
 
     def get_debug(self) -> bool:
         return False
@@ -250,13 +248,13 @@ class SimLoop(asyncio.AbstractEventLoop):
 
 
 def _nothing() -> None:
-    """Only to have a turn."""
+    """Do nothing. Scheduling this call triggers a loop iteration."""
 
 
 def _bury(task: "asyncio.Task[Any]") -> None:
-    """Make a coroutine end that will never go on; whatever it wants to do on its way out, it does in vain.
+    """End the coroutine of a dead process by throwing `PowerLoss` into it. Its cleanup code has no effect.
 
-    It is not closed: a coroutine that waits for something in its last moments may not be closed then.
+    ``close()`` cannot be used, because it fails for a coroutine that awaits during cleanup.
     """
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     coroutine = task.get_coro()

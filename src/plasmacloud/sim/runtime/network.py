@@ -1,13 +1,12 @@
-"""The simulated network: connections between processes as pipes of bytes, and everything that can happen to them.
+"""The simulated network: byte-stream connections between processes, and the faults that affect them.
 
-Above it the real transport between members runs, with its greetings, its keepalive and its redialling. One ``write`` of
-that is always a whole number of frames, so a write is the unit in which the network does harm: a written piece may come
-late, twice, after its successor, or never. (TCP does none of the last three. The consensus above promises to bear them
-all the same, and the simulator holds it to its word.)
+The real peer transport runs on top, with its handshake, keepalive and reconnection. Each of its writes holds a whole
+number of frames, so faults apply per write: a write can be delayed, duplicated, reordered or dropped. TCP never does
+the last three, but the consensus protocol claims to tolerate them, and the simulator verifies that.
 
-The state of the ways between machines is directional and is set by faults: *blocked* ways hold what is written until
-they open again, as retransmission would; a *cut* connection is lost with notice, both sides learn of it at once; a
-connection *gone dark* is lost without, and only the keepalive of the processes can find out.
+Links between machines are directional, and faults set their state. A *blocked* link holds data until it reopens, as
+retransmission would. A *cut* connection is reset, and both sides notice at once. A *dark* connection drops data
+silently, which only the keepalive can detect.
 """
 
 import asyncio
@@ -22,21 +21,23 @@ from plasmacloud.sim.runtime.loop import SimLoop
 from plasmacloud.sim.runtime.trace import Trace
 
 Machine = str
-"""A machine's host name: every process of a cluster has one of its own."""
+"""A machine's host name. Each process of a cluster runs on its own machine."""
 
 _RETRANSMIT_NS = 200_000_000
 _DIALLER_PORT = 50_000
 _CALM_JITTERS = 4.0
-"""Where nothing is at fault, no piece comes later than this many times the mean: the longest of many thousand would
-outlast an election timeout, and it is right to stand for election then."""
+"""The cap on jitter, as a multiple of its mean, once faults have stopped.
+
+Without it, the longest of many thousand delays would exceed an election timeout and cause a legitimate election.
+"""
 
 
 class NetworkOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What the network is like in one run. Times in seconds, the rest probabilities for each written piece.
+    """The network's behaviour in one run. Times are in seconds, and the other values are probabilities per write.
 
-    ``delay_s`` is the least time on the way, ``jitter_s`` the mean of what comes on top. ``grain_s``: arrivals are put
-    off to the next multiple, so that a process finds several at once. ``stall``: as if a packet was lost and sent
-    again. ``drop``, ``duplicate`` and ``reorder`` are what TCP never does.
+    ``delay_s`` is the minimum latency, and ``jitter_s`` is the mean additional latency. Arrival times are rounded up to
+    a multiple of ``grain_s``, so that a process receives several writes at once. ``stall`` simulates a retransmitted
+    packet. ``drop``, ``duplicate`` and ``reorder`` are faults that TCP never produces.
     """
 
     delay_s: float = 0.0002
@@ -49,7 +50,7 @@ class NetworkOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Listener:
-    """A process that takes connections; stands for asyncio's server and its socket."""
+    """A listening endpoint, which stands in for both an asyncio server and its socket."""
 
     def __init__(
         self, network: "Network", loop: SimLoop, factory: Callable[[], asyncio.Protocol], host: str, port: int
@@ -61,19 +62,18 @@ class Listener:
         self._address = (host, port)
 
     def getsockname(self) -> tuple[str, int]:
-        """Where it listens."""
         return self._address
 
     def close(self) -> None:
-        """Take no more connections."""
+        """Stop accepting connections."""
         self._network.stop_listening(self._address[0], self)
 
     async def wait_closed(self) -> None:
-        """It is closed at once."""
+        """Return immediately, because closing is synchronous."""
 
 
 class End(asyncio.Transport):
-    """One end of a connection, as its process sees it."""
+    """One end of a simulated connection."""
 
     def __init__(self, network: "Network", loop: SimLoop, protocol: asyncio.Protocol, here: Machine, there: Machine):
         super().__init__()
@@ -83,10 +83,10 @@ class End(asyncio.Transport):
         self.here = here
         self.there = there
         self.closing = False
-        self.told = False  # the process was told that the connection is over
+        self.told = False  # connection_lost() has been called
         self.dark = False
-        self.arrives_ns = 0  # when the last piece written here arrives there
-        self.held: list[bytes] = []  # pieces that wait for the way to open
+        self.arrives_ns = 0  # when the last write from this end arrives at the other
+        self.held: list[bytes] = []  # writes waiting for a blocked link to reopen
         self.reading = True
         self.unread: list[bytes] = []
         self._network = network
@@ -124,10 +124,10 @@ class End(asyncio.Transport):
     def abort(self) -> None:
         self._network.hang_up(self, abruptly=True)
 
-    # What happens to it, as events of its process
+    # Events, run on the loop of the owning process
 
     def receive(self, data: bytes) -> None:
-        """Bytes arrive."""
+        """Deliver data to the protocol, or buffer it while reading is paused."""
         if self.told or self.closing or self.dark:
             return
         if self.reading:
@@ -137,14 +137,14 @@ class End(asyncio.Transport):
             self.unread.append(data)
 
     def lose(self, error: Exception | None) -> None:
-        """The connection is over."""
+        """Notify the protocol, once, that the connection is lost."""
         if not self.told:
             self.told = self.closing = True
             self.protocol.connection_lost(error)
 
 
 class Network:
-    """All ways and all connections. ``machine_up``: whether anything there would answer a packet."""
+    """All links and connections of a cluster. ``machine_up`` returns whether a machine answers packets."""
 
     def __init__(
         self,
@@ -156,34 +156,33 @@ class Network:
     ) -> None:
         self.options = options
         self.trace = trace
-        self.faulty = True  # probabilities count, and delays have no limit
+        self.faulty = True  # random faults are enabled and jitter is unbounded
         self.cut_count = 0
         self._world = world
         self._rng = rng
         self._machine_up = machine_up
         self._listeners: dict[Machine, Listener] = {}
-        self._ends: dict[End, None] = {}  # every end that stands, oldest first
-        self._blocked: dict[tuple[Machine, Machine], int] = {}  # by how many faults
-        self._slow: dict[tuple[Machine, Machine], float] = {}  # factor of the delay
+        self._ends: dict[End, None] = {}  # all open connection ends, oldest first
+        self._blocked: dict[tuple[Machine, Machine], int] = {}  # link -> number of faults blocking it
+        self._slow: dict[tuple[Machine, Machine], float] = {}  # link -> delay factor
         self._grain_ns = round(options.grain_s * NS_PER_S)
 
     # For SimLoop
 
     def listen(self, loop: SimLoop, factory: Callable[[], asyncio.Protocol], host: str, port: int) -> Listener:
-        """Take connections to a machine. One process listens on each."""
-        assert host not in self._listeners, "the machine's port is free"
+        """Accept connections on a machine. Each machine has at most one listener."""
+        assert host not in self._listeners, "the machine already has a listener"
         listener = self._listeners[host] = Listener(self, loop, factory, host, port)
         return listener
 
     def stop_listening(self, host: Machine, listener: Listener) -> None:
-        """Take no more connections to it."""
         if self._listeners.get(host) is listener:
             del self._listeners[host]
 
     async def connect(
         self, loop: SimLoop, factory: Callable[[], asyncio.Protocol], host: str, port: int
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        """Dial. Hangs when nothing answers; raises ``ConnectionRefusedError`` when nobody listens."""
+        """Connect to a host. Hangs if it is unreachable; raises ``ConnectionRefusedError`` if nothing listens."""
         here = self._machine_of(loop)
         answered = loop.create_future()
         self._world.at(self._world.now_ns + self._delay_ns(here, host), None, self._syn, loop, here, host, answered)
@@ -202,24 +201,24 @@ class Network:
         return end, end.protocol
 
     def _syn(self, loop: SimLoop, here: Machine, host: Machine, answered: "asyncio.Future[Listener | None]") -> None:
-        """The first packet arrives, or does not."""
+        """Deliver a connection attempt, unless the host is unreachable."""
         if not self._machine_up(host) or not self._is_open(here, host) or loop.dead:
-            return  # silence
+            return  # the attempt is dropped
         delay_ns = self._delay_ns(host, here)
         self._world.at(self._world.now_ns + delay_ns, loop, _answer, answered, self._listeners.get(host))
 
     def name_process(self, loop: SimLoop, machine: Machine) -> None:
-        """Which machine a process runs on."""
+        """Record the machine on which a process runs."""
         loop.machine = machine  # type: ignore[attr-defined]
 
     @staticmethod
     def _machine_of(loop: SimLoop) -> Machine:
         return cast(Machine, loop.machine)  # type: ignore[attr-defined]
 
-    # Carrying bytes
+    # Data transfer
 
     def carry(self, end: End, data: bytes) -> None:
-        """Bring a written piece to the other side, one way or another."""
+        """Deliver a write to the other end, subject to delays and faults."""
         if end.dark:
             return
         if self._blocked and (end.here, end.there) in self._blocked:
@@ -264,7 +263,7 @@ class Network:
         return round(delay_s * NS_PER_S)
 
     def hang_up(self, end: End, *, abruptly: bool) -> None:
-        """This side ends the connection; what is on its way arrives first, unless it is abrupt."""
+        """Close a connection from this end. With ``abruptly``, writes held on a blocked link are discarded."""
         if end.closing:
             return
         end.closing = True
@@ -287,11 +286,11 @@ class Network:
         return (here, there) not in self._blocked and (there, here) not in self._blocked
 
     def block(self, here: Machine, there: Machine) -> None:
-        """Nothing gets from here to there, until each `block` has been taken back by an `unblock`."""
+        """Block traffic from ``here`` to ``there`` until each `block` call is matched by an `unblock`."""
         self._blocked[here, there] = self._blocked.get((here, there), 0) + 1
 
     def unblock(self, here: Machine, there: Machine) -> None:
-        """If nobody else blocks it, the way is open again; what was written is sent again, in its order."""
+        """Undo one `block`. Once the link is open, held writes are delivered in order."""
         left = self._blocked.pop((here, there)) - 1
         if left:
             self._blocked[here, there] = left
@@ -303,11 +302,10 @@ class Network:
                 self._arrive(end, data, end.arrives_ns)
 
     def is_blocked(self, here: Machine, there: Machine) -> bool:
-        """Whether the way is closed."""
         return (here, there) in self._blocked
 
     def slow_down(self, here: Machine, there: Machine, factor: float) -> None:
-        """From now on everything takes so many times as long; 1: as before."""
+        """Multiply the latency of a link by ``factor``. A factor of 1 restores the normal latency."""
         if factor == 1.0:
             self._slow.pop((here, there), None)
         else:
@@ -322,12 +320,12 @@ class Network:
                 self._world.at(self._world.now_ns, end.loop, end.lose, ConnectionResetError(104, "Connection reset"))
 
     def darken(self, one: Machine, other: Machine) -> None:
-        """The connections between two machines are lost, and nobody notices by himself."""
+        """Silently drop all data on the existing connections between two machines."""
         for end in self._between(one, other):
             end.dark = True
 
     def process_ended(self, machine: Machine, *, silently: bool) -> None:
-        """The process on a machine is gone: its connections with it, with a word from its kernel or without."""
+        """Close the connections of a process that has died. With ``silently``, its peers are not notified."""
         self._listeners.pop(machine, None)
         for end in [end for end in self._ends if machine in (end.here, end.there)]:
             if end.here == machine:
@@ -339,7 +337,7 @@ class Network:
                 self._world.at(self._world.now_ns + delay_ns, end.loop, self._hung_up, end)
 
     def machine_answers(self, machine: Machine) -> None:
-        """A machine that was gone runs again: it knows nothing of old connections, and says so to who uses them."""
+        """Reset the stale connections to a machine that has restarted."""
         for end in [end for end in self._ends if end.there == machine and end.dark]:
             delay_ns = _RETRANSMIT_NS + self._delay_ns(machine, end.here)
             self._world.at(self._world.now_ns + delay_ns, end.loop, self._hung_up, end)
@@ -357,5 +355,5 @@ _DATA = 4  # peer_wire.FrameType.DATA
 
 
 def _is_frames(data: bytes) -> bool:
-    """Whether it is only frames between members that know each other: greetings and pings travel as TCP has it."""
+    """Return whether a write holds data frames. Handshakes and pings are always delivered reliably, as by TCP."""
     return data[4:5] == b"\x04"

@@ -1,8 +1,8 @@
-"""Blocking work of a simulated process: it takes drawn time, and the process may die in the middle of it.
+"""Blocking work of a simulated process, which takes a random time and can be interrupted by a crash.
 
-A piece of work happens at one moment: that of a worker in the middle of its time, at the end of which it is reported,
-and any other at its end. If the process ends before, a part of the piece may have happened all the same: it is carried
-out then, with a disk that dies at one of its operations.
+A job takes effect at a single instant. A worker's job does so halfway through its duration and is reported at the end;
+any other job takes effect at the end. If the process dies earlier, the job may still have happened in part. It is then
+run against a disk that dies at one of its operations.
 """
 
 import random
@@ -17,18 +17,18 @@ from plasmacloud.sim.runtime.loop import SimLoop
 from plasmacloud.storage.workers import Report, Work, Worker
 
 _MAX_CUT_STEPS = 12
-_CUT_RATE = 0.5  # most pieces have two operations, a write and its sync
+_CUT_RATE = 0.5  # most jobs have two operations, a write and its sync
 
 
 class DiskOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How long the disk takes for a piece of work: at least, and the mean of what comes on top. Seconds."""
+    """The disk's latency per job in seconds: a minimum, and the mean of an additional random delay."""
 
     least_s: float = 0.0001
     mean_s: float = 0.0004
 
 
 class Job:
-    """A piece of work under way."""
+    """A pending unit of blocking work."""
 
     __slots__ = ("call", "finished", "is_done", "share")
 
@@ -40,7 +40,7 @@ class Job:
         share: float = 1.0,
         is_done: bool = False,
     ) -> None:
-        """``share``: of the time that the disk takes. ``is_done``: there is only to be told that it is."""
+        """Create a job that takes ``share`` of the disk latency. With ``is_done``, only its report is pending."""
         self.call = call
         self.finished = finished
         self.share = share
@@ -48,24 +48,24 @@ class Job:
 
 
 class Workshop:
-    """Everything of one process that happens beside its event loop."""
+    """Runs the blocking work that a process does outside its event loop."""
 
     def __init__(self, world: World, disk: SimDisk, options: DiskOptions, rng: random.Random) -> None:
-        self.loop: SimLoop | None = None  # set as soon as there is one
+        self.loop: SimLoop | None = None  # set once the loop exists
         self.factor = 1.0
         self.disk = disk
         self._world = world
         self._options = options
         self._rng = rng
         self._jobs: dict[Job, None] = {}
-        self.on_begin: Callable[[float], None] | None = None  # told once how long the next piece will take
+        self.on_begin: Callable[[float], None] | None = None  # called once, with the duration of the next job
 
     def submit(self, call: Callable[[], Any], finished: Callable[[Any, BaseException | None], None]) -> None:
-        """Carry out a call, for `SimLoop.run_in_executor`."""
+        """Schedule a call for `SimLoop.run_in_executor`."""
         self.schedule(Job(call, finished), 0.0)
 
     def schedule(self, job: Job, after_s: float) -> None:
-        """A piece of work begins so late, and ends some time after."""
+        """Schedule a job to start after ``after_s`` and to finish a random time later."""
         options = self._options
         takes_s = (options.least_s + options.mean_s * self._rng.expovariate(1.0)) * self.factor
         delay_s = after_s + takes_s * job.share
@@ -82,7 +82,7 @@ class Workshop:
         try:
             result = job.call()
         except PowerLoss:
-            return  # nobody is left to be told
+            return  # the process is dead
         except Exception as error:
             if job.finished is None:
                 raise
@@ -92,17 +92,16 @@ class Workshop:
             job.finished(result, None)
 
     def set_factor(self, factor: float) -> None:
-        """The disk is so many times slower than usual from now on; what waited for a slower one does not wait on."""
+        """Make the disk ``factor`` times slower than normal. If it becomes faster, pending jobs are rescheduled."""
         faster, self.factor = factor < self.factor, factor
         for job in list(self._jobs) if faster else ():
             self.schedule(job, 0.0)
 
     def cancel(self, job: Job) -> None:
-        """It is not wanted any more."""
         self._jobs.pop(job, None)
 
     def die(self) -> None:
-        """The process ends: some of what was under way has happened, some has begun, the rest has not."""
+        """Simulate a crash: each pending job is randomly completed, partly executed or dropped."""
         jobs, self._jobs = list(self._jobs), {}
         rng = self._rng
         rng.shuffle(jobs)
@@ -113,7 +112,7 @@ class Workshop:
             self.disk.cut_after(min(int(rng.expovariate(_CUT_RATE)), _MAX_CUT_STEPS) if fate < 0.8 else None)
             try:
                 job.call()
-            except BaseException:  # noqa: BLE001, S110 - nobody is left to be told
+            except BaseException:  # noqa: BLE001, S110 - the process is dead
                 pass
         self.disk.end()
 
@@ -125,8 +124,8 @@ class SimWorker:
         self._workshop = workshop
         self._work = work
         self._job: Job | None = None
-        self._report: Report | None = None  # of the piece that has happened
-        self._woken = False  # while the piece before was about to be reported
+        self._report: Report | None = None  # the pending report of the finished job
+        self._woken = False  # woken while that report was pending
         self._deferred = False  # the job waits for a time set by `wake`
         self._stopped = False
 
@@ -140,13 +139,13 @@ class SimWorker:
             self._woken = self._woken or after_s <= 0
             return
         if self._job is not None:
-            return  # it will find everything that is there at its end
+            return  # the pending job will pick up the new work
         self._deferred = after_s > 0
         self._job = Job(self._piece, share=0.5)
         self._workshop.schedule(self._job, after_s)
 
     def _piece(self) -> None:
-        """What comes to be done between here and the report is for the next piece."""
+        """Run the work. Anything queued between now and the report is left for the next job."""
         self._job, self._deferred = None, False
         self._report = self._work()
         if self._report is not None:

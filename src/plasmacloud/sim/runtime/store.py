@@ -1,8 +1,8 @@
-"""The store of the applied state on a simulated disk: the interface of the real one, and what it does in a crash.
+"""A simulated store for the applied state, with the interface and crash behaviour of the real one.
 
-The real store is LMDB: a commit is on the disk whole or not at all, and readers see the last finished one. So one is a
-file whose contents are two tables and which needs no log. It is subject to the disk's faults: a commit may fail for
-lack of space and be repeated, or fail for good.
+The real store is LMDB: commits are atomic, and readers see the last completed commit. The simulated store is therefore
+a file that holds two tables and needs no log. Disk faults apply to it: a commit can fail for lack of space and be
+retried, or fail permanently.
 """
 
 import errno
@@ -25,25 +25,25 @@ _CHUNK_RECORDS = 256
 
 
 class Tables(Inode):
-    """The file: records and named values as of the last commit. There is nothing unsynced in it, ever."""
+    """The store's file: records and metadata as of the last commit. It never holds unsynced data."""
 
     def __init__(self) -> None:
         super().__init__()
         self.records: dict[bytes, bytes] = {}
         self.meta: dict[str, bytes] = {}
         self.owner: Identity | None = None
-        self.damaged: set[bytes] = set()  # records that do not pass their checksum any more
+        self.damaged: set[bytes] = set()  # keys of records that fail their checksum
         self.bytes = 0
         self._keys: list[bytes] | None = []
 
     def keys(self) -> list[bytes]:
-        """All keys in their order."""
+        """Return all keys in sorted order."""
         if self._keys is None:
             self._keys = sorted(self.records)
         return self._keys
 
     def commit(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes], meta: Mapping[str, bytes]) -> None:
-        """Change everything at once."""
+        """Apply all changes atomically."""
         records = self.records
         for key in deletes:
             old = records.pop(key, None)
@@ -74,7 +74,7 @@ class Tables(Inode):
 
 
 class SimPin:
-    """One commit, held still."""
+    """A read-only snapshot of the store at one commit."""
 
     def __init__(self, path: Path, tables: Tables) -> None:
         self.records = len(tables.records)
@@ -140,7 +140,7 @@ class SimStore:
         return self._tables.size_bytes()
 
     def count(self) -> int:
-        """Number of records."""
+        """Return the number of records."""
         return len(self._tables.records)
 
     @contextmanager
@@ -161,7 +161,7 @@ class SimStore:
             disk.step("write", self.path)
             disk.step("sync", self.path)
         except OSError as error:
-            if disk.coin():  # nobody knows
+            if disk.coin():  # a failed commit may still have reached the disk
                 self._tables.commit(puts, deletes, meta)
             if error.errno == errno.ENOSPC:
                 raise DiskFull(f"committing to state store {self.path} failed: {error}") from error
@@ -169,7 +169,7 @@ class SimStore:
             raise self._failure from error
         self._tables.commit(puts, deletes, meta)
         try:
-            disk.step("sync", self.path)  # it is on the medium, and the process may still die before it hears of it
+            disk.step("sync", self.path)  # the commit is durable, but the process may die before it returns
         except OSError:
             pass
 
@@ -178,7 +178,7 @@ class SimStore:
 
 
 class SimStores:
-    """Implements `RecordStores`: the stores on one disk."""
+    """Implements `RecordStores` for one simulated disk."""
 
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk
@@ -217,7 +217,7 @@ class SimStores:
 
 
 def damage(tables: Tables, rng: random.Random) -> bool:
-    """Alter a record on the medium; False when there is none."""
+    """Corrupt a random record. Return False if the store is empty."""
     keys = tables.keys()
     if keys:
         tables.damaged.add(rng.choice(keys))

@@ -1,7 +1,7 @@
-"""What happened, as a hash and as the last words before a failure.
+"""The trace of a run: a hash of all events, and the most recent events for failure reports.
 
-Two runs of one seed are the same run exactly if their hashes are equal. Everything that one process learns from
-outside goes into it (what arrived when, which work was finished), and everything of substance that a member became.
+Two runs of a seed are identical exactly if their hashes are equal. The hash covers every external input to a process
+(which data arrived when, which work finished) and every significant state change of a member.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ _NETWORK, _NOTE = 1, 2
 
 
 class Trace:
-    """One run's. ``counts``: how often each kind of event happened."""
+    """The trace of one run. ``counts`` holds the number of events of each kind."""
 
     def __init__(self, world: World) -> None:
         self.counts: dict[str, int] = {}
@@ -30,7 +30,7 @@ class Trace:
         self._names: dict[tuple[str, str], int] = {}
 
     def received(self, here: str, there: str, data: bytes) -> None:
-        """Bytes arrived at a process."""
+        """Add data received by a process to the hash."""
         names = self._names
         pair = names.get((here, there))
         if pair is None:
@@ -38,12 +38,12 @@ class Trace:
         self._add(_NETWORK, pair, crc32(data))
 
     def note(self, who: str, what: str) -> None:
-        """Something a reader of the trace wants to know."""
+        """Record a human-readable event. Its text is part of the hash."""
         self.notes.append((self._world.now_ns, who, what))
         self._add(_NOTE, crc32(who.encode()), crc32(what.encode()))
 
     def count(self, kind: str, times: int = 1) -> None:
-        """Something countable."""
+        """Increment an event counter."""
         self.counts[kind] = self.counts.get(kind, 0) + times
 
     def _add(self, kind: int, first: int, second: int) -> None:
@@ -54,12 +54,12 @@ class Trace:
             buffer.clear()
 
     def digest(self) -> str:
-        """The hash so far."""
+        """Return the hash of all events so far."""
         self._hash.update(self._buffer)
         self._buffer.clear()
         return self._hash.hexdigest()
 
     def last_words(self) -> Iterable[str]:
-        """The last notes, oldest first."""
+        """Yield the most recent events as formatted lines, oldest first."""
         for time_ns, who, what in self.notes:
             yield f"{time_ns / NS_PER_S:12.6f} s  {who:<8} {what}"
