@@ -122,7 +122,7 @@ def processors(jobs: int, dask: str) -> Iterator[tuple[Executor, int]]:
         finally:
             client.close()
         return
-    executor = ProcessPoolExecutor(jobs, initializer=_be_quiet)
+    executor = ProcessPoolExecutor(jobs, initializer=_init_worker)
     try:
         yield executor, jobs
     finally:
@@ -143,7 +143,7 @@ def _connect(address: str) -> ClusterClient:
         raise ConfigError(f"cannot reach the Dask scheduler at {address}: {error}") from error
 
 
-def _be_quiet() -> None:
+def _init_worker() -> None:
     """Prepare a worker process: tie its lifetime to the parent, leave Ctrl-C to the parent, and silence logging."""
     import gc
     import signal

@@ -35,14 +35,14 @@ from plasmacloud.rpc.status import StatusCode
 from plasmacloud.sim.invariants.execution import check_executed
 from plasmacloud.sim.invariants.leader import LeaderInvariants, watched_members
 from plasmacloud.sim.invariants.observer import Observer
-from plasmacloud.sim.node import Machinery, Node
+from plasmacloud.sim.node import ClusterContext, Node
 from plasmacloud.sim.observed_transport import watched_transport
 from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.runtime.clock import NS_PER_S, World
 from plasmacloud.sim.runtime.loop import SimLoop
 from plasmacloud.sim.runtime.network import Network
 from plasmacloud.sim.runtime.trace import Trace
-from plasmacloud.sim.state_tampering import Alterations
+from plasmacloud.sim.state_tampering import StateTampering
 from plasmacloud.sim.upgrades import TooOld, Upgrades
 from plasmacloud.sim.violation import Violation
 from plasmacloud.storage.wal_errors import CorruptLog
@@ -73,7 +73,6 @@ class Cluster:
         self.retired: set[str] = set()  # machines whose member has left
         self.amnesiacs: set[str] = set()  # machines wrongly restarted with an empty or outdated disk
         self.held_down: set[str] = set()  # machines that must not be started for now
-        self.disk_trouble = False  # a process may exit because of a disk error
         self.on_death: Callable[[Node], None] = lambda _: None
         self.network = Network(
             self.world,
@@ -82,7 +81,7 @@ class Cluster:
             self.trace,
             lambda name: name in self.nodes and self.nodes[name].reachable,
         )
-        self._machinery = Machinery(
+        self._context = ClusterContext(
             world=self.world,
             network=self.network,
             trace=self.trace,
@@ -95,7 +94,7 @@ class Cluster:
             starts=self.upgrades.starts,
         )
         self.operator = Operator(self)
-        self.alterations = Alterations(self)
+        self.tampering = StateTampering(self)
 
     # Machines
 
@@ -137,7 +136,7 @@ class Cluster:
 
     def add_machine(self, name: str, config: ServerConfig) -> Node:
         """Add a machine without starting it."""
-        node = Node(self._machinery, name, config, random.Random(f"node/{self.options.seed}/{name}"))
+        node = Node(self._context, name, config, random.Random(f"node/{self.options.seed}/{name}"))
         node.clock_rate = 1.0 + self.options.clock_drift * node.rng.uniform(-1.0, 1.0)
         node.wall_offset_ns = node.rng.randrange(-NS_PER_S, NS_PER_S)
         self.nodes[name] = node
@@ -151,9 +150,9 @@ class Cluster:
     def kill(self, node: Node, *, power_lost: bool) -> None:
         """Kill the node's process, or cut the power of its machine."""
         self.trace.note(node.name, "loses power" if power_lost else "is killed")
-        life = node.life
+        process = node.process
         node.end(power_lost=power_lost)
-        if life is not None:
+        if process is not None:
             self.on_death(node)
 
     def ruin(self, node: Node) -> None:
@@ -266,7 +265,7 @@ class Cluster:
             self.fail(Violation("a healthy disk is believed", f"{node.name}: {error}"), error)
         elif isinstance(error, StorageError) and node.damaged:
             self.ruin(node)
-        elif error is not None and not node.had_trouble:
+        elif error is not None and not node.had_disk_error:
             self.fail(Violation("a healthy disk is believed", f"{node.name}: {error}"), error)
         else:
             self.restart_later(node, _SUPERVISOR_S)
@@ -304,7 +303,7 @@ class Operator:
         self._leaving.add(node.name)
         self._surely_replaced.add(node.name)
 
-    def forget_wishes(self) -> None:
+    def cancel_requests(self) -> None:
         """Cancel queued additions and removals. Lost members are still replaced."""
         self._wanted = 0
         self._leaving.clear()
@@ -312,13 +311,13 @@ class Operator:
     @property
     def idle(self) -> bool:
         """Whether the operator has no pending work."""
-        altered = self._cluster.alterations.pending()
+        altered = self._cluster.tampering.pending()
         return not (self._wanted or self._leaving or self._joining or self._to_replace() or altered)
 
     def describe(self) -> str:
         """Return a summary of the pending work."""
         lost = [node.name for node in self._to_replace()]
-        altered = self._cluster.alterations.pending()
+        altered = self._cluster.tampering.pending()
         return (
             f"to add {self._wanted}, leaving {sorted(self._leaving)}, joining {self._joining}, lost {lost}, "
             f"altered {altered}"
@@ -385,13 +384,13 @@ class Operator:
         self._ask(leader, CommandKind.MEMBER_REMOVE, RemoveMember(node.member_id))
 
     def _ask(self, node: Node, kind: CommandKind, command: MemberCommand) -> None:
-        member, life = node.member, node.life
+        member, process = node.member, node.process
         assert member is not None
-        assert life is not None
+        assert process is not None
         self._cluster.trace.note("operator", f"asks {node.name}: {kind.name} {command}"[:150])
         self._busy = True
         answer = Answer(self._answered)
-        life.loop.enter(member.replica.submit, kind, encode_member_command(command), answer)
+        process.loop.enter(member.replica.submit, kind, encode_member_command(command), answer)
         self._cluster.world.after(3 * NS_PER_S, answer.give_up)
 
     def _answered(self, problem: str) -> None:

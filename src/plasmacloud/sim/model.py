@@ -124,7 +124,7 @@ class Model:
         return answers
 
     def _answer(self, kind: int, body: bytes, term: int) -> Answer:
-        write = Writing(self.states[self.revision], self.revision, self.leases, self._past)
+        write = WriteTransaction(self.states[self.revision], self.revision, self.leases, self._past)
         answer: Answer
         if kind == CommandKind.PUT:
             answer = write.put(rpc_pb2.PutRequest.FromString(body))
@@ -168,7 +168,7 @@ class Model:
         self.leases[request.ID] = request.TTL, self.applied
         return rpc_pb2.LeaseGrantResponse(ID=request.ID, TTL=request.TTL)
 
-    def _end_lease(self, write: "Writing", lease: int) -> Message | RefusalKind:
+    def _end_lease(self, write: "WriteTransaction", lease: int) -> Message | RefusalKind:
         if lease not in self.leases:
             return LEASE_NOT_FOUND
         del self.leases[lease]
@@ -176,7 +176,7 @@ class Model:
         write.end_lease(lease)
         return rpc_pb2.LeaseRevokeResponse()
 
-    def _expire(self, write: "Writing", body: bytes, term: int) -> Message | RefusalKind:
+    def _expire(self, write: "WriteTransaction", body: bytes, term: int) -> Message | RefusalKind:
         judged_in, lease, granted_at = _EXPIRY.unpack(body)
         if judged_in != term:
             return JUDGED_BEFORE
@@ -193,7 +193,7 @@ class Model:
         return None if state is None else read_range(state, request)
 
 
-class Writing:
+class WriteTransaction:
     """Applies one write request to a copy of the state. ``state`` and ``revision`` hold the result.
 
     ``past`` returns the state at an earlier revision.

@@ -14,7 +14,7 @@ from plasmacloud.sim.runtime.clock import World
 from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.runtime.loop import SimLoop
 from plasmacloud.sim.runtime.network import Network
-from plasmacloud.sim.runtime.process import DiskOptions, SimWorkers, Workshop
+from plasmacloud.sim.runtime.process import DiskOptions, JobRunner, SimWorkers
 from plasmacloud.sim.runtime.store import SimStores
 from plasmacloud.sim.runtime.trace import Trace
 
@@ -25,7 +25,7 @@ EPOCH_NS = 1_700_000_000_000_000_000
 """The wall-clock time at the start of a run."""
 
 
-class Machinery(msgspec.Struct, frozen=True):
+class ClusterContext(msgspec.Struct, frozen=True):
     """The components and callbacks that all machines of a cluster share."""
 
     world: World
@@ -56,36 +56,36 @@ class ClientListener:
         pass
 
 
-class Life:
+class MemberProcess:
     """One simulated member process, from its start to its exit."""
 
     def __init__(self, node: "Node", rate: float) -> None:
         from plasmacloud.chainfire.running_member import MemberSupervisor
 
-        machinery = node.machinery
+        context = node.context
         self.node = node
-        self.workshop = Workshop(machinery.world, node.disk, machinery.disk_options, node.rng)
-        self.workshop.set_factor(node.disk_factor)
+        self.job_runner = JobRunner(context.world, node.disk, context.disk_options, node.rng)
+        self.job_runner.set_factor(node.disk_factor)
         self.loop = SimLoop(  # type: ignore[abstract]  # asyncio's base class has no abstract methods
-            machinery.world, net=machinery.network, executor=self.workshop, on_turn=self._on_turn, rate=rate
+            context.world, net=context.network, executor=self.job_runner, on_turn=self._on_turn, rate=rate
         )
-        self.workshop.loop = self.loop
-        machinery.network.name_process(self.loop, node.name)
+        self.job_runner.loop = self.loop
+        context.network.name_process(self.loop, node.name)
         environment = Environment(
             disk=node.disk,
             stores=SimStores(node.disk),
-            workers=SimWorkers(self.workshop),
+            workers=SimWorkers(self.job_runner),
             transport=partial(
-                machinery.transport,
+                context.transport,
                 rng=random.Random(node.rng.getrandbits(64)),
-                clock_ns=lambda: machinery.world.now_ns,
+                clock_ns=lambda: context.world.now_ns,
             ),
             now_ns=node.wall_ns,
-            stopwatch=lambda: machinery.world.now_s,
+            stopwatch=lambda: context.world.now_s,
             randbits=node.rng.getrandbits,
         )
-        self.lives = MemberSupervisor(
-            node.config, environment, lambda _: ClientListener(), member_class=machinery.member_class
+        self.supervisor = MemberSupervisor(
+            node.config, environment, lambda _: ClientListener(), member_class=context.member_class
         )
         self.stop: asyncio.Event | None = None
         self.task: asyncio.Task[None] | None = None
@@ -94,36 +94,36 @@ class Life:
     def begin(self) -> None:
         """Start the member supervisor as the first task of the process."""
         self.stop = asyncio.Event()
-        self.task = self.loop.create_task(self.lives.run(self.stop), name="lives")
+        self.task = self.loop.create_task(self.supervisor.run(self.stop), name="lives")
 
     def opened(self) -> "RunningMember | None":
         """Return the member once it has opened its data, and None before that."""
-        member = self.lives.member
+        member = self.supervisor.member
         return member if member is not None and "snapshots" in member.__dict__ else None
 
     def _on_turn(self) -> None:
         loop, node = self.loop, self.node
         if loop.dead:
             return
-        node.machinery.observe(node, loop, self.opened())
+        node.context.observe(node, loop, self.opened())
         task = self.task
         if task is not None and task.done() and not self._reported:
             self._reported = True
-            world = node.machinery.world
+            world = node.context.world
             world.at(world.now_ns, None, node.process_ended, self, task.exception())
 
 
 class Node:
     """A simulated machine. ``name`` is its host name, and ``exit`` is the error with which its last process exited."""
 
-    def __init__(self, machinery: Machinery, name: str, config: ServerConfig, rng: random.Random) -> None:
-        self.machinery = machinery
+    def __init__(self, context: ClusterContext, name: str, config: ServerConfig, rng: random.Random) -> None:
+        self.context = context
         self.name = name
         self.config = config
         self.rng = rng
         self.disk = SimDisk(rng)
         self.disk_factor = 1.0
-        self.life: Life | None = None
+        self.process: MemberProcess | None = None
         self.reachable = True  # the machine has power and answers packets
         self.exit: BaseException | None = None
         self.starts = 0
@@ -131,7 +131,7 @@ class Node:
         self.clock_rate = 1.0
         self.wall_offset_ns = 0
         self.damaged = False  # the disk was corrupted, so the member may refuse to start
-        self.had_trouble = False  # a disk operation failed, so the process may exit
+        self.had_disk_error = False  # a disk operation failed, so the process may exit
 
     @property
     def member_id(self) -> int:
@@ -140,82 +140,82 @@ class Node:
     @property
     def running(self) -> bool:
         """Whether the machine has a process, even a paused one."""
-        return self.life is not None
+        return self.process is not None
 
     @property
     def paused(self) -> bool:
         """Whether the process exists but is suspended."""
-        return self.life is not None and not self.life.loop.awake
+        return self.process is not None and not self.process.loop.awake
 
     @property
     def member(self) -> "RunningMember | None":
         """The running member, or None if there is none or it has not opened its data yet."""
-        return None if self.life is None else self.life.opened()
+        return None if self.process is None else self.process.opened()
 
     def wall_ns(self) -> int:
         """Return the machine's wall-clock time."""
-        return EPOCH_NS + self.machinery.world.now_ns + self.wall_offset_ns
+        return EPOCH_NS + self.context.world.now_ns + self.wall_offset_ns
 
     def start(self, *, false_start: int | None = None) -> None:
         """Start a member process.
 
         With ``false_start``, the process crashes after that many disk operations unless it has opened its data by then.
         """
-        assert self.life is None
-        self.machinery.starts(self)
+        assert self.process is None
+        self.context.starts(self)
         self.starts += 1
         self.exit = None
         self.reachable = True
         self.disk.restart(power_lost=False)
         self.disk.false_start = false_start
-        self.machinery.network.machine_answers(self.name)
-        life = self.life = Life(self, self.clock_rate)
-        self.machinery.trace.note(self.name, "starts")
-        life.loop.enter(life.begin)
+        self.context.network.machine_answers(self.name)
+        process = self.process = MemberProcess(self, self.clock_rate)
+        self.context.trace.note(self.name, "starts")
+        process.loop.enter(process.begin)
 
     def end(self, *, power_lost: bool) -> None:
         """Kill the process. With ``power_lost``, the whole machine goes down."""
-        life = self.life
-        if life is not None:
-            life.workshop.die()
-            self.life = None
-            life.loop.kill()
-            self.machinery.network.process_ended(self.name, silently=power_lost)
+        process = self.process
+        if process is not None:
+            process.job_runner.die()
+            self.process = None
+            process.loop.kill()
+            self.context.network.process_ended(self.name, silently=power_lost)
         self.disk.restart(power_lost=power_lost)
         self.reachable = not power_lost
 
     def pause(self) -> None:
         """Suspend the process, like SIGSTOP."""
-        if self.life is not None:
-            self.life.loop.pause()
+        if self.process is not None:
+            self.process.loop.pause()
 
     def resume(self) -> None:
         """Resume a paused process."""
-        if self.life is not None:
-            self.life.loop.resume()
+        if self.process is not None:
+            self.process.loop.resume()
 
     def set_disk_factor(self, factor: float) -> None:
         """Make the disk ``factor`` times slower than normal."""
         self.disk_factor = factor
-        if self.life is not None:
-            self.life.workshop.set_factor(factor)
+        if self.process is not None:
+            self.process.job_runner.set_factor(factor)
 
     def leave(self) -> None:
         """Ask the process to shut down gracefully."""
-        if self.life is not None and self.life.stop is not None:
-            self.life.loop.enter(self.life.stop.set)
+        if self.process is not None and self.process.stop is not None:
+            self.process.loop.enter(self.process.stop.set)
 
-    def process_ended(self, life: Life, error: BaseException | None) -> None:
+    def process_ended(self, process: MemberProcess, error: BaseException | None) -> None:
         """Handle a process that exited or crashed during startup."""
-        if self.life is not life:
+        if self.process is not process:
             return
         if self.disk.dead:
-            self.machinery.died(self)
+            self.context.died(self)
             return
         self.exit = error
         self.end(power_lost=False)
-        self.machinery.trace.note(self.name, f"ended: {_shorten(error)}")
-        self.machinery.ended(self, error)
+        self.context.trace.note(self.name, f"ended: {_shorten(error)}")
+        self.context.ended(self, error)
 
 
 def _shorten(error: BaseException | None) -> str:

@@ -106,15 +106,15 @@ class Simulation:
             cluster.world.leave()
         outcome = self._outcome()
         for node in cluster.nodes.values():
-            if node.life is not None:
-                node.life.loop.kill()
+            if node.process is not None:
+                node.process.loop.kill()
         return outcome
 
     def _live(self) -> None:
         cluster = self.cluster
         cluster.found()
         cluster.operator.start()
-        cluster.alterations.start()
+        cluster.tampering.start()
         self.workload.start()
         self.watchers.start()
         self.injector.start()
@@ -130,8 +130,8 @@ class Simulation:
     def _on_death(self, node: object) -> None:
         for client in self.workload.clients:
             request = client.request
-            if request is not None and request.life.node is node:
-                client.member_died(request.life)
+            if request is not None and request.process.node is node:
+                client.member_died(request.process)
 
     def _check_history(self) -> None:
         self.workload.finish()

@@ -24,7 +24,7 @@ _LOOK_S = 0.5
 _FEWEST_VOTERS = 3  # with two voters that disagree, neither can be identified as corrupt
 
 
-class Alterations:
+class StateTampering:
     """Injects and tracks the state divergences of a run."""
 
     def __init__(self, cluster: "Cluster") -> None:
@@ -83,9 +83,9 @@ class Alterations:
             named = member.state_check.members()
             if named:
                 self._check(node, named)
-            if member.state_check.reason and not member.state_check.rebuilding and node.life is not None:
+            if member.state_check.reason and not member.state_check.rebuilding and node.process is not None:
                 cluster.trace.count("members rebuilt")
-                node.life.loop.enter(member.state_check.rebuild)
+                node.process.loop.enter(member.state_check.rebuild)
 
     def _check(self, node: Node, named: list[int]) -> None:
         damaged = {other.member_id for other in self._cluster.nodes.values() if other.damaged}

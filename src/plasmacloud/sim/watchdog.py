@@ -14,7 +14,7 @@ LIMIT_S = 120.0
 """The CPU time limit for one run. Most runs take less than a second."""
 
 
-class TurnsForEver(Exception):
+class CpuLimitExceeded(Exception):
     """Raised inside code that exceeds the CPU time limit, so that the traceback shows where it is stuck."""
 
 
@@ -36,4 +36,4 @@ def watchdog(limit_s: float | None = None) -> Iterator[None]:
 
 def _bark(_signal: int, frame: FrameType | None) -> None:
     where = "" if frame is None else f" in {frame.f_code.co_qualname}, line {frame.f_lineno}"
-    raise TurnsForEver(f"the run exceeded its CPU time limit{where}")
+    raise CpuLimitExceeded(f"the run exceeded its CPU time limit{where}")

@@ -30,7 +30,7 @@ from plasmacloud.raft.membership import ConfState, change, leave_joint
 from plasmacloud.raft.messages import Message
 from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 from plasmacloud.sim import watchdog
-from plasmacloud.sim.clients.bulk_requests import Past, seen_together
+from plasmacloud.sim.clients.bulk_requests import RevisionHistory, seen_together
 from plasmacloud.sim.invariants.leader import WatchedRaft, bad_step
 from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.simulation import Simulation
@@ -117,7 +117,7 @@ def test_a_group_of_keys_is_there_as_a_whole_or_not_at_all() -> None:
 
 
 def test_the_past_is_remembered() -> None:
-    past = Past()
+    past = RevisionHistory()
     kv = kv_pb2.KeyValue(key=b"k", value=b"x", create_revision=3, mod_revision=5, version=2)
     past.saw(5, rpc_pb2.RangeResponse(kvs=[kv]))
     past.saw(5, rpc_pb2.RangeResponse(kvs=[kv]))

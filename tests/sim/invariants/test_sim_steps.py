@@ -37,7 +37,7 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.proto.rpc_pb2 import Compare, PutRequest, RangeRequest
 from plasmacloud.sim.invariants.durability import check_mark
 from plasmacloud.sim.invariants.execution import check_read
-from plasmacloud.sim.invariants.install import Steps, check_installed
+from plasmacloud.sim.invariants.install import InstallSteps, check_installed
 from plasmacloud.sim.model import Model
 from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.runtime.disk import SimDisk
@@ -124,7 +124,7 @@ class Directory:
         for name in ("state", "state.new"):
             self.disk.make_directory(self.path / name)
         self.problems: list[str] = []
-        self.steps = Steps(self.disk, self.path, lambda violation: self.problems.append(violation.rule))
+        self.steps = InstallSteps(self.disk, self.path, lambda violation: self.problems.append(violation.rule))
         self.disk.on_name = self.steps.changes
 
     def decide(self, *, synced: bool = True) -> None:
@@ -174,11 +174,11 @@ def test_an_installation_whose_decision_could_be_undone() -> None:
 def test_a_decision_of_an_earlier_life_is_made_durable_before_it_is_carried_out() -> None:
     directory = Directory()
     directory.decide(synced=False)
-    later = Steps(directory.disk, directory.path, lambda violation: directory.problems.append(violation.rule))
+    later = InstallSteps(directory.disk, directory.path, lambda violation: directory.problems.append(violation.rule))
     directory.disk.on_name = later.changes
-    assert directory.disk.surely(directory.path / "install.json") is None
+    assert directory.disk.durable_bytes(directory.path / "install.json") is None
     read_durably(directory.path / "install.json", disk=directory.disk)
-    assert directory.disk.surely(directory.path / "install.json") is not None
+    assert directory.disk.durable_bytes(directory.path / "install.json") is not None
     directory.rename("state", "state.old")
     assert directory.problems == []
 
@@ -187,7 +187,7 @@ def test_an_end_that_an_earlier_life_has_not_made_durable_is_none_of_this_one() 
     directory = Directory()
     directory.decide()
     directory.disk.remove(directory.path / "install.json")
-    later = Steps(directory.disk, directory.path, lambda violation: directory.problems.append(violation.rule))
+    later = InstallSteps(directory.disk, directory.path, lambda violation: directory.problems.append(violation.rule))
     directory.disk.on_name = later.changes
     directory.rename("state.new", "other")
     assert directory.problems == []

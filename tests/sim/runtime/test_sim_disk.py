@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.sim.runtime.disk import SECTOR_BYTES, PowerLoss, SimDisk
-from plasmacloud.sim.runtime.process import DiskOptions, Job, Workshop
+from plasmacloud.sim.runtime.process import DiskOptions, Job, JobRunner
 from plasmacloud.storage.disk import Disk
 from plasmacloud.storage.wal_errors import DirectoryInUse
 
@@ -171,7 +171,7 @@ def test_a_process_may_die_in_the_middle_of_a_piece_of_work() -> None:
     reached = set()
     for seed in range(60):
         disk = disk_with_file(seed)
-        workshop = Workshop(None, disk, DiskOptions(), random.Random(seed))  # type: ignore[arg-type]  # no time passes
+        job_runner = JobRunner(None, disk, DiskOptions(), random.Random(seed))  # type: ignore[arg-type]  # no clock
 
         def work(disk: SimDisk = disk) -> None:
             file = disk.open(FILE)
@@ -179,8 +179,8 @@ def test_a_process_may_die_in_the_middle_of_a_piece_of_work() -> None:
                 file.pwritev([b"%d" % number], number)
 
         job = Job(work)
-        workshop._jobs[job] = None
-        workshop.die()
+        job_runner._jobs[job] = None
+        job_runner.die()
         with pytest.raises(PowerLoss):
             disk.open(FILE)
         disk.restart(power_lost=False)

@@ -11,7 +11,7 @@ from plasmacloud.sim.runtime.clock import NS_PER_S, World
 from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.runtime.loop import SimLoop
 from plasmacloud.sim.runtime.network import Network, NetworkOptions
-from plasmacloud.sim.runtime.process import DiskOptions, SimWorker, Workshop
+from plasmacloud.sim.runtime.process import DiskOptions, JobRunner, SimWorker
 from plasmacloud.sim.runtime.trace import Trace
 
 
@@ -22,10 +22,10 @@ class Machine:
         self.world = World()
         network = Network(self.world, NetworkOptions(), random.Random(1), Trace(self.world), lambda _: True)
         self.disk = SimDisk(random.Random(2))
-        self.workshop = Workshop(self.world, self.disk, DiskOptions(least_s=0.01, mean_s=0.0), random.Random(3))
+        self.job_runner = JobRunner(self.world, self.disk, DiskOptions(least_s=0.01, mean_s=0.0), random.Random(3))
         self.turns = 0
-        self.loop = SimLoop(self.world, net=network, executor=self.workshop, on_turn=self.count, rate=rate)
-        self.workshop.loop = self.loop
+        self.loop = SimLoop(self.world, net=network, executor=self.job_runner, on_turn=self.count, rate=rate)
+        self.job_runner.loop = self.loop
 
     def count(self) -> None:
         self.turns += 1
@@ -112,7 +112,7 @@ def test_a_worker_does_one_piece_at_a_time_and_reports_behind_it() -> None:
         item = queue.pop(0)
         return lambda: done.append((item, machine.world.now_s))
 
-    worker = SimWorker(machine.workshop, work)
+    worker = SimWorker(machine.job_runner, work)
     worker.wake()
     worker.wake()
     machine.world.run(NS_PER_S)

@@ -10,7 +10,7 @@ from plasmacloud.sim.runtime.clock import NS_PER_S, World
 from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.runtime.loop import SimLoop
 from plasmacloud.sim.runtime.network import Network, NetworkOptions
-from plasmacloud.sim.runtime.process import DiskOptions, Workshop
+from plasmacloud.sim.runtime.process import DiskOptions, JobRunner
 from plasmacloud.sim.runtime.trace import Trace
 
 FRAME = b"\x01\0\0\0\x04"  # a DATA frame of one byte follows
@@ -48,8 +48,8 @@ class Pair:
         self.a: Any = self.dial()
 
     def _loop(self, name: str) -> SimLoop:
-        workshop = Workshop(self.world, SimDisk(random.Random(0)), DiskOptions(), random.Random(0))
-        loop = SimLoop(self.world, net=self.network, executor=workshop, on_turn=lambda: None)
+        job_runner = JobRunner(self.world, SimDisk(random.Random(0)), DiskOptions(), random.Random(0))
+        loop = SimLoop(self.world, net=self.network, executor=job_runner, on_turn=lambda: None)
         self.network.name_process(loop, name)
         return loop
 

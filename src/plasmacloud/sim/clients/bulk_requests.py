@@ -55,7 +55,7 @@ def seen_together(keys: int, kvs: Sequence[kv_pb2.KeyValue]) -> tuple[str, int] 
     return next(iter(seen), None)
 
 
-class Past:
+class RevisionHistory:
     """The contents of the store at each revision that clients have read.
 
     ``compacted`` is the highest revision whose compaction was requested, and ``surely_compacted`` is the highest whose

@@ -27,14 +27,14 @@ from plasmacloud.sim.violation import Violation
 
 _KEYS = 3
 _SHORTEST_S, _LONGEST_S = 1, 3
-_PATIENCE_S = 2.0
+_TIMEOUT_S = 2.0
 _DRIFT = 0.05  # allowance for a leader's clock running fast; larger than any simulated drift
 _SLACK_NS = NS_PER_S // 100
 _DOINGS = ("renew", "put", "free", "delete", "revoke", "forget")
 _WEIGHTS = (60, 20, 5, 5, 3, 5)
 
 
-class Promises:
+class LeaseGuarantees:
     """The guaranteed lifetime of each lease and the time at which it actually expired."""
 
     def __init__(self, world: World, model: Model, fail: Callable[[Violation], None]) -> None:
@@ -96,7 +96,13 @@ class Holder:
     """A simulated client that holds one lease at a time."""
 
     def __init__(
-        self, number: int, seed: int, world: World, trace: Trace, nodes: Callable[[], list[Node]], promises: Promises
+        self,
+        number: int,
+        seed: int,
+        world: World,
+        trace: Trace,
+        nodes: Callable[[], list[Node]],
+        promises: LeaseGuarantees,
     ) -> None:
         self.number = number
         self._rng = random.Random(f"holder/{seed}/{number}")
@@ -120,7 +126,7 @@ class Holder:
             return
         (what,) = self._rng.choices(_DOINGS, _WEIGHTS)
         self._asked += 1
-        self._world.after(round(_PATIENCE_S * NS_PER_S), self._lose_patience, self._asked)
+        self._world.after(round(_TIMEOUT_S * NS_PER_S), self._time_out, self._asked)
         if not self._lease:
             self._grant(node)
         elif what == "renew":
@@ -169,13 +175,13 @@ class Holder:
             self._pause(asked)
 
         assert node.member is not None
-        assert node.life is not None
-        node.life.loop.enter(node.member.replica.submit, kind, request.SerializeToString(), _Waiter(told))
+        assert node.process is not None
+        node.process.loop.enter(node.member.replica.submit, kind, request.SerializeToString(), _Waiter(told))
 
     def _renew(self, node: Node) -> None:
-        member, life, lease, asked = node.member, node.life, self._lease, self._asked
+        member, process, lease, asked = node.member, node.process, self._lease, self._asked
         assert member is not None
-        assert life is not None
+        assert process is not None
         sent_ns, led_term = self._world.now_ns, self._promises.model.led_term
 
         def told(ttl_s: int | None) -> None:
@@ -194,9 +200,9 @@ class Holder:
         def ask() -> None:
             member.replica.leases.ask(lease, _Waiter(told), renew=True)
 
-        life.loop.enter(ask)
+        process.loop.enter(ask)
 
-    def _lose_patience(self, asked: int) -> None:
+    def _time_out(self, asked: int) -> None:
         self._pause(asked)
 
     def _pause(self, asked: int) -> None:
@@ -207,6 +213,6 @@ class Holder:
 
 
 def make_holders(
-    count: int, seed: int, world: World, trace: Trace, nodes: Callable[[], list[Node]], promises: Promises
+    count: int, seed: int, world: World, trace: Trace, nodes: Callable[[], list[Node]], promises: LeaseGuarantees
 ) -> list[Holder]:
     return [Holder(number, seed, world, trace, nodes, promises) for number in range(count)]

@@ -246,7 +246,7 @@ class Watchers:
             try:
                 self._read(watcher, rounds)
             except StorageError:
-                if not (watcher.node.damaged or watcher.node.had_trouble):
+                if not (watcher.node.damaged or watcher.node.had_disk_error):
                     raise
                 watcher.leave()
         self._committed.learn()

@@ -18,12 +18,12 @@ from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.sim.clients import bulk_requests
-from plasmacloud.sim.clients.bulk_requests import TOGETHER, Past
-from plasmacloud.sim.clients.lease_holders import Promises, make_holders
+from plasmacloud.sim.clients.bulk_requests import TOGETHER, RevisionHistory
+from plasmacloud.sim.clients.lease_holders import LeaseGuarantees, make_holders
 from plasmacloud.sim.clients.requests import draw_change, draw_look
 from plasmacloud.sim.invariants.execution import check_read
 from plasmacloud.sim.model import Model
-from plasmacloud.sim.node import Life, Node
+from plasmacloud.sim.node import MemberProcess, Node
 from plasmacloud.sim.options import WorkloadOptions
 from plasmacloud.sim.runtime.clock import NS_PER_S, World
 from plasmacloud.sim.runtime.trace import Trace
@@ -48,10 +48,10 @@ _GLANCE_S = 0.006  # mean delay between the write and each of those reads
 class ClientRequest:
     """A pending request, which implements the replica's waiter interface and notifies its client exactly once."""
 
-    __slots__ = ("_told", "done", "life", "pause_s", "serve")
+    __slots__ = ("_told", "done", "pause_s", "process", "serve")
 
-    def __init__(self, life: Life, told: "Callable[[ClientRequest, bytes | None, str], None]") -> None:
-        self.life = life
+    def __init__(self, process: MemberProcess, told: "Callable[[ClientRequest, bytes | None, str], None]") -> None:
+        self.process = process
         self.done = False
         self.pause_s = _QUERY_PAUSES_S[0]
         self.serve: Callable[[], bytes | RangeQuery] | None = None  # runs a read once the local state is current
@@ -89,7 +89,7 @@ class ClientRequest:
         elif query.step(_QUERY_KEYS):
             self.reply(query.body())
         else:
-            self.life.loop.call_later(self.pause_s, self._go_on, query)
+            self.process.loop.call_later(self.pause_s, self._go_on, query)
 
 
 REQUESTS = (
@@ -141,21 +141,21 @@ class Client:
         node = nodes[self._rng.randrange(len(nodes))]
         member = node.member
         assert member is not None
-        assert node.life is not None
+        assert node.process is not None
         self.asked += 1
         self._invoke_ns = workload.world.now_ns
         self._told_before = workload.told_revision
         self._compacted_before = workload.past.surely_compacted
-        request = self.request = ClientRequest(node.life, self._told)
+        request = self.request = ClientRequest(node.process, self._told)
         request.pause_s = self._rng.choice(_QUERY_PAUSES_S)
         kind, body = self._draw(request, node)
         workload.trace.count("requests")
-        workload.world.after(round(workload.options.patience_s * NS_PER_S), self._lose_patience, request)
+        workload.world.after(round(workload.options.patience_s * NS_PER_S), self._time_out, request)
         replica = member.replica
         if kind is None:
-            node.life.loop.enter(replica.read, request)
+            node.process.loop.enter(replica.read, request)
         else:
-            node.life.loop.enter(replica.submit, kind, body, request)
+            node.process.loop.enter(replica.submit, kind, body, request)
 
     def _draw(self, request: ClientRequest, node: Node) -> tuple[CommandKind | None, bytes]:
         rng, options = self._rng, self._workload.options
@@ -306,10 +306,10 @@ class Client:
             return
         node = nodes[int(pick * len(nodes))]
         assert node.member is not None
-        assert node.life is not None
-        request = ClientRequest(node.life, self._glanced)
+        assert node.process is not None
+        request = ClientRequest(node.process, self._glanced)
         self._query(bulk_requests.read_together(), request, node)
-        node.life.loop.enter(node.member.replica.read, request)
+        node.process.loop.enter(node.member.replica.read, request)
 
     def _glanced(self, _request: ClientRequest, body: bytes | None, _problem: str) -> None:
         if body is None:
@@ -432,16 +432,16 @@ class Client:
             )
         self._workload.told_revision = max(self._workload.told_revision, revision)
 
-    def _lose_patience(self, request: ClientRequest) -> None:
+    def _time_out(self, request: ClientRequest) -> None:
         if request is self.request:
             request.done = True
             self.request = None
             self._give_up()
             self._pause()
 
-    def member_died(self, life: Life) -> None:
+    def member_died(self, process: MemberProcess) -> None:
         """Abandon the pending request if it was sent to the process that died."""
-        if self.request is not None and self.request.life is life:
+        if self.request is not None and self.request.process is process:
             self.request = None
             self._give_up()
             self._pause()
@@ -484,13 +484,13 @@ class Workload:
         self.nodes = nodes
         self.fail = fail
         self.model = model
-        self.past = Past()
+        self.past = RevisionHistory()
         self.open = True
         self.answered = 0
         self.told_revision = 0
         self.history: list[Operation] = []
         self.clients = [Client(self, number) for number in range(options.clients)]
-        self.promises = Promises(world, model, fail)
+        self.promises = LeaseGuarantees(world, model, fail)
         self.holders = make_holders(options.holders, seed, world, trace, self.asked_nodes, self.promises)
 
     def start(self) -> None:
@@ -512,12 +512,12 @@ class Workload:
         """Record all pending requests as having an unknown outcome."""
         for client in self.clients:
             if client.request is not None:
-                client.member_died(client.request.life)
+                client.member_died(client.request.process)
 
-    def member_died(self, life: Life) -> None:
+    def member_died(self, process: MemberProcess) -> None:
         """Notify all clients that a member process has ended."""
         for client in self.clients:
-            client.member_died(life)
+            client.member_died(process)
 
 
 def _found(kvs: "Sequence[kv_pb2.KeyValue]") -> "tuple[str, int] | None":

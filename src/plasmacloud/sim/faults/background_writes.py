@@ -6,7 +6,7 @@ from plasmacloud.rpc.status import StatusCode
 from plasmacloud.sim.node import Node
 
 
-class _Nobody:
+class _IgnoredWaiter:
     """A waiter that ignores the response."""
 
     done = False
@@ -20,16 +20,16 @@ class _Nobody:
 
 def write_in_background(node: Node, number: int) -> None:
     """Submit a write on a member, outside the client workload."""
-    member, life = node.member, node.life
-    if member is not None and life is not None:
+    member, process = node.member, node.process
+    if member is not None and process is not None:
         body = rpc_pb2.PutRequest(key=b"flood", value=b"%d" % number).SerializeToString()
-        life.loop.enter(member.replica.submit, CommandKind.PUT, body, _Nobody())
+        process.loop.enter(member.replica.submit, CommandKind.PUT, body, _IgnoredWaiter())
 
 
 def change_in_background(node: Node) -> None:
     """Submit a no-op membership change that sets the member's peer addresses to their current values."""
-    member, life = node.member, node.life
+    member, process = node.member, node.process
     mine = None if member is None else member.machine.cluster.get(node.member_id)
-    if member is not None and life is not None and mine is not None and mine.peers:
+    if member is not None and process is not None and mine is not None and mine.peers:
         body = encode_member_command(UpdateMember(node.member_id, mine.peers))
-        life.loop.enter(member.replica.submit, CommandKind.MEMBER_UPDATE, body, _Nobody())
+        process.loop.enter(member.replica.submit, CommandKind.MEMBER_UPDATE, body, _IgnoredWaiter())

@@ -10,7 +10,7 @@ from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.schedule import Fault
 
 
-class Losses:
+class DataLossFaults:
     """Data loss faults for the `Injector`. They never exceed what the cluster tolerates (`Cluster.can_spare`)."""
 
     def __init__(

@@ -9,15 +9,15 @@ from pathlib import Path
 from plasmacloud.chainfire.state.cluster_version import FIRST, NEWEST
 from plasmacloud.sim.cluster import Cluster
 from plasmacloud.sim.faults.background_writes import change_in_background, write_in_background
-from plasmacloud.sim.faults.data_loss import Losses
-from plasmacloud.sim.faults.space_exhaustion import Shortages
+from plasmacloud.sim.faults.data_loss import DataLossFaults
+from plasmacloud.sim.faults.space_exhaustion import SpaceFaults
 from plasmacloud.sim.node import Node
 from plasmacloud.sim.options import FaultKind
 from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.runtime.disk import SECTOR_BYTES
 from plasmacloud.sim.schedule import Fault, is_short
 
-Way = tuple[str, str]
+Link = tuple[str, str]
 _LOOK_NS = NS_PER_S // 1000
 _START_STEPS = 30  # disk operations in a normal start
 _INSTALL_STEPS = 60  # disk operations in a start that first installs a snapshot
@@ -32,8 +32,8 @@ class Injector:
         self._schedule = schedule
         self._open = True
         self._undo: dict[int, Callable[[], None]] = {}  # the function that reverts each active fault
-        shortages = Shortages(cluster, self._victim, self._happened)
-        losses = Losses(cluster, self._victim, self._happened, lambda: self._open)
+        shortages = SpaceFaults(cluster, self._victim, self._happened)
+        losses = DataLossFaults(cluster, self._victim, self._happened, lambda: self._open)
         self._acts: dict[FaultKind, Callable[[Fault], Callable[[], None] | None]] = {
             FaultKind.KILL: partial(self._end, power_lost=False),
             FaultKind.POWER: partial(self._end, power_lost=True),
@@ -63,7 +63,7 @@ class Injector:
             FaultKind.AMBUSH: self._ambush,
             FaultKind.ISOLATE_EACH_LEADER: self._isolate_each_leader,
             FaultKind.REPLACE: self._replace,
-            FaultKind.PARTITION_AFTER_RECONFIG: self._rift,
+            FaultKind.PARTITION_AFTER_RECONFIG: self._partition_after_reconfig,
             FaultKind.SET_BACK: losses.set_back,
             FaultKind.KILL_LEADER_AFTER_COMMIT: self._kill_leader_after_commit,
             FaultKind.UPGRADE: self._upgrade,
@@ -106,7 +106,7 @@ class Injector:
         nodes = self._cluster.intact() or list(self._cluster.nodes.values())
         return nodes[fault.pick // 3 % len(nodes)]
 
-    def _ways(self, fault: Fault) -> list[Way]:
+    def _links(self, fault: Fault) -> list[Link]:
         """Return the directed links from one side of a partition to the other.
 
         The bits of ``pick`` assign nodes to sides. A fault about as short as an election instead selects the leader's
@@ -138,14 +138,14 @@ class Injector:
     def _ambush(self, fault: Fault) -> Callable[[], None] | None:
         """Crash a node at the worst moment: just after it has voted, or in the middle of a disk operation."""
         node, cluster = self._victim(fault), self._cluster
-        life = node.life
-        if life is None:
+        process = node.process
+        if process is None:
             return None
         waits = True
 
         def strike() -> None:
             nonlocal waits
-            if waits and node.life is life:
+            if waits and node.process is process:
                 waits = False
                 self._happened(fault, node.name)
                 cluster.kill(node, power_lost=power_lost)
@@ -159,7 +159,7 @@ class Injector:
         power_lost = not fault.pick & 1 or bool(fault.pick & 2)
         if fault.pick & 1:
             share = fault.amount
-            life.workshop.on_begin = lambda takes_s: cluster.world.after(round(takes_s * share * NS_PER_S), strike)
+            process.job_runner.on_begin = lambda takes_s: cluster.world.after(round(takes_s * share * NS_PER_S), strike)
         else:
             cluster.observer.on_vote[node.member_id] = lambda: cluster.world.after(0, strike)
         return undo
@@ -167,16 +167,16 @@ class Injector:
     def _tear(self, fault: Fault) -> Callable[[], None] | None:
         """Cut the power during the next log write, so that only some of its sectors reach the disk."""
         node, cluster = self._victim(fault), self._cluster
-        if node.life is None:
+        if node.process is None:
             return None
         disk = node.disk
 
         def torn() -> None:
             self._happened(fault, node.name)
-            cluster.world.after(0, strike, node.life)
+            cluster.world.after(0, strike, node.process)
 
-        def strike(life: object) -> None:
-            if node.life is life:
+        def strike(process: object) -> None:
+            if node.process is process:
                 cluster.kill(node, power_lost=True)
                 cluster.restart_later(node, 0.1 + fault.amount)
 
@@ -190,7 +190,7 @@ class Injector:
     def _false_start(self, fault: Fault) -> None:
         """Kill a member and crash it again during startup, or crash it while it installs its next snapshot."""
         node = self._victim(fault)
-        if node.life is None:
+        if node.process is None:
             return
         self._happened(fault, node.name)
         if fault.pick & 1:
@@ -237,8 +237,8 @@ class Injector:
 
     def _pause(self, fault: Fault) -> Callable[[], None] | None:
         node = self._victim(fault)
-        life = node.life
-        if life is None:
+        process = node.process
+        if process is None:
             return None
         self._happened(fault, node.name)
         node.pause()
@@ -248,50 +248,50 @@ class Injector:
             if fault.pick & 4:  # or from one leader in two terms
                 back_s = away_s + (fault.for_s - away_s) / 2
                 self._cluster.world.after(round(back_s * NS_PER_S), self._hand_over)
-        return life.loop.resume
+        return process.loop.resume
 
     # The network
 
-    def _block(self, fault: Fault, ways: list[Way]) -> Callable[[], None]:
+    def _block(self, fault: Fault, links: list[Link]) -> Callable[[], None]:
         network = self._cluster.network
-        self._happened(fault, " ".join(f"{here}>{there}" for here, there in ways))
-        for here, there in ways:
+        self._happened(fault, " ".join(f"{here}>{there}" for here, there in links))
+        for here, there in links:
             network.block(here, there)
 
         def undo() -> None:
-            for here, there in ways:
+            for here, there in links:
                 network.unblock(here, there)
 
         return undo
 
     def _partition(self, fault: Fault) -> Callable[[], None]:
-        ways = self._ways(fault)
-        return self._block(fault, ways + [(there, here) for here, there in ways])
+        links = self._links(fault)
+        return self._block(fault, links + [(there, here) for here, there in links])
 
     def _one_way(self, fault: Fault) -> Callable[[], None]:
-        return self._block(fault, self._ways(fault))
+        return self._block(fault, self._links(fault))
 
     def _slow_link(self, fault: Fault) -> Callable[[], None]:
-        network, ways, options = self._cluster.network, self._ways(fault), self._cluster.options
-        self._happened(fault, str(len(ways)))
+        network, links, options = self._cluster.network, self._links(fault), self._cluster.options
+        self._happened(fault, str(len(links)))
         # Delay by up to three election timeouts, so that a leader's messages arrive after it has been replaced.
         factor = 1.0 + 3.0 * fault.amount**2 * options.election_timeout_s / options.network.delay_s
-        for here, there in ways:
+        for here, there in links:
             network.slow_down(here, there, factor)
 
         def undo() -> None:
-            for here, there in ways:
+            for here, there in links:
                 network.slow_down(here, there, 1.0)
 
         return undo
 
     def _cut(self, fault: Fault) -> None:
-        for here, there in self._ways(fault)[:1]:
+        for here, there in self._links(fault)[:1]:
             self._happened(fault, f"{here} {there}")
             self._cluster.network.cut(here, there)
 
     def _dark(self, fault: Fault) -> None:
-        for here, there in self._ways(fault)[:1]:
+        for here, there in self._links(fault)[:1]:
             self._happened(fault, f"{here} {there}")
             self._cluster.network.darken(here, there)
 
@@ -319,8 +319,8 @@ class Injector:
                 others = [name for name in cluster.nodes if name != leader.name]
                 if fault.pick & 1 and len(others) > 1:
                     del others[fault.pick // 2 % len(others)]
-                ways = [(leader.name, other) for other in others]
-                cut[leader.name] = self._block(fault, ways + [(there, here) for here, there in ways])
+                links = [(leader.name, other) for other in others]
+                cut[leader.name] = self._block(fault, links + [(there, here) for here, there in links])
                 cluster.world.after(0, change_in_background, leader)
                 self._flood(leader, round(40 * fault.amount), step_ns // 2)
             cluster.world.after(step_ns, step)
@@ -353,7 +353,7 @@ class Injector:
         others = [node for node in cluster.alive() if node is not leader and node.member_id in voters]
         if leader is None or leader.paused or len(others) < 2:
             return None
-        life, entries = leader.life, 1 + fault.pick // 16 % 3
+        process, entries = leader.process, 1 + fault.pick // 16 % 3
         undo = self._block(fault, [(leader.name, others[fault.pick % len(others)].name)])
         goal, waits = cluster.observer.commit + entries, True
         self._flood(leader, entries, entries * NS_PER_S // 50)
@@ -361,7 +361,7 @@ class Injector:
         def look() -> None:
             if waits and cluster.observer.commit < goal:
                 cluster.world.after(_LOOK_NS, look)
-            elif waits and leader.life is life:
+            elif waits and leader.process is process:
                 cluster.kill(leader, power_lost=bool(fault.pick & 8))
                 cluster.restart_later(leader, 0.3 + fault.amount)
                 end()
@@ -375,7 +375,7 @@ class Injector:
         look()
         return end
 
-    def _rift(self, fault: Fault) -> Callable[[], None]:
+    def _partition_after_reconfig(self, fault: Fault) -> Callable[[], None]:
         """Request a membership change and partition the network while members disagree about the voter set.
 
         Either the leader keeps a majority made up of the newest members, or the sides are random.
@@ -393,7 +393,7 @@ class Injector:
 
         def begin() -> None:
             if key in cluster.authority.on_conf:
-                split.append(self._block(fault, self._rift_ways(fault)))
+                split.append(self._block(fault, self._reconfig_links(fault)))
                 cluster.world.after(round((2 + fault.pick % 9) * timeout_ns), end)
 
         def end() -> None:
@@ -406,20 +406,20 @@ class Injector:
         wish(fault)
         return end
 
-    def _rift_ways(self, fault: Fault) -> list[Way]:
+    def _reconfig_links(self, fault: Fault) -> list[Link]:
         cluster, leader = self._cluster, self._cluster.leader()
         voters = cluster.observer.latest_conf.voters
         if leader is None or not fault.pick & 1:
-            ways = self._ways(fault)
+            links = self._links(fault)
         else:
             side = {leader.name}
             for node in reversed(cluster.nodes.values()):
                 count = sum(cluster.nodes[name].member_id in voters for name in side)
                 if node.member_id in voters and 2 * count <= len(voters):
                     side.add(node.name)
-            ways = [(here, there) for here in side for there in cluster.nodes if there not in side]
-            ways.sort()
-        return ways + [(there, here) for here, there in ways]
+            links = [(here, there) for here in side for there in cluster.nodes if there not in side]
+            links.sort()
+        return links + [(there, here) for here, there in links]
 
     # Disks and clocks
 
@@ -431,13 +431,13 @@ class Injector:
 
     def _alter(self, fault: Fault) -> None:
         node = self._victim(fault)
-        if self._cluster.alterations.alter(node):
+        if self._cluster.tampering.alter(node):
             self._happened(fault, node.name)
 
     def _fail_disk(self, fault: Fault, *, operation: str) -> Callable[[], None]:
         node = self._victim(fault)
         self._happened(fault, node.name)
-        node.had_trouble = True
+        node.had_disk_error = True
         left = 1 + fault.pick % 3
 
         def fail(what: str, path: Path) -> None:
@@ -484,13 +484,13 @@ class Injector:
         if not others:
             return
         node = others[fault.pick // 8 % len(others)]
-        assert node.life is not None
+        assert node.process is not None
         node.pause()
         write_in_background(leader, 0)
         timeout_ns = round(cluster.options.election_timeout_s * NS_PER_S)
         if fault.pick & 4:
             cluster.world.after(timeout_ns, self._hand_over)
-        cluster.world.after(2 * timeout_ns, node.life.loop.resume)
+        cluster.world.after(2 * timeout_ns, node.process.loop.resume)
 
     def _heir(self) -> tuple[Node | None, Node | None]:
         """Return the leader and the node to which it would transfer leadership."""
@@ -505,8 +505,8 @@ class Injector:
             self._hand_over_to(leader, target)
 
     def _hand_over_to(self, leader: Node, target: Node) -> None:
-        member, life, for_s = leader.member, leader.life, 2 * self._cluster.options.election_timeout_s
-        if member is None or life is None:
+        member, process, for_s = leader.member, leader.process, 2 * self._cluster.options.election_timeout_s
+        if member is None or process is None:
             return
         replica = member.replica
 
@@ -514,7 +514,7 @@ class Injector:
             if replica.is_leader and target.member_id in replica.raft.conf.voters:  # it may have been paused since
                 await replica.hand_over(target.member_id, for_s)
 
-        life.loop.enter(lambda: life.loop.create_task(hand_over()))
+        process.loop.enter(lambda: process.loop.create_task(hand_over()))
 
     def _join(self, fault: Fault) -> None:
         if self._ask_to_join(fault):

@@ -18,7 +18,7 @@ from plasmacloud.sim.violation import Violation
 _SPACE_S = 15.0  # time for all members to notice that a disk is no longer full
 
 
-class Shortages:
+class SpaceFaults:
     """Space exhaustion faults for the `Injector`. The arguments are the same as for `DataLossFaults`."""
 
     def __init__(
@@ -32,7 +32,7 @@ class Shortages:
     def full_disk(self, fault: Fault) -> Callable[[], None]:
         node = self._victim(fault)
         self._happened(fault, node.name)
-        node.had_trouble = True
+        node.had_disk_error = True
         return self._until_there_is_space(self._refuse_state(node) if fault.pick & 8 else self._fill(node, fault))
 
     def full_disks(self, fault: Fault) -> Callable[[], None]:
@@ -40,7 +40,7 @@ class Shortages:
         self._happened(fault, "all")
         undos = []
         for node in self._cluster.nodes.values():
-            node.had_trouble = True
+            node.had_disk_error = True
             undos.append(self._fill(node, fault))
 
         def undo() -> None:

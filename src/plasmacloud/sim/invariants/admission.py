@@ -49,7 +49,7 @@ def check_remembered(member: "RunningMember", claim: PeerClaim) -> None:
     assert isinstance(disk, SimDisk)
     known = UNKNOWN
     try:
-        memory = PeerIdentities.decode(disk.surely(member.data.peers) or b"", member.config.cluster.cluster_id)
+        memory = PeerIdentities.decode(disk.durable_bytes(member.data.peers) or b"", member.config.cluster.cluster_id)
         known = memory.known(claim.member_id)
     except DamagedMemory:
         pass

@@ -217,7 +217,7 @@ def check_leavers(member: "RunningMember", before: ConfState, conf: ConfState) -
         raise Violation("who has left has no say", f"member {member.raft.id:x} did not record the removal of {left}")
 
 
-class Claims:
+class ProposalCheck:
     """Checks that every command that a leader considers proposed, and would drop as a duplicate, is in its log.
 
     The check runs every `LOOK_TICKS` ticks and has two steps. A command considered proposed at one check must be in the
@@ -254,7 +254,7 @@ class Claims:
         return gone or (session is not None and tuple(session) >= (incarnation, last_seq))
 
 
-class Impatience:
+class RetryCheck:
     """Checks every `LOOK_TICKS` ticks that a member retries requests whose response may have been lost."""
 
     def __init__(self, replica: "Replica") -> None:

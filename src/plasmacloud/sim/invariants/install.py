@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _DRAFT = Path(PENDING_NAME).with_suffix(".tmp").name
 
 
-class Steps:
+class InstallSteps:
     """Checks each directory change that one member process makes. ``fail`` receives violations."""
 
     def __init__(self, disk: SimDisk, directory: Path, fail: Callable[[Violation], None]) -> None:

@@ -17,9 +17,9 @@ from plasmacloud.raft.progress import ProgressState
 from plasmacloud.raft.raft import Raft
 from plasmacloud.raft.state import StateRole
 from plasmacloud.sim.invariants.admission import WatchedRegister, check_remembered
-from plasmacloud.sim.invariants.durability import LOOK_TICKS, Claims, Impatience, check_in_force
+from plasmacloud.sim.invariants.durability import LOOK_TICKS, ProposalCheck, RetryCheck, check_in_force
 from plasmacloud.sim.invariants.execution import Told, WatchedMachine
-from plasmacloud.sim.invariants.install import Steps, check_installed
+from plasmacloud.sim.invariants.install import InstallSteps, check_installed
 from plasmacloud.sim.invariants.observer import Observer, describe_conf
 from plasmacloud.sim.runtime.disk import SimDisk
 from plasmacloud.sim.violation import Violation
@@ -144,7 +144,7 @@ def watched_members(
     def open_data(self: "RunningMember", received: "Received | None" = None) -> None:
         disk = self.environment.disk
         assert isinstance(disk, SimDisk)
-        named = Steps(disk, self.config.data_dir, fail)
+        named = InstallSteps(disk, self.config.data_dir, fail)
         disk.on_name = named.changes
         steps, disk.false_start = disk.false_start, None
         if received is not None and disk.false_install is not None:
@@ -170,14 +170,14 @@ def watched_members(
     return type(member_class.__name__, (member_class,), parts)
 
 
-class Question(msgspec.Struct):
+class ReadIndexRequest(msgspec.Struct):
     """A read index request. ``commit`` is the highest commit index that any member knew when it was sent."""
 
     at: int
     commit: int
 
 
-class Reign(msgspec.Struct):
+class LeaderTerm(msgspec.Struct):
     """The messages that a leader has exchanged in one term. Times are tick counts or event numbers."""
 
     term: int
@@ -198,9 +198,9 @@ class Watched(msgspec.Struct):
     ticks: int = 0
     conf: ConfState = ConfState()
     before: ConfState = ConfState()  # the previous configuration
-    reign: Reign | None = None
+    reign: LeaderTerm | None = None
     on_look: list[Callable[[Raft], None]] = []  # called every `LOOK_TICKS` of its ticks
-    impatience: Impatience | None = None
+    retry_check: RetryCheck | None = None
 
 
 class LeaderInvariants:
@@ -213,7 +213,7 @@ class LeaderInvariants:
         self._observer = observer
         self._fail = fail
         self._members: dict[int, Watched] = {}
-        self._questions: dict[tuple[int, int], Question] = {}  # (member, context)
+        self._questions: dict[tuple[int, int], ReadIndexRequest] = {}  # (member, context)
         self._events = 0
         self.on_proposal: Callable[[bytes, Raft], None] = lambda _, __: None
         self.on_conf: dict[object, Callable[[Raft], None]] = {}  # called when a configuration takes effect
@@ -221,13 +221,13 @@ class LeaderInvariants:
     def begins(self, member: "RunningMember") -> None:
         """Attach the checks to a member that has just started."""
         raft = member.raft
-        impatience, claims = Impatience(member.replica), Claims(member.replica)
+        retry_check, claims = RetryCheck(member.replica), ProposalCheck(member.replica)
         watched = self._members[raft.id] = Watched(
             raft=raft,
             conf=raft.conf,
             before=raft.conf,
-            impatience=impatience,
-            on_look=[impatience.ticked, claims.ticked],
+            retry_check=retry_check,
+            on_look=[retry_check.ticked, claims.ticked],
         )
         if isinstance(raft, WatchedRaft):
             raft.on_tick = lambda: self._ticked(raft, watched)
@@ -300,7 +300,7 @@ class LeaderInvariants:
                 )
             )
 
-    def _check_sent(self, raft: Raft, reign: Reign, since: int) -> None:
+    def _check_sent(self, raft: Raft, reign: LeaderTerm, since: int) -> None:
         """Check that the leader sends appends to responsive followers that lag. ``since`` is the last check's tick."""
         last = raft.log.last_index
         for member_id, progress in raft.tracker.peers(raft.id):
@@ -327,15 +327,15 @@ class LeaderInvariants:
         if leading is not None:
             leading[2].sent[to] = leading[1].ticks
 
-    def _reign(self, raft: Raft, watched: Watched) -> Reign:
+    def _reign(self, raft: Raft, watched: Watched) -> LeaderTerm:
         reign = watched.reign
         if reign is None or reign.term != raft.term:
-            reign = watched.reign = Reign(
+            reign = watched.reign = LeaderTerm(
                 term=raft.term, since=watched.ticks, election_ticks=raft.config.election_ticks
             )
         return reign
 
-    def _leading(self, member_id: int, term: int) -> tuple[Raft, Watched, Reign] | None:
+    def _leading(self, member_id: int, term: int) -> tuple[Raft, Watched, LeaderTerm] | None:
         watched = self._members.get(member_id)
         if watched is None:
             return None
@@ -360,10 +360,10 @@ class LeaderInvariants:
         """Record that a member sent a read index request."""
         self._events += 1
         asking = self._members.get(member_id)
-        if asking is not None and asking.impatience is not None:
-            asking.impatience.asked(context)
+        if asking is not None and asking.retry_check is not None:
+            asking.retry_check.asked(context)
         questions = self._questions
-        questions.setdefault((member_id, context), Question(self._events, self._observer.commit))
+        questions.setdefault((member_id, context), ReadIndexRequest(self._events, self._observer.commit))
         if len(questions) > _KEPT_QUESTIONS:
             del questions[next(iter(questions))]
 

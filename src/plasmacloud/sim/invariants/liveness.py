@@ -9,15 +9,15 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode
 from plasmacloud.sim.clients.workload import Workload
 from plasmacloud.sim.cluster import Cluster
-from plasmacloud.sim.node import Life, Node
+from plasmacloud.sim.node import MemberProcess, Node
 from plasmacloud.sim.runtime.clock import NS_PER_S
 from plasmacloud.sim.violation import Violation
 
 _SLICE_S = 0.25
-_PATIENCE_S = 40.0
+_TIMEOUT_S = 40.0
 _CALM_S = 1.0
 _CALM_TIMEOUTS = 8.0
-_PATIENCE_TIMEOUTS = 60.0  # election timeouts added to the deadline
+_EXTRA_ELECTION_TIMEOUTS = 60.0  # election timeouts added to the deadline
 
 
 class Probe:
@@ -41,23 +41,23 @@ class Probes:
     """Checks that every given member, leader or not, can serve a write and a read."""
 
     def __init__(self) -> None:
-        self._asked: dict[str, tuple[Life, Probe, Probe]] = {}
+        self._asked: dict[str, tuple[MemberProcess, Probe, Probe]] = {}
 
     def answered(self, nodes: list[Node]) -> bool:
         """Return whether all nodes have answered. Nodes that are unprobed, failed or restarted get a new probe."""
         return all([self._answered(node) for node in nodes])  # noqa: C419 - must not short-circuit
 
     def _answered(self, node: Node) -> bool:
-        member, life = node.member, node.life
-        if member is None or life is None:
+        member, process = node.member, node.process
+        if member is None or process is None:
             return False
         known = self._asked.get(node.name)
-        if known is None or known[0] is not life or known[1].failed or known[2].failed:
+        if known is None or known[0] is not process or known[1].failed or known[2].failed:
             write, read = Probe(), Probe()
-            self._asked[node.name] = (life, write, read)
+            self._asked[node.name] = (process, write, read)
             body = rpc_pb2.PutRequest(key=b"probe", value=node.name.encode()).SerializeToString()
-            life.loop.enter(member.replica.submit, CommandKind.PUT, body, write)
-            life.loop.enter(member.replica.read, read)
+            process.loop.enter(member.replica.submit, CommandKind.PUT, body, write)
+            process.loop.enter(member.replica.read, read)
             return False
         return known[1].done and known[2].done
 
@@ -69,13 +69,13 @@ class Recovery:
         self._cluster = cluster
         self._workload = workload
         self._candidates: list[Node] = []
-        self._patience_s = _PATIENCE_S + _PATIENCE_TIMEOUTS * cluster.options.election_timeout_s
+        self._timeout_s = _TIMEOUT_S + _EXTRA_ELECTION_TIMEOUTS * cluster.options.election_timeout_s
 
     def run(self) -> None:
         """Require progress from a healed majority, and then from all members."""
         cluster = self._cluster
         cluster.operator.active = False
-        cluster.operator.forget_wishes()
+        cluster.operator.cancel_requests()
         self._candidates = [node for node in cluster.intact() if not node.damaged]
         cluster.rng.shuffle(self._candidates)
         core: list[Node] = []
@@ -136,7 +136,7 @@ class Recovery:
         """Run until the ``core`` nodes (None means all members) have caught up and serve requests, or fail ``rule``."""
         cluster = self._cluster
         world = cluster.world
-        end_ns = world.now_ns + round(self._patience_s * NS_PER_S)
+        end_ns = world.now_ns + round(self._timeout_s * NS_PER_S)
         goal = None
         answered = self._workload.answered
         probes = Probes()
@@ -156,7 +156,7 @@ class Recovery:
             cluster.fail(
                 Violation(
                     rule,
-                    f"the cluster did not recover within {self._patience_s:.0f} s: target index {goal}, "
+                    f"the cluster did not recover within {self._timeout_s:.0f} s: target index {goal}, "
                     f"{self._workload.answered - answered} requests answered, operator: {cluster.operator.describe()}, "
                     f"removed but not stopped: {' '.join(node.name for node in self._lingering()) or 'none'}; "
                     + "; ".join(_describe(node) for node in core or self._members()),
@@ -180,7 +180,7 @@ class Recovery:
         """Check that all members converge to the same state after the clients have stopped."""
         cluster = self._cluster
         world = cluster.world
-        end_ns = world.now_ns + round(self._patience_s * NS_PER_S)
+        end_ns = world.now_ns + round(self._timeout_s * NS_PER_S)
         while world.now_ns < end_ns and cluster.violation is None:
             world.run(world.now_ns + NS_PER_S)
             nodes = [node for node in self._members() if node.member is not None]

@@ -303,7 +303,7 @@ class SimDisk:
             node = node.durable.get(part)
         return isinstance(node, Inode) and node.is_durable(offset)
 
-    def surely(self, path: Path) -> bytes | None:
+    def durable_bytes(self, path: Path) -> bytes | None:
         """Return the durable contents of a file, or None if its name is not durable."""
         node: Node | None = self.root
         for part in path.parts[1:]:

@@ -72,12 +72,12 @@ class Listener:
         """Return immediately, because closing is synchronous."""
 
 
-class End(asyncio.Transport):
+class ConnectionEnd(asyncio.Transport):
     """One end of a simulated connection."""
 
     def __init__(self, network: "Network", loop: SimLoop, protocol: asyncio.Protocol, here: Machine, there: Machine):
         super().__init__()
-        self.other: End = self
+        self.other: ConnectionEnd = self
         self.loop = loop
         self.protocol = protocol
         self.here = here
@@ -157,12 +157,11 @@ class Network:
         self.options = options
         self.trace = trace
         self.faulty = True  # random faults are enabled and jitter is unbounded
-        self.cut_count = 0
         self._world = world
         self._rng = rng
         self._machine_up = machine_up
         self._listeners: dict[Machine, Listener] = {}
-        self._ends: dict[End, None] = {}  # all open connection ends, oldest first
+        self._ends: dict[ConnectionEnd, None] = {}  # all open connection ends, oldest first
         self._blocked: dict[tuple[Machine, Machine], int] = {}  # link -> number of faults blocking it
         self._slow: dict[tuple[Machine, Machine], float] = {}  # link -> delay factor
         self._grain_ns = round(options.grain_s * NS_PER_S)
@@ -189,8 +188,8 @@ class Network:
         listener: Listener | None = await answered
         if listener is None:
             raise ConnectionRefusedError(111, "Connection refused")
-        end = End(self, loop, factory(), here, host)
-        far = End(self, listener.loop, listener.factory(), host, here)
+        end = ConnectionEnd(self, loop, factory(), here, host)
+        far = ConnectionEnd(self, listener.loop, listener.factory(), host, here)
         end.other, far.other = far, end
         self._ends[end] = self._ends[far] = None
         if listener.loop.dead or not self._is_open(here, host):
@@ -217,7 +216,7 @@ class Network:
 
     # Data transfer
 
-    def carry(self, end: End, data: bytes) -> None:
+    def carry(self, end: ConnectionEnd, data: bytes) -> None:
         """Deliver a write to the other end, subject to delays and faults."""
         if end.dark:
             return
@@ -245,7 +244,7 @@ class Network:
         end.arrives_ns = max(end.arrives_ns, self._world.now_ns + delay_ns)
         self._arrive(end, data, end.arrives_ns)
 
-    def _arrive(self, end: End, data: bytes, time_ns: int) -> None:
+    def _arrive(self, end: ConnectionEnd, data: bytes, time_ns: int) -> None:
         other = end.other
         self._world.at(self._grained(time_ns), other.loop, other.receive, data)
 
@@ -262,7 +261,7 @@ class Network:
             delay_s *= self._slow.get((here, there), 1.0)
         return round(delay_s * NS_PER_S)
 
-    def hang_up(self, end: End, *, abruptly: bool) -> None:
+    def hang_up(self, end: ConnectionEnd, *, abruptly: bool) -> None:
         """Close a connection from this end. With ``abruptly``, writes held on a blocked link are discarded."""
         if end.closing:
             return
@@ -275,7 +274,7 @@ class Network:
             time_ns = max(end.arrives_ns, self._world.now_ns + self._delay_ns(end.here, end.there))
             self._world.at(self._grained(time_ns), end.other.loop, self._hung_up, end.other)
 
-    def _hung_up(self, end: End) -> None:
+    def _hung_up(self, end: ConnectionEnd) -> None:
         self._ends.pop(end, None)
         end.closing = True
         end.lose(None)
@@ -300,9 +299,6 @@ class Network:
             end.arrives_ns = max(end.arrives_ns, self._world.now_ns + round(self._rng.random() * _RETRANSMIT_NS))
             for data in held:
                 self._arrive(end, data, end.arrives_ns)
-
-    def is_blocked(self, here: Machine, there: Machine) -> bool:
-        return (here, there) in self._blocked
 
     def slow_down(self, here: Machine, there: Machine, factor: float) -> None:
         """Multiply the latency of a link by ``factor``. A factor of 1 restores the normal latency."""
@@ -342,7 +338,7 @@ class Network:
             delay_ns = _RETRANSMIT_NS + self._delay_ns(machine, end.here)
             self._world.at(self._world.now_ns + delay_ns, end.loop, self._hung_up, end)
 
-    def _between(self, one: Machine, other: Machine) -> list[End]:
+    def _between(self, one: Machine, other: Machine) -> list[ConnectionEnd]:
         return [end for end in self._ends if {end.here, end.there} == {one, other}]
 
 
@@ -351,9 +347,6 @@ def _answer(answered: "asyncio.Future[Listener | None]", listener: Listener | No
         answered.set_result(listener)
 
 
-_DATA = 4  # peer_wire.FrameType.DATA
-
-
 def _is_frames(data: bytes) -> bool:
     """Return whether a write holds data frames. Handshakes and pings are always delivered reliably, as by TCP."""
-    return data[4:5] == b"\x04"
+    return data[4:5] == b"\x04"  # FrameType.DATA

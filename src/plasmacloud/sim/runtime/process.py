@@ -47,7 +47,7 @@ class Job:
         self.is_done = is_done
 
 
-class Workshop:
+class JobRunner:
     """Runs the blocking work that a process does outside its event loop."""
 
     def __init__(self, world: World, disk: SimDisk, options: DiskOptions, rng: random.Random) -> None:
@@ -120,8 +120,8 @@ class Workshop:
 class SimWorker:
     """Implements `Worker`."""
 
-    def __init__(self, workshop: Workshop, work: Work) -> None:
-        self._workshop = workshop
+    def __init__(self, job_runner: JobRunner, work: Work) -> None:
+        self._workshop = job_runner
         self._work = work
         self._job: Job | None = None
         self._report: Report | None = None  # the pending report of the finished job
@@ -175,8 +175,8 @@ class SimWorker:
 class SimWorkers:
     """Implements `Workers`."""
 
-    def __init__(self, workshop: Workshop) -> None:
-        self._workshop = workshop
+    def __init__(self, job_runner: JobRunner) -> None:
+        self._workshop = job_runner
 
     def start(self, name: str, work: Work) -> Worker:
         del name
