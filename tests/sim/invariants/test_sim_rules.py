@@ -101,8 +101,8 @@ def test_steps_of_the_membership_keep_a_majority_in_common() -> None:
     assert not bad_step(three, joint)
     assert not bad_step(joint, after)
     assert bad_step(three, after) == "several voters change at once"
-    assert bad_step(joint, three) == "the joint phase ends otherwise"
-    assert bad_step(after, joint) == "the old voters have no say"
+    assert bad_step(joint, three) == "the joint phase must end with its new voters"
+    assert bad_step(after, joint) == "the outgoing voters are not the previous voters"
 
 
 def test_a_group_of_keys_is_there_as_a_whole_or_not_at_all() -> None:
