@@ -1,6 +1,11 @@
 """`plasma sim run`: what it prints and how it exits."""
 
 import importlib.util
+import os
+import select
+import signal
+import subprocess
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -11,6 +16,7 @@ from plasmacloud.sim.case import Case
 from plasmacloud.sim.options import FaultKind, Options
 from plasmacloud.sim.runtime.network import NetworkOptions
 from plasmacloud.sim.schedule import draw_schedule
+from served_cluster import PLASMA, eventually
 
 
 def sim(*arguments: str) -> Result:
@@ -53,6 +59,28 @@ def test_a_range_of_seeds_has_one_hash_whatever_the_number_of_processes() -> Non
     hashes = [[line for line in result.output.splitlines() if "trace hash" in line] for result in (one, two)]
     assert hashes[0] == hashes[1]
     assert "(3 seeds)" in hashes[0][0]
+
+
+def test_workers_exit_when_the_command_is_killed() -> None:
+    command = [*PLASMA, "sim", "run", "--seeds", "1..1000", "--jobs", "2"]
+    with ExitStack() as cleanup:
+        parent = cleanup.enter_context(subprocess.Popen(command))
+        cleanup.callback(parent.kill)
+        children = Path(f"/proc/{parent.pid}/task/{parent.pid}/children")
+        eventually("both workers have started", lambda: len(children.read_text().split()) == 2)
+        workers = [os.pidfd_open(int(pid)) for pid in children.read_text().split()]
+        for pidfd in workers:
+            cleanup.callback(kill_and_close, pidfd)
+        parent.kill()
+        for pidfd in workers:
+            exited, _, _ = select.select([pidfd], [], [], 30.0)
+            assert exited, "a worker outlived the command"
+
+
+def kill_and_close(pidfd: int) -> None:
+    with suppress(ProcessLookupError):
+        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    os.close(pidfd)
 
 
 def test_a_failure_names_the_rule_the_seed_and_how_to_see_it_again(tmp_path: Path) -> None:

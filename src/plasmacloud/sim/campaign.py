@@ -6,6 +6,8 @@ last few.
 """
 
 import hashlib
+import multiprocessing
+import os
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Executor, Future, ProcessPoolExecutor, wait
@@ -15,6 +17,7 @@ from typing import Protocol, cast
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.process import die_with_parent
 from plasmacloud.sim.case import Case, case_of_seed
 from plasmacloud.sim.simulation import Simulation, SimulationOutcome
 
@@ -122,7 +125,9 @@ def processors(jobs: int, dask: str) -> Iterator[tuple[Executor, int]]:
         finally:
             client.close()
         return
-    executor = ProcessPoolExecutor(jobs, initializer=_init_worker)
+    # Workers must be direct children for `die_with_parent`, which rules out the fork server (Python 3.14's default).
+    context = multiprocessing.get_context("fork")
+    executor = ProcessPoolExecutor(jobs, context, initializer=_init_worker, initargs=(os.getpid(),))
     try:
         yield executor, jobs
     finally:
@@ -143,13 +148,14 @@ def _connect(address: str) -> ClusterClient:
         raise ConfigError(f"cannot reach the Dask scheduler at {address}: {error}") from error
 
 
-def _init_worker() -> None:
+def _init_worker(parent: int) -> None:
     """Prepare a worker process: tie its lifetime to the parent, leave Ctrl-C to the parent, and silence logging."""
     import gc
     import signal
 
     from plasmacloud.base.logging import silence_logging
 
+    die_with_parent(parent)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     silence_logging()
     gc.freeze()
